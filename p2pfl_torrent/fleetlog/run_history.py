@@ -332,6 +332,12 @@ class RunHistory(Generic[P]):
             if len(counted) + len(lacking) < closed[0].members:
                 # Each peer merges only its neighbours' updates, so take all that were merged.
                 counted = frozenset().union(*alike)
+                lacking = {
+                    own.owner: "late" if own.owner in late else own.status
+                    for peer in finished
+                    for own in peer.reports[round].owners
+                    if own.trained_round == round and own.owner not in counted
+                }
             lacking.update((peer, "absent") for peer in known if peer not in counted | set(lacking))
             expected = len(counted) + len(lacking)
         return RoundAttendance(round, counted, lacking, expected)

@@ -222,6 +222,7 @@ class EventNarrator:
             return ", ".join([f"round {round} is over: trained alone", *scores])
         together = [peer.reports[round] for peer in peers if not peer.was_alone(round)]
         complete = mean([report.completeness for report in together])
+        where = "" if len(together) == len(peers) else " at the peers that merged"
         after = mean_scores(reports, "after").get("accuracy")
         before = mean_scores(reports, "before").get("accuracy")
         models = count_models(reports)
@@ -237,7 +238,7 @@ class EventNarrator:
             *describe_shared(reports[0].shared_metrics, reports[0].best_round),
             merged,
             *describe_average(average_kind(reports), [d for each in together for d in each.depths]),
-            "" if complete in (1, None) else f"{complete:.0%} arrived",
+            "" if complete in (1, None) else f"{complete:.0%} arrived{where}",
             f"epsilon {rounded_up(max(epsilons))} so far" if epsilons else "",
             counted(len(reports), "peer"),
             "one model" if models <= 1 else f"{models} models",

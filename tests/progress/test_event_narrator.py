@@ -204,3 +204,14 @@ def test_the_peers_of_a_fleet_do_not_repeat_each_other_when_they_leave() -> None
     assert apply_to_all(swarm, Left("finished")) == [
         'peer-2 and peer-3 had a warning like "It lacks A."'
     ]
+
+
+def test_a_share_that_leaves_out_a_peer_says_so() -> None:
+    swarm, _ = joined(3)
+    merged = owners("complete", "partial", "absent")
+    together = report(1, owners=merged, expected=3, completeness=0.6)
+    alone = report(1, "cd", owners=owners("absent", "absent", "complete"), completeness=0.0)
+    swarm.handle_event("peer-1", RoundFinished(together))
+    swarm.handle_event("peer-3", RoundFinished(alone))
+    [line] = swarm.handle_event("peer-2", RoundFinished(together))
+    assert "60% arrived at the peers that merged" in line

@@ -54,6 +54,22 @@ def test_the_attendance_of_a_swarm_with_groups_is_that_of_all_groups() -> None:
     assert (attendance.lacking, attendance.expected) == ({IDS[2]: "absent"}, 4)
 
 
+def test_a_member_that_only_one_neighbour_has_merged_is_counted_once() -> None:
+    run = a_run(4)
+    merged = owners(*["complete"] * 4)
+    missed = owners(*["missing"] * 4)
+    views = (
+        (missed[3], merged[0], merged[1]),
+        (merged[0], merged[1], missed[2]),
+        (missed[1], merged[2], merged[3]),
+        (missed[2], merged[3], missed[0]),
+    )
+    for peer, seen in zip(run.peers.values(), views, strict=True):
+        peer.handle_event(RoundFinished(report(1, owners=seen, expected=0, members=5)))
+    attendance = run.attendance(1)
+    assert (attendance.counted, attendance.lacking, attendance.expected) == (set(IDS[:4]), {}, 4)
+
+
 def test_equal_entries_of_round_reports_are_stored_once() -> None:
     run = a_run(2)
     for peer in run.peers.values():
