@@ -15,7 +15,6 @@ from argparse import Namespace
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import product
-from pathlib import Path
 
 from p2pfl_torrent.cli.arguments import parse_arguments
 from p2pfl_torrent.cli.exit_with_parent import exit_with_parent
@@ -29,6 +28,7 @@ from testnet.launcher import FleetJob, LauncherError, run_fleet
 from testnet.plans.baselines import with_baselines
 from testnet.plans.description import Fleet
 from testnet.plans.plan import VIRTUAL
+from testnet.programs.program_sources import program_source
 from testnet.runs.run_directory import RunDir, lock_holder
 from testnet.runs.run_settings import describe_settings
 from testnet.sweeps.side_by_side import PendingRun, run_side_by_side
@@ -246,7 +246,7 @@ def _variants(arguments: Namespace) -> Iterator[tuple[str, Namespace]]:
 
 
 def _fingerprint(fleet: Fleet, origin: str = "") -> str:
-    program = Path(fleet.workload.program).read_bytes() if fleet.workload.program else b""
+    program = program_source(fleet.workload.program) if fleet.workload.program else b""
     defining = replace(fleet, start_timeout=0.0, tolerance=0.0)  # these do not change a result
     if fleet.backend == VIRTUAL:
         of_devices = [(each.step_time, each.round_time) for each in fleet.profiles.values()]

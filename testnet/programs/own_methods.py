@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import ast
 import difflib
-import os
 import sys
 from collections.abc import Iterator
 from importlib.machinery import PathFinder
@@ -21,6 +20,7 @@ from p2pfl_torrent.core.membership.registered_topologies import topology_names
 from p2pfl_torrent.core.model.aggregators import aggregator_names
 from p2pfl_torrent.core.model.importance import importance_methods
 from p2pfl_torrent.core.user_input import match_word
+from testnet.programs.program_sources import NOT_THE_USERS, imported_packages, source_files
 from testnet.programs.workload import Keys
 
 REGISTRIES = {
@@ -78,13 +78,13 @@ def _registered_names(program: Path, function: str) -> Iterator[str]:
     """
     own_files = [program]
     installed_files: list[Path] = []
-    seen = {"p2pfl_torrent", *sys.stdlib_module_names}
+    seen = set(NOT_THE_USERS)
     for file in own_files:  # grows while it is read
         tree = _parse(_read(file))
         yield from _names_in(tree, function)
         if any(_identifier(node) in RUNS_OTHER_CODE for node in ast.walk(tree)):
             raise _UnknownNamesError
-        for module in sorted(set(_imported_packages(tree)) - seen):
+        for module in sorted(set(imported_packages(tree)) - seen):
             seen.add(module)
             for found in _files_of(module, program.parent):
                 is_own = INSTALLED.isdisjoint(found.parts)
@@ -114,33 +114,16 @@ def _identifier(node: ast.AST) -> str:
     return node.id if isinstance(node, ast.Name) else ""
 
 
-def _imported_packages(tree: ast.AST) -> Iterator[str]:
-    for node in ast.walk(tree):
-        if isinstance(node, ast.Import):
-            yield from (alias.name.partition(".")[0] for alias in node.names)
-        elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
-            yield node.module.partition(".")[0]
-
-
 def _files_of(module: str, beside_program: Path) -> list[Path]:
     """Return the source files of a top-level module or package, without importing it."""
     try:
         spec = PathFinder.find_spec(module, [str(beside_program), *sys.path]) or find_spec(module)
     except (ImportError, ValueError) as error:
         raise _UnknownNamesError from error
-    if (
-        spec is None
-    ):  # it may be in a Docker image, or in a folder that the program adds to its path
+    # It may be in a Docker image, or in a folder that the program adds to its path.
+    if spec is None:
         raise _UnknownNamesError
-    if spec.submodule_search_locations is None:
-        return [Path(spec.origin)] if spec.origin and spec.origin.endswith(".py") else []
-    return [
-        Path(parent, name)
-        for folder in spec.submodule_search_locations
-        for parent, _, names in os.walk(folder)
-        for name in names
-        if name.endswith(".py")
-    ]
+    return source_files(spec)
 
 
 def _read(file: Path) -> bytes:

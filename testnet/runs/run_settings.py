@@ -11,6 +11,7 @@ from testnet import units
 from testnet.plans.description import Fleet
 from testnet.plans.plan import Plan
 from testnet.programs.peer_files import without_replaced
+from testnet.programs.program_sources import program_source
 
 FORMATS = {
     "up": units.rate, "down": units.rate, "delay": units.time, "loss": units.percent,
@@ -32,7 +33,7 @@ def describe_settings(fleet: Fleet, plan: Plan) -> dict[str, str]:
         found["round_time"] = units.time(fleet.round_time)
     if workload.program:
         found["program"] = shlex.join([Path(workload.program).name, *workload.arguments])
-        found["program hash"] = hashlib.sha256(Path(workload.program).read_bytes()).hexdigest()[:6]
+        found["program hash"] = hashlib.sha256(program_source(workload.program)).hexdigest()[:6]
     for device, count in fleet.devices:
         found[f"devices.{device}"] = count
         for key, value in asdict(fleet.profiles[device]).items():

@@ -12,7 +12,6 @@ import pytest
 import torch
 
 from p2pfl_torrent import ConfigError, Peer, cli
-from p2pfl_torrent.overlay.connection.dialing import DIAL_TIMEOUT
 from p2pfl_torrent.wording import NO_PRIVACY
 from testnet.entry import main
 from testnet.processes import process_tags
@@ -154,7 +153,7 @@ def test_devices_behind_firewalls_use_the_relay_from_the_start():
     for log in written("two", "run/events.jsonl")[1:]:
         events = [json.loads(line) for line in log.splitlines()]
         [edge, *_] = (each for each in events if each["event"] == "EdgeChanged" and each["via"])
-        assert edge["seconds"] < DIAL_TIMEOUT
+        assert edge["seconds"] < 10  # a direct dial would have failed only after 20 s
         assert '"status":"hidden"' in log
         assert "cannot reach" not in log
 

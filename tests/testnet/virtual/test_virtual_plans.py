@@ -85,3 +85,21 @@ def test_a_trio_without_the_private_names_is_refused(monkeypatch):
     monkeypatch.setattr(task_order, "SWITCH", "_RENAMED")
     with pytest.raises(Unavailable, match="install a version from"):
         task_order.check()
+
+
+def test_a_sweep_repeats_its_runs_after_a_change_to_a_module_that_the_program_imports():
+    def name_after_writing(file, text):
+        Path(file).parent.mkdir(exist_ok=True)
+        Path(file).write_text(text)
+        _, [trial] = plan_sweep(parse(["sweep", "two.toml", "mine.py", "--seeds", "1"]))
+        return trial.run.name
+
+    used = {
+        "mine.py": "import graphs, numpy, p2pfl_torrent",
+        "graphs.py": "from shapes.rings import size",
+        "shapes/rings.py": "import mine; size = 3",
+    }
+    names = [name_after_writing(*each) for each in used.items()]
+    assert len(set(names)) == 3
+    for unused in ("plots.py", "numpy/notes.py"):
+        assert name_after_writing(unused, "size = 4") == names[-1]
