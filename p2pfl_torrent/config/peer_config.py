@@ -466,9 +466,9 @@ def _graph_warnings(config: PeerConfig) -> Iterator[str]:
     )
     if round:
         yield (
-            f"The graph of topology {config.topology.type!r} is not connected in round {round}, so "
-            "the peers add links between its parts. To decide on all links yourself, return "
-            "connected graphs."
+            f"The graph of topology {config.topology.type!r} is not connected in round {round} "
+            f"with {federate.client_num} members (federate.client_num), so the peers add links "
+            "between its parts. To decide on all links yourself, return connected graphs."
         )
 
 

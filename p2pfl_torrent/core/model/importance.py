@@ -49,6 +49,10 @@ def register_importance(name: str, score: Score) -> None:
 
     Other peers do not need it, because they only get the ranks of this peer's chunks.
 
+    Args:
+        score: gets a chunk's values now and at the start of the round, as two dictionaries of
+            float64 arrays by tensor name. Chunks with a higher result are fetched first.
+
     Raises:
         ConfigError: the name is taken, empty or too long.
     """
