@@ -275,6 +275,8 @@ class ExchangeDriver:
     ) -> None:
         """Download on this peer's stream, from the Hello until it ends."""
         edge = self._edge(peer)
+        if edge.download is not None:  # its task was cancelled, but has not ended yet
+            self._end_download(edge)
         stream = edge.download = RequestStream(channel)
         self._callbacks.mark_seen(peer)
         self._callbacks.report_event(EdgeChanged(peer, "open", seconds=seconds))
@@ -285,6 +287,8 @@ class ExchangeDriver:
         async def read() -> None:
             while True:
                 message, size = await channel.receive()
+                if edge.download is not stream:
+                    return  # a new stream has replaced this one
                 self._record_message(edge, message, size)
                 if isinstance(message, Pong):
                     sent = pings.pop(message.number, None)
@@ -304,9 +308,13 @@ class ExchangeDriver:
         try:
             await self._run_stream(stream, read, write, ping)
         finally:
-            edge.download = None
-            self.feed(ev.HolderClosed(peer))
-            self._callbacks.report_event(EdgeChanged(peer, "closed"))
+            if edge.download is stream:
+                self._end_download(edge)
+
+    def _end_download(self, edge: Edge) -> None:
+        edge.download = None
+        self.feed(ev.HolderClosed(edge.peer))
+        self._callbacks.report_event(EdgeChanged(edge.peer, "closed"))
 
     async def _run_stream(
         self, stream: RequestStream, *tasks: Callable[[], Awaitable[None]]
