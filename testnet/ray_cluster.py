@@ -22,6 +22,7 @@ import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import cache
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
@@ -228,7 +229,7 @@ def begin(run: str, run_dir: Path, cores: float, gpus: int) -> RayCluster:
         _file(run_dir).parent.mkdir(parents=True, exist_ok=True)
         token = _token(run_dir)
         token.touch(mode=0o600)
-        token.write_text(secrets.token_hex(32))
+        token.write_text(_own_token())
     except OSError as error:
         raise BackendError(f"Ray of run {run} cannot be started: {error}") from error
     root = str(Path(__file__).parents[1])
@@ -382,6 +383,12 @@ def _authentication(token: Path) -> Mapping[str, str]:
     Whoever reaches Ray's port can run code.
     """
     return {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN_PATH": str(token)}
+
+
+@cache
+def _own_token() -> str:
+    """Return the token of all clusters that this process starts. Ray reads a token only once."""
+    return secrets.token_hex(32)
 
 
 def _token(run_dir: Path) -> Path:

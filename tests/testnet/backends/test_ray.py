@@ -216,3 +216,22 @@ def test_a_missing_package_is_reported_with_the_install_command(
     monkeypatch.setattr(ray_cluster, "find_spec", lambda name: None)
     with pytest.raises(Unavailable, match="pip install 'ray"):
         RayBackend(a_plan("none", 1), tmp_path)
+
+
+@needs_ray
+@pytest.mark.slow
+@pytest.mark.quiet
+def test_one_process_starts_a_cluster_for_each_run_of_a_sweep(tmp_path):
+    program = """if True:
+        import os, pathlib
+        from testnet import ray_cluster
+        for name in ("first", "second"):
+            run, folder = f"test-{name}-{os.getpid()}", pathlib.Path(name).absolute()
+            try:
+                ray_cluster.begin(run, folder, cores=1, gpus=0)
+            finally:
+                ray_cluster.disconnect()
+                ray_cluster.end(run, folder)
+    """
+    done = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, capture_output=True)
+    assert done.returncode == 0, done.stderr.decode()
