@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TypeVar
@@ -121,8 +120,6 @@ class LineTail:
             RunLogError: the file cannot be read, or a line is too long.
         """
         try:
-            if os.stat(self.path).st_size == self._offset:  # far cheaper than opening the file
-                return []
             with self.path.open("rb") as file:
                 file.seek(self._offset)
                 data = file.read()
