@@ -8,12 +8,15 @@ their keys are derived from a secret of the user, and not from the seed.
 from __future__ import annotations
 
 import hmac
+import os
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.overlay.identity import Identity, IdentityError
 from p2pfl_torrent.peer.peer_identity import identity_of
+from p2pfl_torrent.system.files import command_to_make_private
 from p2pfl_torrent.system.user_directory import created_for_user, user_directory
 
 SECRET_FILE = "rehearsal.key"
@@ -42,7 +45,7 @@ class RehearsalKeys:
             reason = str(error).partition(": ")[0]  # the advice after it is about state directories
             warning = (
                 f"{reason}. The peers get new keys, so the seed will not repeat their graph. "
-                f"Delete {SECRET_FILE}, or set XDG_STATE_HOME to a folder that you can write to."
+                f"{_repair_advice()}"
             )
             return cls(Identity.ephemeral(), warning)
 
@@ -60,3 +63,16 @@ class RehearsalKeys:
 
     def _identity(self, number: int) -> Identity:
         return Identity(hmac.digest(self.secret.seed, f"peer {number}".encode(), "sha256"))
+
+
+def _repair_advice() -> str:
+    """Return how to make the secret usable, if possible without losing the earlier runs' keys."""
+    with suppress(OSError):
+        file = user_directory() / SECRET_FILE
+        if file.is_file():
+            if not os.access(file, os.R_OK):
+                return "Make it your own file with `chown`, and readable with `chmod 600`."
+            if command := command_to_make_private(file):
+                return f"Run `{command}`."
+            return "Copy it again, or delete it if you have no intact copy."
+    return "Set XDG_STATE_HOME to a folder that you can write to."

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import subprocess
 import sys
 
 import pytest
@@ -45,6 +46,14 @@ def test_a_secret_that_others_can_read_is_not_used(tmp_path, monkeypatch):
     exposed = RehearsalKeys.load()
     assert "can be read by other users" in exposed.warning
     assert exposed.peer_id(1) != private.peer_id(1)
+    subprocess.run(exposed.warning.split("`")[1], shell=True, check=True)
+    assert RehearsalKeys.load().peer_id(1) == private.peer_id(1)
+
+
+def test_the_advice_for_a_damaged_secret_is_to_copy_it_again(tmp_path, monkeypatch):
+    keys_of(tmp_path, monkeypatch)
+    (tmp_path / "p2pfl-torrent/rehearsal.key").write_bytes(b"cut short")
+    assert "Copy it again" in RehearsalKeys.load().warning
 
 
 @pytest.mark.skipif(sys.platform == "win32" or os.geteuid() != 0, reason="needs root")
