@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import math
 import os
 import signal
 import sys
@@ -38,6 +39,7 @@ from testnet.virtual.conductor import NodeHangs
 from testnet.virtual.memory import available_memory, check_memory, least_memory
 
 NAME_LENGTH = 31  # of the sweep's name in that of a run, which has up to 40 characters
+MAX_RUNS = 10_000  # without baselines; all are planned and checked before the first starts
 
 
 @dataclass(frozen=True, slots=True)
@@ -236,6 +238,12 @@ def _variants(arguments: Namespace) -> Iterator[tuple[str, Namespace]]:
     if {"seed", "swarm.seed"} & {*keys, *dict(arguments.settings)}:
         raise DescriptionError(
             "A sweep sets the seed itself: give --seeds, and --seed for the first."
+        )
+    runs = arguments.seeds * math.prod(len(values) for _, values in arguments.varied)
+    if runs > MAX_RUNS:
+        raise DescriptionError(
+            f"These values and seeds make {runs:,} runs, and a sweep can have {MAX_RUNS:,}: "
+            "give --vary fewer keys or values, or lower --seeds."
         )
     first = 1 if arguments.seed is None else arguments.seed
     for seed in range(first, first + arguments.seeds):

@@ -146,6 +146,7 @@ def test_containers_mount_linked_data_and_downloaded_data_sets(tmp_path, monkeyp
         ("sweep two.toml --vary chunk.compression=none,zip", "may not be 'zip'"),
         ("sweep two.toml mine.py --pooled nowhere", "give --pooled the data of all sites"),
         ("sweep two.toml --vary seed=1,2", "give --seeds"),
+        ("sweep two.toml --seeds 1000 --vary rounds=1,2,3 --vary task.lr=1,2,3,4", "12,000 runs"),
     ],
 )
 def test_a_mistake_is_one_line_before_anything_starts(words, sentence, capsys):
