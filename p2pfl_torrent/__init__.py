@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from p2pfl_torrent.core.model.importance import register_importance
     from p2pfl_torrent.core.peer_statistics import (
         Ban,
+        BytesByPurpose,
         NeighbourStatistics,
         PeerStatistics,
         UpdateProgress,
@@ -108,6 +109,7 @@ __all__ = [
     "split_indices",
     # reports of rounds, and snapshots of a peer
     "Ban",
+    "BytesByPurpose",
     "NeighbourStatistics",
     "OwnerReport",
     "PrivacyLoss",
@@ -216,7 +218,13 @@ def _load(name: str) -> Any:
         from p2pfl_torrent.integrations import lightning as home
     elif name == "CredentialError":
         from p2pfl_torrent.core.membership import credentials as home
-    elif name in ("Ban", "NeighbourStatistics", "PeerStatistics", "UpdateProgress"):
+    elif name in (
+        "Ban",
+        "BytesByPurpose",
+        "NeighbourStatistics",
+        "PeerStatistics",
+        "UpdateProgress",
+    ):
         from p2pfl_torrent.core import peer_statistics as home
     elif name in ("OwnerReport", "PrivacyLoss", "RoundReport"):
         from p2pfl_torrent.core import round_report as home

@@ -17,7 +17,7 @@ from prometheus_client.core import (
 
 from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.core.lifecycle.phases import PeerPhase
-from p2pfl_torrent.core.peer_statistics import PeerStatistics
+from p2pfl_torrent.core.peer_statistics import BytesByPurpose, PeerStatistics
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.user_events import PeerEvent, RoundFinished
 
@@ -110,6 +110,19 @@ def _snapshot_metrics(now: PeerStatistics) -> Iterator[Metric]:
         ("blocks_refused", "Blocks that did not match their owner's hash", now.blocks_refused),
     ):
         yield CounterMetricFamily(f"{PREFIX}_{name}", what, value)
+    yield from _traffic_metrics("received", now.traffic_down)
+    yield from _traffic_metrics("sent", now.traffic_up)
+
+
+def _traffic_metrics(verb: str, traffic: BytesByPurpose) -> Iterator[Metric]:
+    yield CounterMetricFamily(f"{PREFIX}_socket_{verb}_bytes", f"All bytes {verb}", traffic.total)
+    family = CounterMetricFamily(
+        f"{PREFIX}_message_{verb}_bytes", f"Bytes of messages {verb}", labels=["purpose"]
+    )
+    # ``other`` is no counter: it includes a message until that is complete, and then falls.
+    for purpose in ("weights", "announcements", "membership", "record", "gossip"):
+        family.add_metric([purpose], getattr(traffic, purpose))
+    yield family
 
 
 def _report_metrics(report: RoundReport) -> Iterator[Metric]:

@@ -5,6 +5,7 @@ They import these classes from here, so that they do not depend on other parts o
 
 from p2pfl_torrent.core.peer_statistics import (
     Ban,
+    BytesByPurpose,
     NeighbourStatistics,
     PeerStatistics,
     UpdateProgress,
@@ -48,6 +49,7 @@ from p2pfl_torrent.core.user_events import (
 __all__ = [
     "Ban",
     "BlockRefused",
+    "BytesByPurpose",
     "ChunkReceived",
     "DeadlineSet",
     "EdgeChanged",

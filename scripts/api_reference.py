@@ -62,6 +62,7 @@ ON_THE_PAGE_OF_LOGS = {
         "NeighbourStatistics",
         "UpdateProgress",
         "Ban",
+        "BytesByPurpose",
     ),
     "Events": (
         "Joined",

@@ -19,6 +19,7 @@ from typing import Any, Union, get_args, get_origin, get_type_hints
 from p2pfl_torrent.core import user_events
 from p2pfl_torrent.core.peer_statistics import (
     Ban,
+    BytesByPurpose,
     NeighbourStatistics,
     PeerStatistics,
     UpdateProgress,
@@ -145,7 +146,7 @@ SAMPLES = """\
 ## Samples
 
 Once a second in the first hour of a run, then less and less often. Counts begin at 0
-when the peer starts.
+when the peer starts. The last sample is taken after the peer has left.
 """
 
 LINES = """\
@@ -245,6 +246,7 @@ def markdown() -> str:
     parts += [*section(OwnerReport), *section(PrivacyLoss)]
     parts += [SAMPLES, *field_list(Sample), "## Snapshots\n", *section(PeerStatistics)]
     parts += [*section(NeighbourStatistics), *section(UpdateProgress), *section(Ban)]
+    parts += section(BytesByPurpose)
     lines = [line for event in EXAMPLES if (line := exchange_line(event)) is not None]
     lines.insert(2, completed_line())
     parts += [LINES, *(f"- `2026-12-17T05:59:42.620+00:00 {line}`" for line in lines), "", FLEETS]

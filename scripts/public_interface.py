@@ -269,7 +269,9 @@ def _fields(path: str, kind: Any) -> Entries:
 
 def figures() -> Entries:
     """Yield the names of Prometheus metrics with their labels, and TensorBoard's tags."""
-    zeros: Mapping[Any, Any] = {int: 0, float: 0.0, str: ""}
+    zeros: Mapping[Any, Any] = {
+        kind: kind() for kind in (int, float, str, statistics.BytesByPurpose)
+    }
     hints = get_type_hints(statistics.PeerStatistics)
     snapshot = statistics.PeerStatistics(**{name: zeros.get(hints[name], ()) for name in hints})
     with closing(PrometheusEndpoint("127.0.0.1", 0, lambda: snapshot)) as endpoint:

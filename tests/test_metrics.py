@@ -6,11 +6,12 @@ import socket
 import urllib.request
 from collections.abc import Iterator
 from contextlib import closing
+from dataclasses import replace
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from p2pfl_torrent.core.peer_statistics import PeerStatistics
+from p2pfl_torrent.core.peer_statistics import BytesByPurpose, PeerStatistics
 from p2pfl_torrent.core.user_events import RoundFinished
 from p2pfl_torrent.metrics import MetricsError, PrometheusEndpoint
 from scripts.event_reference import EXAMPLES
@@ -51,6 +52,15 @@ def test_values_are_current(endpoint: PrometheusEndpoint) -> None:
     [report] = [event.report for event in EXAMPLES if isinstance(event, RoundFinished)]
     assert found["last_round_accuracy", "merged"] == report.accuracy_after
     assert found["last_round_seconds", "exchange"] == report.exchange_seconds
+
+
+def test_traffic_is_served_by_purpose() -> None:
+    statistics = replace(snapshot(), traffic_up=BytesByPurpose(total=90, gossip=70, other=20))
+    with closing(PrometheusEndpoint("127.0.0.1", 0, lambda: statistics)) as endpoint:
+        found = scrape(endpoint)
+    assert found["socket_sent_bytes_total",] == 90
+    assert found["message_sent_bytes_total", "gossip"] == 70
+    assert found["message_received_bytes_total", "gossip"] == 0
 
 
 def test_a_peer_without_statistics_returns_an_empty_page() -> None:

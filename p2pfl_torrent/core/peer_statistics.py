@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 
 from p2pfl_torrent.core.peers import PeerId
 
@@ -79,6 +79,35 @@ class Ban:
 
 
 @dataclass(frozen=True, slots=True)
+class BytesByPurpose:
+    """All bytes that a peer's connections have carried in one direction, by their purpose.
+
+    Attributes:
+        total: everything that passed its TCP sockets, without the headers of TCP and IP. The
+            other fields are its parts.
+        weights: blocks of updates and averages, and downloads of whole models with their requests.
+        announcements: manifests, announcements, requests and pings on chunk streams.
+        membership: admission, lists of members, and checks that a member is alive.
+        record: the signed record of the run.
+        gossip: manifests, announcements and statements about members that travel by gossip.
+        other: the rest, such as encryption, handshakes, probes of the uplink, the messages of
+            sums, and data relayed for other members.
+    """
+
+    total: int = 0
+    weights: int = 0
+    announcements: int = 0
+    membership: int = 0
+    record: int = 0
+    gossip: int = 0
+    other: int = 0
+
+    def __add__(self, addend: BytesByPurpose) -> BytesByPurpose:
+        names = (field.name for field in fields(self))
+        return BytesByPurpose(*(getattr(self, name) + getattr(addend, name) for name in names))
+
+
+@dataclass(frozen=True, slots=True)
 class PeerStatistics:
     """An immutable snapshot of a peer, cheap to take at any time.
 
@@ -111,6 +140,7 @@ class PeerStatistics:
             they count the round's averages, before compression.
         bytes_collected, bytes_to_collect: in the mode ``reduce``, what this peer has received of
             this round's updates to average or check them, and what it has and still wants.
+        traffic_down, traffic_up: all bytes so far, by purpose; zeros in logs of older versions.
     """
 
     peer: PeerId
@@ -142,6 +172,8 @@ class PeerStatistics:
     bytes_announced: int = 0
     bytes_collected: int = 0
     bytes_to_collect: int = 0
+    traffic_down: BytesByPurpose = BytesByPurpose()
+    traffic_up: BytesByPurpose = BytesByPurpose()
 
     @property
     def exchange_share(self) -> float:

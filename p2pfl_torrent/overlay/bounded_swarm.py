@@ -28,15 +28,18 @@ from p2pfl_torrent.overlay.connection.ciphers import noise_transports
 from p2pfl_torrent.overlay.connection.muxer import YamuxNegotiator
 from p2pfl_torrent.overlay.connection.negotiation import BoundedSelector
 from p2pfl_torrent.overlay.connection.tcp_transport import BoundedTcp, ExactTcpStream
+from p2pfl_torrent.overlay.connection.traffic_meter import TrafficMeter
 from p2pfl_torrent.overlay.connection.websocket_transport import unwrap_websocket
 from p2pfl_torrent.overlay.connection.yamux import YamuxConn
+from p2pfl_torrent.overlay.connection.yamux_stream import YamuxStream
 from p2pfl_torrent.overlay.connection_path import ConnectionPath
 from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.overlay.limits import HostLimits, TokenBuckets
 
 if TYPE_CHECKING:
-    from libp2p.abc import IMuxedConn, INetConn
+    from libp2p.abc import IMuxedConn, INetConn, INetStream
     from libp2p.network.connection.swarm_connection import SwarmConn
+    from libp2p.network.stream.net_stream import NetStream
     from multiaddr import Multiaddr
 
 log = logging.getLogger(__name__)
@@ -56,9 +59,10 @@ class BoundedSwarm(Swarm):
 
     Attributes:
         connection_callbacks: called with each new connection. They must not raise.
+        traffic: the bytes of all connections.
     """
 
-    def __init__(self, identity: Identity, limits: HostLimits) -> None:
+    def __init__(self, identity: Identity, limits: HostLimits, traffic: TrafficMeter) -> None:
         keys = create_new_key_pair(identity.seed)
         peer_id = ID.from_pubkey(keys.public_key)
         peerstore = PeerStore()
@@ -67,7 +71,7 @@ class BoundedSwarm(Swarm):
         upgrader = TransportUpgrader(noise, {})
         upgrader.security_multistream._selector = BoundedSelector(noise)
         upgrader.muxer_multistream = YamuxNegotiator(self._is_stream_allowed)
-        self._tcp = BoundedTcp()
+        self._tcp = BoundedTcp(traffic.sockets)
         super().__init__(
             peer_id,
             peerstore,
@@ -87,6 +91,7 @@ class BoundedSwarm(Swarm):
         )
         self.auto_connector = _NoAutoConnector(self)
         self.limits = limits
+        self.traffic = traffic
         self.connection_callbacks: list[Callable[[SwarmConn], None]] = []
         self._handshaking = 0
         self._inbound_by_ip: dict[str, int] = {}
@@ -126,7 +131,7 @@ class BoundedSwarm(Swarm):
         self, socket: trio.SocketStream, peer_id: ID, path: ConnectionPath | None
     ) -> SwarmConn:
         """Do the handshake as the side that has dialled. If it fails, the socket is closed."""
-        stream = ExactTcpStream(socket, self._tcp.open_sockets, path)
+        stream = self._tcp.adopt(socket, path)
         try:
             return await self.upgrade_outbound_raw_conn(RawConnection(stream, True), peer_id)
         except BaseException:
@@ -137,7 +142,7 @@ class BoundedSwarm(Swarm):
         self, socket: trio.SocketStream, maddr: Multiaddr, path: ConnectionPath | None = None
     ) -> None:
         """Handle one accepted socket until it closes. Never raises."""
-        stream = ExactTcpStream(socket, self._tcp.open_sockets, path)
+        stream = self._tcp.adopt(socket, path)
         ip = stream.path.origin
         if not self._is_address_allowed(ip):
             log.debug("refused a connection from %s", ip)
@@ -198,6 +203,11 @@ class BoundedSwarm(Swarm):
                 await cast(YamuxConn, conn.muxed_conn).event_closed.wait()
 
     # Streams
+
+    def count_stream(self, stream: INetStream) -> None:
+        """Count a stream's data for the protocol that has just been agreed on."""
+        muxed = cast(YamuxStream, cast("NetStream", stream).muxed_stream)
+        muxed.count_in(self.traffic.protocols[str(stream.get_protocol())])
 
     def _is_stream_allowed(self, peer_id: ID) -> bool:
         open_now = sum(

@@ -40,6 +40,7 @@ from p2pfl_torrent.overlay.connection.negotiation import (
     select_protocol,
 )
 from p2pfl_torrent.overlay.connection.socket_bridge import bridge, socket_pair
+from p2pfl_torrent.overlay.connection.traffic_meter import TrafficMeter
 from p2pfl_torrent.overlay.connection_listener import ConnectionListener, PeerCallback
 from p2pfl_torrent.overlay.connection_path import ConnectionPath
 from p2pfl_torrent.overlay.identify import answer_identify
@@ -66,17 +67,25 @@ class Host:
         peer_id: this peer's id.
         limits: how much other peers may use.
         access_policy: which peers may have streams with this host.
+        traffic: the bytes of all its connections.
         network: py-libp2p's network, for the other modules of this package.
         libp2p: py-libp2p's host, likewise.
         connector: dials addresses, likewise.
     """
 
-    def __init__(self, identity: Identity, limits: HostLimits, access_policy: AccessPolicy) -> None:
+    def __init__(
+        self,
+        identity: Identity,
+        limits: HostLimits,
+        access_policy: AccessPolicy,
+        traffic: TrafficMeter,
+    ) -> None:
         self.peer_id = identity.peer_id
         self.limits = limits
         self.access_policy = access_policy
+        self.traffic = traffic
         self._public_protocols = Multiselect()
-        self.network = BoundedSwarm(identity, limits)
+        self.network = BoundedSwarm(identity, limits, traffic)
         self.libp2p = _Libp2pHost(self.network, disable_identify_address_discovery=True)
         self.libp2p.set_stream_handler(IDENTIFY, partial(answer_identify, self.libp2p))
         self.network.set_stream_handler(self._serve_stream)
@@ -280,6 +289,7 @@ class Host:
         if not agreed:
             raise StreamBroken(f"{conn.muxed_conn.peer_id} does not speak {protocol}")
         net.set_protocol(TProtocol(protocol))
+        self.network.count_stream(net)
         return Stream(net, protocol)
 
     async def _serve_stream(self, net: INetStream) -> None:
@@ -298,6 +308,7 @@ class Host:
             if protocol is None or handler is None:
                 raise StreamBroken("no protocol")
             net.set_protocol(protocol)
+            self.network.count_stream(net)
             await handler(net)
         except NEGOTIATION_ERRORS as error:
             log.debug("no protocol agreed with %s: %s", remote, error)
@@ -325,15 +336,21 @@ async def open_host(
     listen: Sequence[str],
     limits: HostLimits | None = None,
     access_policy: AccessPolicy | None = None,
+    traffic: TrafficMeter | None = None,
 ) -> AsyncIterator[Host]:
     """Run a host that listens on the multiaddresses ``listen``. Without any, it can only dial.
+
+    Args:
+        traffic: the meter of another host, if this one works for the same peer.
 
     Raises:
         HostError: an address is malformed, not this machine's, or in use.
     """
     isolate_library()
     _silence_library()
-    host = Host(identity, limits or HostLimits(), access_policy or AllowAll())
+    host = Host(
+        identity, limits or HostLimits(), access_policy or AllowAll(), traffic or TrafficMeter()
+    )
     network = host.network
     bound = await bind_all(listen)
     failure: BaseException | None = None
@@ -384,6 +401,12 @@ class _Libp2pHost(BasicHost):
 
     def _schedule_identify(self, peer_id: ID, *, reason: str) -> None:
         pass
+
+    async def new_stream(self, peer_id: ID, protocol_ids: Sequence[TProtocol]) -> INetStream:
+        """Open a stream for py-libp2p's gossip, and count its data."""
+        stream = await super().new_stream(peer_id, protocol_ids)
+        cast(BoundedSwarm, self.get_network()).count_stream(stream)
+        return stream
 
 
 async def _reset(net: INetStream) -> None:

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 MANY_PEERS = 64  # with up to this many, unused connections stay open: new ones cost CPU time
 
-_GOSSIP = ("/meshsub/", "/floodsub/")
+GOSSIP_PREFIXES = ("/meshsub/", "/floodsub/")
 
 
 def is_in_use(conn: SwarmConn) -> bool:
@@ -24,7 +24,7 @@ def is_in_use(conn: SwarmConn) -> bool:
     open_streams = cast(YamuxConn, conn.muxed_conn).streams.values()
     return any(
         stream.muxed_stream in open_streams
-        and not (stream.get_protocol() or "").startswith(_GOSSIP)
+        and not (stream.get_protocol() or "").startswith(GOSSIP_PREFIXES)
         for stream in conn.get_streams()
     )
 

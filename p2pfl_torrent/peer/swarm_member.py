@@ -560,6 +560,7 @@ class SwarmMember:
             topology=self.genesis.terms.topology.type,
             members=tuple(self.connection.neighbourhood.members),
             now=trio.current_time(),
+            traffic=self._local.host.traffic,
             relayed=astuple(self._local.traversal.circuits.bytes),
             unreachable=self.connection.connectivity.unreachable,
         )

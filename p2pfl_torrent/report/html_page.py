@@ -14,7 +14,7 @@ from p2pfl_torrent.fleetlog.run_history import (
     mean_scores,
     score,
 )
-from p2pfl_torrent.report import choice_tables
+from p2pfl_torrent.report import choice_tables, traffic_table
 from p2pfl_torrent.report.arrival_plot import plot_arrivals
 from p2pfl_torrent.report.highlights import findings, headline
 from p2pfl_torrent.report.network_plots import plot_connect_times, plot_topology
@@ -79,6 +79,7 @@ def html_page(run: RunSummary, drawn: Sequence[Plot]) -> str:
         *_scores(run),
         *_scores_by_site(run),
         *_peers(run),
+        *_traffic(run),
         *_settings(run),
         *_fleet_events(run),
         "</body></html>\n",
@@ -275,6 +276,11 @@ def _peer(
         *(format_number(score(final, f"{name}_after") if final else None) for name in scores),
         end,
     )
+
+
+def _traffic(run: RunSummary) -> Iterator[str]:
+    if rows := traffic_table.traffic_rows(run):
+        yield html_table(traffic_table.TITLE, traffic_table.HEADS, rows, traffic_table.CAPTION)
 
 
 def _settings(run: RunSummary) -> Iterator[str]:

@@ -6,6 +6,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import Any
 
 from p2pfl_torrent.core import user_events as events
 from p2pfl_torrent.core.round_report import RoundReport
@@ -86,16 +87,26 @@ def _accumulate_counts(samples: Iterable[Sample]) -> Iterator[Sample]:
         "control_down",
         "control_up",
         "relayed_down",
+        "traffic_down",
+        "traffic_up",
         "cpu_seconds",
         "missed",
     )
-    base = dict.fromkeys(counts, 0.0)
+    base: dict[str, Any] = {}  # the counts before the last restart
     before: Sample | None = None
+
+    def accumulated(sample: Sample) -> Sample:
+        return replace(sample, **{name: getattr(sample, name) + base[name] for name in base})
+
     for sample in samples:
-        if before is not None and sample.cpu_seconds < before.cpu_seconds:
-            base = {name: base[name] + getattr(before, name) for name in counts}
+        if before is not None and (
+            sample.cpu_seconds < before.cpu_seconds
+            or sample.traffic_up.total < before.traffic_up.total
+        ):
+            last = accumulated(before)
+            base = {name: getattr(last, name) for name in counts}
         before = sample
-        yield replace(sample, **{name: getattr(sample, name) + base[name] for name in counts})
+        yield accumulated(sample)
 
 
 @dataclass(slots=True)

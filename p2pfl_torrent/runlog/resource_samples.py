@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
-from p2pfl_torrent.core.peer_statistics import PeerStatistics
+from p2pfl_torrent.core.peer_statistics import BytesByPurpose, PeerStatistics
 from p2pfl_torrent.system.processes import resident_memory
 
 SAMPLE_INTERVAL = 1.0  # seconds between samples; a round on a fast link takes only a few
 SAMPLES_PER_INTERVAL = (
-    3600  # samples until the spacing doubles, so that a week's log has about 5 MB
+    3600  # samples until the spacing doubles, so that a week's log has about 12 MB
 )
 
 
@@ -31,6 +31,7 @@ class Sample:
         gpu_memory: bytes of GPU memory that torch uses; None without a GPU.
         missed: events that are not in the log: they came too fast, or could not be written.
         relayed_down: all bytes received through relays.
+        traffic_down, traffic_up: all bytes, by purpose; zeros in logs of older versions.
     """
 
     t: float
@@ -44,6 +45,8 @@ class Sample:
     gpu_memory: int | None = None
     missed: int = 0
     relayed_down: int = 0
+    traffic_down: BytesByPurpose = field(default_factory=BytesByPurpose)
+    traffic_up: BytesByPurpose = field(default_factory=BytesByPurpose)
 
 
 class Sampler:
@@ -77,4 +80,6 @@ class Sampler:
             gpu_memory=self._gpu_memory(),
             missed=missed,
             relayed_down=snapshot.bytes_relayed_down,
+            traffic_down=snapshot.traffic_down,
+            traffic_up=snapshot.traffic_up,
         )

@@ -33,6 +33,7 @@ from p2pfl_torrent.drivers.exchange_driver import (
     ExchangeDriver,
 )
 from p2pfl_torrent.drivers.interfaces import EdgeClosedError, MessageStream, UpdateStore
+from p2pfl_torrent.overlay.connection.traffic_meter import TrafficMeter
 from p2pfl_torrent.peer.outputs.snapshot import take_statistics
 from tests.core.swarm_world import World, exchanging
 
@@ -207,6 +208,7 @@ async def test_edges_of_disconnected_non_members_are_removed(autojump_clock: Moc
 def total_control_bytes(exchange: ExchangeDriver) -> int:
     statistics = take_statistics(
         exchange,
+        traffic=TrafficMeter(),
         swarm_id=b"s" * 32,
         round=1,
         total_rounds=1,

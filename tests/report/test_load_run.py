@@ -19,7 +19,9 @@ from p2pfl_torrent.report.round_attendance import (
     rounds_by_member,
 )
 from p2pfl_torrent.report.run_summary import MAX_POINTS, DownsampledSeries
+from p2pfl_torrent.report.traffic_table import traffic_rows
 from p2pfl_torrent.runlog import EVENTS, RunLogError, RunLogWriter, Sample
+from p2pfl_torrent.statistics import BytesByPurpose
 from p2pfl_torrent.wording import in_rounds, ranges
 from tests.report.written_runs import BEGAN, Written, peer_id, write_demo, write_run
 
@@ -275,6 +277,26 @@ def test_counts_continue_after_a_restart(tmp_path: Path) -> None:
         log.write_sample(Sample(BEGAN + 50, 2, 1000, 10, 0, 0, 0.5))
     [*_, before, after] = load_run(tmp_path).peers["peer-1"].samples
     assert after.bytes_down - before.bytes_down == 1000
+
+
+def test_traffic_by_purpose_adds_up_over_peers_and_restarts(tmp_path: Path) -> None:
+    for label, counts in (("peer-1", (1000, 3000, 2000, 1000)), ("peer-2", (2000,))):
+        with RunLogWriter(tmp_path / label) as log:
+            log.write(Left("finished"), BEGAN)
+            for second, count in enumerate(counts):
+                sent = BytesByPurpose(total=4 * count, record=count, other=3 * count)
+                received = BytesByPurpose(total=500, record=500)
+                log.write_sample(
+                    Sample(
+                        BEGAN + second, 1, 0, 0, 0, 0, 0.5, traffic_down=received, traffic_up=sent
+                    )
+                )
+    assert ("record", "8 kB", "25.0%", "6 kB", "2 kB") in traffic_rows(load_run(tmp_path))
+
+
+def test_logs_without_traffic_by_purpose_get_no_such_table(tmp_path: Path) -> None:
+    write_demo(tmp_path, Written(peers=2, rounds=1))
+    assert traffic_rows(load_run(tmp_path)) == []
 
 
 def test_relayed_traffic_is_described(tmp_path: Path) -> None:

@@ -160,6 +160,7 @@ class NoiseSession(BaseSession):
             except OSError as error:
                 raise SessionBroken(f"the connection broke ({error.strerror})") from error
             if count:
+                self._tcp.byte_count.down += count
                 self._received_end = self._restore() + count
                 return self._received_end
             if rest:
@@ -294,12 +295,15 @@ class NoiseSession(BaseSession):
         Raises:
             SessionBroken: the connection broke.
         """
+        accepted_before = sending.bytes_accepted
         try:
             all_taken = sending.send_available()
         except BaseException as error:  # see send_rest()
             sending.release_buffer()
             self._break(str(error) or type(error).__name__)
             raise
+        finally:
+            self._tcp.byte_count.up += sending.bytes_accepted - accepted_before
         if all_taken:
             sending.release_buffer()
         return all_taken

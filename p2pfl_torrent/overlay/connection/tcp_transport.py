@@ -16,6 +16,7 @@ from libp2p.transport.exceptions import OpenConnectionError
 from libp2p.transport.tcp.tcp import TCP
 from multiaddr import Multiaddr
 
+from p2pfl_torrent.overlay.connection.traffic_meter import ByteCount
 from p2pfl_torrent.overlay.connection_path import ConnectionPath, Endpoint
 from p2pfl_torrent.system.processes import after_fork_in_child
 from p2pfl_torrent.system.sockets import error_text, set_keep_alive
@@ -85,6 +86,7 @@ class ExactTcpStream(TrioTCPStream):
 
     Args:
         path: the way to the other peer, if that is not simply this socket's.
+        byte_count: counts the bytes that are read and written, if this is a TCP connection.
     """
 
     def __init__(
@@ -92,9 +94,12 @@ class ExactTcpStream(TrioTCPStream):
         stream: trio.SocketStream,
         open_sockets: set[ExactTcpStream],
         path: ConnectionPath | None = None,
+        byte_count: ByteCount | None = None,
     ) -> None:
         super().__init__(stream)
         self.path = path or _tcp_path(stream)
+        # The bytes of a circuit or a WebSocket are counted at the socket that carries them.
+        self.byte_count = byte_count if byte_count and self.path.local else ByteCount()
         keep_alive(stream)
         _sockets.add(stream.socket)
         self._read_ahead = bytearray()
@@ -115,6 +120,7 @@ class ExactTcpStream(TrioTCPStream):
                     data = b""
                 if not data:
                     break
+                self.byte_count.down += len(data)
                 self._read_ahead += data
             taken = bytes(self._read_ahead[:maximum])
             del self._read_ahead[:maximum]
@@ -144,6 +150,7 @@ class ExactTcpStream(TrioTCPStream):
                 await self.stream.send_all(data)
             except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
                 raise ConnectionClosedError("the connection is closed", transport="tcp") from error
+            self.byte_count.up += len(data)
 
 
 class BoundedTcp(TCP):
@@ -153,9 +160,16 @@ class BoundedTcp(TCP):
         open_sockets: the sockets of all connections, so that all can be closed with the host.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, byte_count: ByteCount) -> None:
         super().__init__()
         self.open_sockets: set[ExactTcpStream] = set()
+        self._byte_count = byte_count
+
+    def adopt(
+        self, socket: trio.SocketStream, path: ConnectionPath | None = None
+    ) -> ExactTcpStream:
+        """Wrap a socket, so that its bytes are counted and it is closed with the host."""
+        return ExactTcpStream(socket, self.open_sockets, path, self._byte_count)
 
     async def _dial_resolved(
         self, maddr: Multiaddr, source: tuple[str, int] | None = None
@@ -168,7 +182,7 @@ class BoundedTcp(TCP):
             stream = await open_tcp_socket(host, int(port))
         except OSError as error:
             raise OpenConnectionError(plain_reason(error)) from error
-        return RawConnection(ExactTcpStream(stream, self.open_sockets), True)
+        return RawConnection(self.adopt(stream), True)
 
 
 async def open_tcp_socket(host: str, port: int) -> trio.SocketStream:

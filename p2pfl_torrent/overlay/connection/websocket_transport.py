@@ -30,6 +30,7 @@ from p2pfl_torrent.overlay.connection.tcp_transport import (
     plain_reason,
 )
 from p2pfl_torrent.overlay.connection.tls_contexts import client_context, server_context
+from p2pfl_torrent.overlay.connection.traffic_meter import ByteCount, CountedStream
 from p2pfl_torrent.overlay.connection.websocket import (
     WebSocketError,
     accept_websocket,
@@ -90,11 +91,15 @@ class WebSocketDialer:
 
     Args:
         connect_over: opens a connection to a peer over a stream, as ``Host.connect_over``.
+        byte_count: counts the bytes of the TCP connections.
     """
 
-    def __init__(self, name_lookup: NameLookup, connect_over: ConnectOver) -> None:
+    def __init__(
+        self, name_lookup: NameLookup, connect_over: ConnectOver, byte_count: ByteCount
+    ) -> None:
         self._name_lookup = name_lookup
         self._connect_over = connect_over
+        self._byte_count = byte_count
         self._configured: set[str] | None = None  # None for all addresses
 
     def limit_to_configured(self, addresses: Iterable[str]) -> None:
@@ -140,7 +145,7 @@ class WebSocketDialer:
             reason = plain_reason(error) if isinstance(error, OSError) else "a malformed name"
             raise DialError(f"{proxy} cannot be reached: {reason}" if proxy else reason) from error
         try:
-            websocket = await _open_websocket(tcp, target, proxy)
+            websocket = await _open_websocket(CountedStream(tcp, self._byte_count), target, proxy)
             await self._connect_over(
                 websocket, peer_id, ConnectionPath(None if proxy else (host, port))
             )
@@ -214,7 +219,7 @@ async def unwrap_websocket(
         trio.TooSlowError: finding that out took more than ``timeout`` seconds.
     """
     with trio.fail_after(timeout):
-        websocket = await _accept_if_websocket(accepted.stream) if accepted.path.local else None
+        websocket = await _accept_if_websocket(accepted) if accepted.path.local else None
     if websocket is None:
         yield accepted
         return
@@ -229,8 +234,9 @@ async def unwrap_websocket(
             nursery.cancel_scope.deadline = trio.current_time() + CLOSE_TIMEOUT
 
 
-async def _accept_if_websocket(tcp: trio.SocketStream) -> trio.abc.Stream | None:
-    first_byte = await tcp.socket.recv(1, socket.MSG_PEEK)
+async def _accept_if_websocket(accepted: ExactTcpStream) -> trio.abc.Stream | None:
+    first_byte = await accepted.stream.socket.recv(1, socket.MSG_PEEK)
+    tcp = CountedStream(accepted.stream, accepted.byte_count)
     if first_byte == TLS_HANDSHAKE:
         tls = trio.SSLStream(tcp, server_context(), server_side=True, https_compatible=True)
         return await accept_websocket(tls)

@@ -263,6 +263,7 @@ class YamuxConn(StreamCarrier):
     def buffer_updated(self, count: int) -> None:
         assert self._body_stream is not None  # ``get_buffer`` returned no memory otherwise
         self._body_left -= count
+        self._body_stream.byte_count.down += count
         self._body_stream.receive_buffer.buffer_updated(count)
         self._on_body_received()
 
@@ -274,6 +275,7 @@ class YamuxConn(StreamCarrier):
                 count = min(self._body_left, len(data))
                 self._body_left -= count
                 if self._body_stream is not None:
+                    self._body_stream.byte_count.down += count
                     self._body_stream.receive_buffer.data_received(data[:count])
                 self._on_body_received()
             else:

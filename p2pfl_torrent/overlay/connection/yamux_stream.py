@@ -14,6 +14,7 @@ from p2pfl_torrent.overlay.connection.noise import NoiseSession
 from p2pfl_torrent.overlay.connection.receive_buffer import ReceiveBuffer
 from p2pfl_torrent.overlay.connection.reservations import Reservations
 from p2pfl_torrent.overlay.connection.send_queue import RST, WINDOW_UPDATE, Bytes, SendQueue
+from p2pfl_torrent.overlay.connection.traffic_meter import ByteCount
 from p2pfl_torrent.overlay.limits import (
     INITIAL_WINDOW,
     LARGE_WINDOW,
@@ -57,6 +58,7 @@ class YamuxStream(IMuxedStream):
         closed: both sides are closed, or the stream was reset.
         has_large_window: whether the receive window is a LARGE_WINDOW.
         bytes_sent: bytes handed to the send queue so far.
+        byte_count: counts the data that is received and sent, see ``count_in``.
     """
 
     def __init__(self, stream_id: int, conn: StreamCarrier, *, is_initiator: bool) -> None:
@@ -69,6 +71,7 @@ class YamuxStream(IMuxedStream):
         self.recv_window = INITIAL_WINDOW
         self.send_window = INITIAL_WINDOW
         self.bytes_sent = 0
+        self.byte_count = ByteCount()
         self.send_closed = False
         self.recv_closed = False
         self.reset_received = False
@@ -80,6 +83,12 @@ class YamuxStream(IMuxedStream):
     @property
     def closed(self) -> bool:
         return self.send_closed and self.recv_closed
+
+    def count_in(self, shared: ByteCount) -> None:
+        """Add the stream's past and future data to the count of its protocol. Call it once."""
+        shared.down += self.byte_count.down
+        shared.up += self.byte_count.up
+        self.byte_count = shared
 
     # Called by the connection
 
@@ -158,6 +167,7 @@ class YamuxStream(IMuxedStream):
             self.send_window -= size
             self.bytes_sent += size
             await self.conn.send_queue.send_data(self, list(_take_front(remaining, size)), size)
+            self.byte_count.up += size
 
     def frame_cancelled(self, count: int) -> None:
         """A frame of ``count`` bytes was cancelled before it was sent."""

@@ -13,6 +13,7 @@ import trio
 
 from p2pfl_torrent.overlay.addresses import endpoint_of
 from p2pfl_torrent.overlay.connection.dialing import MAX_ADDRESSES, DialError
+from p2pfl_torrent.overlay.connection.traffic_meter import TrafficMeter
 from p2pfl_torrent.overlay.connection_path import Endpoint
 from p2pfl_torrent.overlay.host import Host, open_host
 from p2pfl_torrent.overlay.identity import Identity
@@ -40,7 +41,8 @@ HANDSHAKE_TIMEOUT = 10.0  # seconds for the rest of a test
 class _AutonatServer:
     """Dials a peer back, only at the IP address from which its request came."""
 
-    def __init__(self) -> None:
+    def __init__(self, traffic: TrafficMeter) -> None:
+        self._traffic = traffic
         self._rate = TokenBuckets(MAX_TESTS_PER_MINUTE / 60, MAX_TESTS_PER_MINUTE)
         self._running = 0
 
@@ -60,14 +62,14 @@ class _AutonatServer:
             if endpoint is not None and endpoint[0] == ip:
                 self._running += 1
                 try:
-                    result = await _dial_back(stream.remote, endpoint, request.nonce)
+                    result = await _dial_back(stream.remote, endpoint, request.nonce, self._traffic)
                 finally:
                     self._running -= 1
                 return pb.DialResponse(status=pb.OK, addr_idx=index, dial_status=result)
         return pb.DialResponse(status=pb.DIAL_REFUSED)
 
 
-async def _dial_back(peer: str, endpoint: Endpoint, nonce: int) -> int:
+async def _dial_back(peer: str, endpoint: Endpoint, nonce: int, traffic: TrafficMeter) -> int:
     """Deliver the nonce on a new connection, and return the dial status.
 
     The connection has an identity of its own, so that neither side uses it for anything else.
@@ -78,7 +80,7 @@ async def _dial_back(peer: str, endpoint: Endpoint, nonce: int) -> int:
     except (OSError, trio.TooSlowError):
         return pb.DIAL_ERROR
     status = pb.DIAL_ERROR
-    async with socket, open_host(Identity.ephemeral(), []) as dialler:
+    async with socket, open_host(Identity.ephemeral(), [], traffic=traffic) as dialler:
         with trio.move_on_after(HANDSHAKE_TIMEOUT), suppress(DialError, StreamBroken):
             await dialler.connect_over(socket, peer)
             status = pb.DIAL_BACK_ERROR
@@ -91,7 +93,7 @@ async def _dial_back(peer: str, endpoint: Endpoint, nonce: int) -> int:
 
 def serve_autonat(host: Host) -> None:
     """Answer requests for a test from now on, for the peers that the access policy allows."""
-    host.set_handler(DIAL_REQUEST, _AutonatServer().handle)
+    host.set_handler(DIAL_REQUEST, _AutonatServer(host.traffic).handle)
 
 
 class AutonatClient:

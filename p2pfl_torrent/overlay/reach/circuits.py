@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
 from typing import TYPE_CHECKING, cast
 
 import trio
@@ -15,6 +14,7 @@ from libp2p.relay.circuit_v2.pb import circuit_pb2 as pb
 from p2pfl_torrent.overlay.bounded_swarm import path_of
 from p2pfl_torrent.overlay.connection.dialing import DIAL_TIMEOUT, DialError, parse_circuit_address
 from p2pfl_torrent.overlay.connection.socket_bridge import COPY_BYTES
+from p2pfl_torrent.overlay.connection.traffic_meter import ByteCount
 from p2pfl_torrent.overlay.connection.yamux import YamuxConn
 from p2pfl_torrent.overlay.connection_path import ConnectionPath
 from p2pfl_torrent.overlay.host import Host
@@ -64,14 +64,6 @@ class RelayRefusedError(DialError):
     def __init__(self, status: int) -> None:
         super().__init__(f"the relay refuses: {_REFUSALS.get(status, f'status {status}')}")
         self.status = status
-
-
-@dataclass(slots=True)
-class RelayedBytes:
-    """Bytes received and sent through circuits, with their encryption and control messages."""
-
-    down: int = 0
-    up: int = 0
 
 
 async def request_from_relay(
@@ -134,7 +126,7 @@ class Circuits:
         self, host: Host, relays: Mapping[str, Sequence[str]], nursery: trio.Nursery
     ) -> None:
         self.introduce: Callable[[str], Awaitable[None]] | None = None
-        self.bytes = RelayedBytes()
+        self.bytes = ByteCount()
         self._host = host
         self._relays = relays
         self._nursery = nursery
@@ -297,7 +289,7 @@ def _listed(peer: str, peers: list[str]) -> Iterator[None]:
 class _CircuitStream(trio.abc.Stream):
     """The stream to a relay after the circuit was agreed, with trio's interface."""
 
-    def __init__(self, stream: Stream, counter: RelayedBytes) -> None:
+    def __init__(self, stream: Stream, counter: ByteCount) -> None:
         self._stream = stream
         self._counter = counter
         stream.fix_window(CIRCUIT_WINDOW)

@@ -116,7 +116,7 @@ class _Attempt:
         with suppress(OSError):
             async with (
                 await port.dial(relay_at) as tcp,
-                open_host(Identity.ephemeral(), []) as asker,
+                open_host(Identity.ephemeral(), [], traffic=self._host.traffic) as asker,
             ):
                 with suppress(DialError):
                     await asker.connect_over(tcp, self._relay)

@@ -122,7 +122,7 @@ class ReachabilityCheck:
             for address in known
             if address.startswith(("/ip4/", "/dns4/", "/dns/")) and not is_loopback(address)
         ]
-        async with open_host(Identity.ephemeral(), []) as asker:
+        async with open_host(Identity.ephemeral(), [], traffic=self._host.traffic) as asker:
             try:
                 await asker.connect(node, by_ipv4, IPV4_TIMEOUT)
             except DialError:

@@ -19,6 +19,8 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
 from p2pfl_torrent.drivers.edges import Edge
 from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver
+from p2pfl_torrent.overlay.connection.traffic_meter import TrafficMeter
+from p2pfl_torrent.peer.outputs.traffic import bytes_by_purpose
 
 # Reports are passed on, so they get no addresses, paths or credentials.
 REPORTED_SECTIONS = ("federate.", "topology.", "bittorrent.", "chunk.", "privacy.")
@@ -42,6 +44,7 @@ def take_statistics(
     topology: str,
     members: Sequence[PeerId],
     now: float,
+    traffic: TrafficMeter,
     relayed: tuple[int, int] = (0, 0),
     unreachable: Collection[PeerId] = (),
 ) -> PeerStatistics:
@@ -93,6 +96,8 @@ def take_statistics(
         bytes_announced=progress.bytes_announced,
         bytes_collected=collected,
         bytes_to_collect=collected + lacking,
+        traffic_down=bytes_by_purpose(traffic, all_edges, "down"),
+        traffic_up=bytes_by_purpose(traffic, all_edges, "up"),
     )
 
 
