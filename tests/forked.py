@@ -23,7 +23,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
-from testnet.processes.forkserver import PRELOADED, ForkExit
+from testnet.processes.fork_exit import ForkExit
+from testnet.processes.forkserver import PRELOADED
 from tests.seeded_keys import seed_for_program, seed_keys
 
 ROOT = Path(__file__).resolve().parent.parent

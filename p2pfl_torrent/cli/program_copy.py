@@ -10,6 +10,7 @@ import re
 import runpy
 import signal
 import sys
+import traceback
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -25,6 +26,9 @@ NOT_JOINED = (
     "{} ended without joining the swarm: the program must call `p2pfl_torrent.attach`, train in a "
     "`with p2pfl_torrent.join(...)` block, or use one of the callbacks."
 )
+
+_program_variables: list[object] = []
+"""Keeps them until Python exits. As garbage, an open file could be closed before its buffer."""
 
 
 class ProgramError(P2PFLError):
@@ -113,8 +117,9 @@ def run_program(command: Sequence[str]) -> None:
     sys.argv[:] = command
     sys.path[0] = str(Path(command[0]).resolve().parent)
     try:
-        runpy.run_path(command[0], run_name="__main__")
+        _program_variables.append(runpy.run_path(command[0], run_name="__main__"))
     except SystemExit as ending:
+        _program_variables.append(_global_variables(ending, command[0]))
         if ending.code:  # no warning at exit should follow the program's own last line
             sys.last_value = ending
         raise
@@ -124,6 +129,12 @@ def run_program(command: Sequence[str]) -> None:
             frames = frames.tb_next
         sys.excepthook(type(error), error.with_traceback(frames), frames)
         sys.exit(1)
+
+
+def _global_variables(ending: BaseException, program: str) -> object:
+    """Return the global variables of a program that has ended with this exception."""
+    frames = (frame for frame, _ in traceback.walk_tb(ending.__traceback__))
+    return next((frame.f_globals for frame in frames if frame.f_code.co_filename == program), None)
 
 
 if __name__ == "__main__":

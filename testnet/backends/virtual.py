@@ -25,10 +25,11 @@ from testnet.backends import BOOTSTRAP, ProcessSpec, ProcessStatus
 from testnet.clock import Clock
 from testnet.plans.description import START_TIMEOUT
 from testnet.plans.plan import Limits, LinkShape, PeerPlan, Plan
-from testnet.processes import forkserver, process_tags
+from testnet.processes import fork_exit, forkserver, process_tags
 from testnet.runs.run_directory import RunDir
 from testnet.runs.simulation_summary import SimulationSummary
 from testnet.testnet_errors import BackendError
+from testnet.virtual import stack_dump
 from testnet.virtual.conductor import Conductor, NodeHangs, Seat
 from testnet.virtual.links import MIN_DELAY
 from testnet.virtual.messages import NodeRequest, SetClockOffset, SetCores, Terminate
@@ -78,6 +79,7 @@ class VirtualBackend:
         self.clock: Clock = VirtualClock(self._conductor, self)
         self._server: ServerProcess | None = None
         self._pids: dict[str, int] = {}
+        self._logs: dict[str, Path] = {}
         self._starts = Counter[str]()
         self._limits: dict[str, Limits] = {}
         nodes = [BOOTSTRAP, *(peer.name for peer in plan.peers)]
@@ -98,6 +100,7 @@ class VirtualBackend:
         mark_virtual_state(self._run.state(node))
         peer = self._peer(node)
         self._starts[node] += 1
+        self._logs[node] = process.log
         self._limits[node] = peer.limits
         self._pids[node], end = self._running_server().start_node(self._request(peer, process))
         end.settimeout(self.patience)
@@ -116,12 +119,19 @@ class VirtualBackend:
         try:
             self._conductor.run_until(self._conductor.now + seconds)
         except NodeHangs as error:
-            raise NodeHangs(
-                error.node,
-                f"{error.node} has run for {duration(self.patience)} of real time without a step "
-                f"of an optimizer or a call of its peer: see `python -m testnet logs "
-                f"{self.plan.run} {error.node}`. If it does not hang, raise --start-timeout.",
-            ) from None
+            raise NodeHangs(error.node, self._end_hanging(error.node)) from None
+
+    def _end_hanging(self, node: str) -> str:
+        """End a node that hangs, and return the message for the user."""
+        end = self._seat(node).channel.socket
+        sentences = (
+            f"{node} has run for {duration(self.patience)} of real time without a step of an "
+            f"optimizer or a call of its peer: see `python -m testnet logs "
+            f"{self.plan.run} {node}`.",
+            stack_dump.end_and_locate(self._pids[node], end, self._logs[node]),
+            "If it does not hang, raise --start-timeout.",
+        )
+        return " ".join(filter(None, sentences))
 
     def stop(self, nodes: Sequence[str], grace: float) -> None:
         """See ``Backend``. After an interruption the clock cannot go on, so they are killed."""
@@ -248,6 +258,7 @@ class VirtualBackend:
             cores=peer.limits.cpus or 1.0,
             step_time=peer.step_time or 0.0,
             round_time=peer.round_time or 0.0,
+            real_clock=list(self.plan.real_clock),
         )
 
     def _running_server(self) -> ServerProcess:
@@ -263,7 +274,7 @@ class VirtualBackend:
     def _collect(self, node: str) -> None:
         """End a node's process, and note its exit code."""
         code = self._running_server().end_node(self._pids.pop(node))
-        signalled = forkserver.SIGNALLED
+        signalled = fork_exit.SIGNALLED
         self._set_status(
             node, ProcessStatus("exited", signalled - code if code > signalled else code)
         )

@@ -258,7 +258,7 @@ def _fingerprint(fleet: Fleet, origin: str = "") -> str:
     defining = replace(fleet, start_timeout=0.0, tolerance=0.0)  # these do not change a result
     if fleet.backend == VIRTUAL:
         of_devices = [(each.step_time, each.round_time) for each in fleet.profiles.values()]
-        origin += repr([(fleet.step_time, fleet.round_time), *of_devices])
+        origin += repr([(fleet.step_time, fleet.round_time), *of_devices, *fleet.real_clock])
     return hashlib.sha256(f"{defining!r}{origin}".encode() + program).hexdigest()[:8]
 
 

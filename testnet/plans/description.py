@@ -24,11 +24,12 @@ from testnet.programs import peer_files
 from testnet.programs.own_methods import check_own_methods, own_methods
 from testnet.programs.workload import SET_BY_TESTNET, Workload, checked_keys
 from testnet.testnet_errors import DescriptionError
+from testnet.virtual.node.callers import PEER_PACKAGES, is_within
 
 KEYS = (
     "name", "seed", "backend", "peers", "devices", "profiles", "topology", "connections", "rounds",
     "deadline", "network_simulation", "tolerance", "congestion", "swarm", "task", "faults",
-    "packages", "start_timeout", "step_time", "round_time",
+    "packages", "start_timeout", "step_time", "round_time", "real_clock",
 )  # fmt: skip
 BACKENDS = ("netns", "docker", "process", "ray", VIRTUAL)
 TOPOLOGIES = ("mesh", "star", "ring", "tree", "full", "groups", "custom")
@@ -97,6 +98,7 @@ class Fleet:
         step_time: in a virtual fleet, the seconds of an optimizer's step on one core.
         round_time: likewise of a round's other training. Both are left out of ``repr``, by which
             sweeps on the other back ends find their finished runs.
+        real_clock: further modules that get the real clock in a virtual fleet; not in ``repr``.
     """
 
     name: str
@@ -120,6 +122,7 @@ class Fleet:
     workload: Workload
     step_time: float = field(default=STEP_TIME, repr=False)
     round_time: float = field(default=0.0, repr=False)
+    real_clock: tuple[str, ...] = field(default=(), repr=False)
 
     @property
     def known_rounds(self) -> int | None:
@@ -198,6 +201,7 @@ def from_mapping(
         workload=workload or Workload(),
         step_time=table.quantity("step_time", quantities.TIME, 0.0, MOST_WORK, STEP_TIME),
         round_time=table.quantity("round_time", quantities.TIME, 0.0, MOST_WORK, 0.0),
+        real_clock=_real_clock(table),
     )
     try:
         fleet = _with_written_keys(fleet, table.data.keys(), given.keys())
@@ -207,6 +211,24 @@ def from_mapping(
         is_own = re.split(r"\W", rest)[0] in fleet.swarm.get(section, {})
         raise DescriptionError(f"swarm.{error}" if is_own else str(error)) from error
     return fleet
+
+
+def _real_clock(table: FleetTable) -> tuple[str, ...]:
+    given = table.data.get("real_clock", [])
+    if isinstance(given, str):
+        given = given.replace(",", " ").split()
+    modules = given if isinstance(given, (list, tuple)) else [given]
+    for module in modules:
+        if not isinstance(module, str) or not all(map(str.isidentifier, module.split("."))):
+            raise DescriptionError(
+                f"real_clock has {quoted(module)}: give the names by which modules are imported, "
+                'such as "sklearn" or "lab.storage".'
+            )
+        if is_within(module, PEER_PACKAGES):
+            raise DescriptionError(
+                f"real_clock has {quoted(module)}, which the peer needs on virtual time: remove it."
+            )
+    return tuple(sorted(set(modules)))
 
 
 def checked_packages(packages: object) -> tuple[str, ...]:

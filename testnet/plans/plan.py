@@ -126,6 +126,7 @@ class Plan:
             "" for a plan without a run.
         not_enforced: sentences on what the fleet asks for and this machine cannot provide.
         packages: what the peers need besides this package, as arguments for pip.
+        real_clock: as in ``Fleet``; empty unless time is simulated.
     """
 
     run: str
@@ -141,6 +142,7 @@ class Plan:
     home: str = ""
     not_enforced: tuple[str, ...] = ()
     packages: tuple[str, ...] = ()
+    real_clock: tuple[str, ...] = ()
 
     @property
     def key(self) -> str:

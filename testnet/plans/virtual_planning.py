@@ -47,6 +47,7 @@ def plan_virtual(fleet: Fleet, run: str, gpus: Mapping[int, GpuShare]) -> Plan:
         congestion="",
         not_enforced=tuple(_left_out(fleet, [fleet.profiles[name] for name, _ in fleet.devices])),
         packages=fleet.packages,
+        real_clock=fleet.real_clock,
     )
 
 

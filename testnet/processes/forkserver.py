@@ -13,14 +13,12 @@ other.
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import ctypes
 import gc
 import importlib
 import json
 import os
-import runpy
 import selectors
 import signal
 import socket
@@ -32,6 +30,7 @@ from typing import Any, NoReturn
 
 from p2pfl_torrent.cli.exit_with_parent import EXIT_WITH_PARENT_VARIABLE
 from testnet.backends import NODE_VARIABLE
+from testnet.processes.fork_exit import SIGNALLED, ForkExit
 
 SERVER_NODE = "forkserver/" + "." * 53
 """The server's own node name, as long as any other may be."""
@@ -41,7 +40,6 @@ READY = "ready"
 FORKED = "forked"
 """Content of an exit code's file, with the server's process id, until the process has ended."""
 
-SIGNALLED = 128  # added to the signal's number if a signal ended the process, as by shells
 ANSWER_SECONDS = 60.0
 PRELOADED = (
     "p2pfl_torrent.cli.commands.join_command",
@@ -300,41 +298,6 @@ def call_libc(name: str, *arguments: Any) -> None:
     if getattr(_libc(), name)(*arguments) != 0:
         code = ctypes.get_errno()
         raise OSError(code, f"{name}: {os.strerror(code)}")
-
-
-class ForkExit:
-    """Ends a fork after its exit handlers, without destroying its objects.
-
-    When Python exits, it destroys every object, and so writes to every memory page that a fork
-    shares. With a hundred forks this took 15 GB and minutes of the kernel's time.
-    """
-
-    def __init__(self) -> None:
-        self.code: int | None = None  # only in a fork; the server exits normally
-        atexit.register(self._clean_up)  # registered first, so called last
-
-    def run(self, module: str, arguments: Sequence[str]) -> None:
-        """Run the module that the fork was made for."""
-        self.code = 1  # for an unhandled exception, which Python prints
-        sys.argv = [module, *arguments]
-        try:
-            runpy.run_module(module, run_name="__main__", alter_sys=True)
-            self.code = 0
-        except SystemExit as ending:
-            # Any other code is a text, which Python prints before it exits with 1.
-            self.code = (ending.code or 0) if isinstance(ending.code, int | None) else 1
-            raise
-        except KeyboardInterrupt:
-            self.code = SIGNALLED + signal.SIGINT
-            raise
-
-    def _clean_up(self) -> None:
-        if self.code is None:
-            return
-        for stream in (sys.stdout, sys.stderr):
-            with contextlib.suppress(OSError, ValueError):  # the disk with the log is full
-                stream.flush()
-        os._exit(self.code & 0xFF)
 
 
 def main() -> int:

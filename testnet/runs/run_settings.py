@@ -31,6 +31,7 @@ def describe_settings(fleet: Fleet, plan: Plan) -> dict[str, str]:
     if plan.is_virtual:
         found["step_time"] = units.time(fleet.step_time)
         found["round_time"] = units.time(fleet.round_time)
+        found["real_clock"] = ", ".join(fleet.real_clock)
     if workload.program:
         found["program"] = shlex.join([Path(workload.program).name, *workload.arguments])
         found["program hash"] = hashlib.sha256(program_source(workload.program)).hexdigest()[:6]

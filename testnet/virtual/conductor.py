@@ -14,10 +14,22 @@ import socket
 import struct
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import cast
 
 from testnet.testnet_errors import TestnetError
 from testnet.virtual.links import Host
-from testnet.virtual.messages import Channel, Credit, Data, Report, RoundWork, ToNode, Turn
+from testnet.virtual.messages import (
+    Channel,
+    Credit,
+    Data,
+    FileId,
+    Pause,
+    Report,
+    Resume,
+    RoundWork,
+    ToNode,
+    Turn,
+)
 from testnet.virtual.network import Network
 
 SEGMENT_RECORD = struct.Struct("!dqq")
@@ -58,17 +70,41 @@ class Seat:
     Attributes:
         due: the time of its next turn.
         blocked: its connections that wait for credit.
+        locks: the files that its program has locked.
     """
 
     host: Host
 
-    def __init__(self, channel: Channel[Report], now: float) -> None:
+    def __init__(self, channel: Channel[Report | Pause], now: float) -> None:
         self.channel = channel
         self.due = now
         self.inbox: list[ToNode] = []
         self.blocked: list[int] = []
+        self.locks: list[FileId] = []
         self.is_frozen = False
         self.has_ended = False
+
+    def send(self, message: Turn | Resume) -> None:
+        """Let the node run; NodeHangs if it does not read the message in time."""
+        try:
+            self.channel.send(message)
+        except TimeoutError:
+            raise NodeHangs(self.host.name) from None
+        except OSError:
+            pass  # it has crashed, which the missing report will show
+
+    def receive(self) -> Report | Pause:
+        """Wait until the node stops running; NodeHangs if it does not in time."""
+        try:
+            answer = self.channel.receive()
+            if isinstance(answer, Report) and answer.is_last:
+                self.channel.socket.recv(1)  # returns when the process has its exit code
+        except TimeoutError:
+            raise NodeHangs(self.host.name) from None
+        except OSError:
+            answer = Report(self.due, [], [], [], is_last=True)
+        self.locks = answer.locks
+        return answer
 
 
 class Conductor:
@@ -96,7 +132,7 @@ class Conductor:
 
     def add(self, name: str, address: str, end: socket.socket) -> Seat:
         """Add a process that starts now, and waits for its first turn at the other end."""
-        seat = Seat(Channel(end, Report), self.now)
+        seat = Seat(Channel(end, Report | Pause), self.now)
         seat.host = Host(name, address, lambda message: self.post(seat, message))
         self.network.add(seat.host)
         self.seats[name] = seat
@@ -107,6 +143,7 @@ class Conductor:
         """Forget a process that has ended at a time, and close its connections."""
         seat.has_ended = True
         seat.inbox.clear()
+        seat.locks.clear()
         seat.channel.socket.close()
         self._list_running()
         self.network.agenda.call_at(when + seat.host.delay, self.network.remove, seat.host)
@@ -142,8 +179,8 @@ class Conductor:
         while turns := self._next_turns(until):
             for seat, horizon in turns:
                 self._give_turn(seat, horizon)
-            for seat, _ in turns:
-                self._take_report(seat)
+            for seat, report in self._await_reports([seat for seat, _ in turns]).items():
+                self._take_report(seat, report)
         self.now = until
         self.is_in_step = True
 
@@ -176,23 +213,26 @@ class Conductor:
         return turns
 
     def _give_turn(self, seat: Seat, horizon: float) -> None:
-        try:
-            seat.channel.send(Turn(seat.due, horizon, seat.inbox))
-        except TimeoutError:
-            raise NodeHangs(seat.host.name) from None
-        except OSError:
-            pass  # it has crashed, which the missing report will show
+        seat.send(Turn(seat.due, horizon, seat.inbox))
         seat.inbox = []
 
-    def _take_report(self, seat: Seat) -> None:
-        try:
-            report = seat.channel.receive()
-            if report.is_last:
-                seat.channel.socket.recv(1)  # returns when the process has its exit code
-        except TimeoutError:
-            raise NodeHangs(seat.host.name) from None
-        except OSError:
-            report = Report(seat.due, [], [], is_last=True)
+    def _await_reports(self, seats: list[Seat]) -> dict[Seat, Report]:
+        """Return the reports of these nodes in their order, and resume those that pause.
+
+        Nodes that want to run alone come first, so that the rest of all turns runs side by side.
+        """
+        answers = {seat: seat.receive() for seat in seats}
+        while paused := {seat: each for seat, each in answers.items() if isinstance(each, Pause)}:
+            alone = [seat for seat, pause in paused.items() if pause.is_alone]
+            resumed = alone[:1] or list(paused)
+            for seat in resumed:
+                others = (other for other in self.seats.values() if other is not seat)
+                seat.send(Resume([file for other in others for file in other.locks]))
+            for seat in resumed:
+                answers[seat] = seat.receive()
+        return cast("dict[Seat, Report]", answers)
+
+    def _take_report(self, seat: Seat, report: Report) -> None:
         host = seat.host
         for message in report.messages:
             if isinstance(message, RoundWork):

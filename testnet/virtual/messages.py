@@ -11,6 +11,7 @@ import msgspec
 from p2pfl_torrent.core.decoding import prepared
 
 Address = tuple[str, int]
+FileId = tuple[int, int]  # device and inode
 Received = TypeVar("Received")
 
 LENGTH = struct.Struct("!Q")
@@ -113,7 +114,7 @@ FromNode = Listen | Connect | Data | Close | RoundWork
 ToNode = Accepted | Opened | Failed | Data | Credit | SetCores | SetClockOffset | Terminate
 
 
-class Turn(msgspec.Struct, array_like=True):
+class Turn(msgspec.Struct, tag=True, array_like=True):
     """Lets a node run.
 
     Attributes:
@@ -126,19 +127,43 @@ class Turn(msgspec.Struct, array_like=True):
     messages: list[ToNode]
 
 
-class Report(msgspec.Struct, array_like=True):
+class Report(msgspec.Struct, tag=True, array_like=True):
     """Ends a node's turn.
 
     Attributes:
         due: the time at which it has something to do, unless a message arrives earlier.
         blocked: the connections that wait for credit.
+        locks: the files that its program has locked.
         is_last: whether the process exits now, at the time ``due``.
     """
 
     due: float
     messages: list[FromNode]
     blocked: list[int]
+    locks: list[FileId]
     is_last: bool = False
+
+
+class Pause(msgspec.Struct, tag=True, array_like=True):
+    """Interrupts a node's turn until ``Resume``. No virtual time passes.
+
+    Attributes:
+        is_alone: whether no other node may run when this one continues.
+        locks: as in ``Report``.
+    """
+
+    is_alone: bool
+    locks: list[FileId]
+
+
+class Resume(msgspec.Struct, tag=True, array_like=True):
+    """Lets a node continue its turn.
+
+    Attributes:
+        locks: the files that the programs of the other nodes have locked.
+    """
+
+    locks: list[FileId]
 
 
 class NodeRequest(msgspec.Struct):
@@ -153,6 +178,7 @@ class NodeRequest(msgspec.Struct):
         has_firewall: whether connections from outside are dropped or refused.
         delay: seconds of its link.
         step_time, round_time: seconds on one core.
+        real_clock: further modules that get the real clock.
     """
 
     module: str
@@ -169,6 +195,7 @@ class NodeRequest(msgspec.Struct):
     cores: float
     step_time: float
     round_time: float
+    real_clock: list[str]
 
 
 class Channel(Generic[Received]):

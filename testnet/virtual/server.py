@@ -105,7 +105,7 @@ def main() -> None:
     """Serve the launcher, and run a node's module in each fork."""
     calls = SystemCalls()
     calls.install()  # first, since the following modules may keep the functions of `time`
-    from testnet.processes.forkserver import ForkExit
+    from testnet.processes.fork_exit import ForkExit
     from testnet.programs import overlays
 
     ending = ForkExit()
@@ -119,7 +119,7 @@ def main() -> None:
     if module == overlays.MODULE:  # which would start a new Python after mounting
         folder, _, module, *arguments = arguments
         overlays.enter(folder)
-    become_node(request, end, calls)
+    become_node(request, end, calls, ending)
     ending.run(module, arguments)
 
 

@@ -12,7 +12,7 @@ import os
 import socket
 import sys
 from collections.abc import Callable
-from types import SimpleNamespace
+from types import FrameType, SimpleNamespace
 from typing import Any, NoReturn
 
 import trio
@@ -107,8 +107,13 @@ def adapt_training(sockets: Sockets, processor: Processor) -> None:
         peer_parts, "ProgramSensor", lambda: sensor(processor_seconds=processor.program_seconds)
     )
     _charge_rounds(peer_parts.PeerParts, processor)
+
+    def charge_outermost_step(*arguments: object) -> None:
+        if not _is_recursive(sys._getframe(1)):  # torch wraps every `step` in the same function
+            processor.charge_step()
+
     # Before the step, since `attach` may exchange right after it.
-    register_optimizer_step_pre_hook(lambda *_: processor.charge_step())
+    register_optimizer_step_pre_hook(charge_outermost_step)
     recipe_step = SGD.step
 
     def charged_recipe_step(optimizer: SGD) -> None:
@@ -116,6 +121,14 @@ def adapt_training(sockets: Sockets, processor: Processor) -> None:
         recipe_step(optimizer)
 
     replace(SGD, "step", charged_recipe_step)
+
+
+def _is_recursive(frame: FrameType) -> bool:
+    """Return whether a frame's function is also among its callers."""
+    caller = frame.f_back
+    while caller is not None and caller.f_code is not frame.f_code:
+        caller = caller.f_back
+    return caller is not None
 
 
 def _refusal(message: str) -> Callable[..., NoReturn]:

@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import NoReturn
 
-from testnet.virtual.messages import Channel, FromNode, Report, ToNode, Turn
+from testnet.virtual.messages import Channel, FileId, FromNode, Pause, Report, Resume, ToNode, Turn
 
 
 class Strand:
@@ -53,6 +53,7 @@ class Scheduler:
 
     Args:
         delay: seconds of the node's link.
+        held_locks: returns the files that the program has locked.
 
     Attributes:
         deliver: handles a message from the conductor at its time.
@@ -61,11 +62,15 @@ class Scheduler:
 
     deliver: Callable[[ToNode], None]
 
-    def __init__(self, channel: Channel[Turn], delay: float) -> None:
+    def __init__(
+        self, channel: Channel[Turn | Resume], delay: float, held_locks: Callable[[], list[FileId]]
+    ) -> None:
         self.now = 0.0
         self.blocked: set[int] = set()
         self._channel = channel
         self._delay = delay
+        self._held_locks = held_locks
+        self._locks_of_others: list[FileId] | None = None  # known while this node runs alone
         self._horizon = -math.inf
         self._awaits_turn = True
         self._inbox: list[tuple[float, int, ToNode]] = []
@@ -142,9 +147,33 @@ class Scheduler:
         while self.now < deadline:
             self.wait(strand, deadline)
 
+    def run_alone(self) -> list[FileId]:
+        """Keep the other nodes from running during this turn; return the files that they lock."""
+        if self._locks_of_others is None:
+            self._locks_of_others = self._pause(is_alone=True)
+        return self._locks_of_others
+
+    def run_with_others(self) -> None:
+        """End ``run_alone`` before the end of the turn."""
+        if self._locks_of_others is not None:
+            self._locks_of_others = None
+            self._pause(is_alone=False)
+
     def finish(self) -> None:
         """Send the last report, since the process exits."""
-        self._channel.send(Report(self.now, self._outbox, [], is_last=True))
+        self._channel.send(Report(self.now, self._outbox, [], [], is_last=True))
+
+    def _pause(self, *, is_alone: bool) -> list[FileId]:
+        try:
+            self._channel.send(Pause(is_alone, self._held_locks()))
+            answer = self._channel.receive()
+        except ConnectionError:
+            _end_process_group()
+        except BaseException:  # from a signal's handler; the answer must not be taken for a turn
+            self._channel.receive()
+            raise
+        assert isinstance(answer, Resume)
+        return answer.locks
 
     def _next_strand(self) -> Strand:
         """Advance the clock until a strand can run, and return it."""
@@ -174,11 +203,14 @@ class Scheduler:
         try:
             if not self._awaits_turn:
                 self._awaits_turn = True
-                self._channel.send(Report(due, self._outbox, list(self.blocked)))
+                self._locks_of_others = None
+                report = Report(due, self._outbox, list(self.blocked), self._held_locks())
+                self._channel.send(report)
                 self._outbox = []
             turn = self._channel.receive()
         except ConnectionError:
             _end_process_group()
+        assert isinstance(turn, Turn)
         self._awaits_turn = False
         self.now = max(self.now, turn.start)
         self._horizon = turn.horizon

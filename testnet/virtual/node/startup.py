@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-import atexit
 import os
-import random
 import signal
 import socket
 import sys
 
+from testnet.processes.fork_exit import ForkExit
+from testnet.virtual import stack_dump
 from testnet.virtual.messages import (
     Channel,
     NodeRequest,
+    Resume,
     SetClockOffset,
     SetCores,
     Terminate,
@@ -25,9 +26,11 @@ from testnet.virtual.node.sockets import Sockets
 from testnet.virtual.node.system_calls import SystemCalls
 
 
-def become_node(request: NodeRequest, end: socket.socket, calls: SystemCalls) -> None:
+def become_node(
+    request: NodeRequest, end: socket.socket, calls: SystemCalls, ending: ForkExit
+) -> None:
     """Put this process on virtual time, and wait for its first turn."""
-    scheduler = Scheduler(Channel(end, Turn), request.delay)
+    scheduler = Scheduler(Channel(end, Turn | Resume), request.delay, calls.locks.held)
     processor = Processor(scheduler, request.cores, request.step_time, request.round_time)
     sockets = Sockets(scheduler, processor, request.address, request.process)
 
@@ -52,22 +55,13 @@ def become_node(request: NodeRequest, end: socket.socket, calls: SystemCalls) ->
             scheduler.finish()
 
     scheduler.deliver = deliver
-    calls.seed = request.seed
+    calls.configure(request.seed, request.real_clock)
     peer_adapter.adapt_network(sockets, request.seed, has_firewall=request.has_firewall)
     if request.is_member:
         peer_adapter.adapt_training(sockets, processor)
-    _seed_program(request.seed)
-    os.register_at_fork(after_in_child=return_to_real_time)
-    atexit.register(finish)  # before the program's handlers, and so called after them
-    scheduler.sleep(scheduler.main, 0.0)
-
-
-def _seed_program(seed: str) -> None:
-    """Seed the generators that a program may use without seeding them."""
-    random.seed(f"{seed} program")
-    number = random.getrandbits(32)
-    if (numpy := sys.modules.get("numpy")) is not None:
-        numpy.random.seed(number)
     if (torch := sys.modules.get("torch")) is not None:
-        torch.manual_seed(number)
         torch.set_num_threads(int(os.environ["OMP_NUM_THREADS"]))
+    stack_dump.enable()
+    os.register_at_fork(after_in_child=return_to_real_time)
+    ending.before_exit = finish
+    scheduler.sleep(scheduler.main, 0.0)

@@ -100,11 +100,11 @@ def test_the_exit_code_of_a_fork_is_written_down(backend: ProcessBackend) -> Non
 ENDS = """\
 import atexit, sys, threading
 
-class Shared:
+class Own:
     def __del__(self):
         print("taken to pieces", flush=True)
 
-kept = Shared()
+kept = Own()
 atexit.register(print, "asked at the end")
 threading.Thread(target=lambda: print("a thread", threading.main_thread().join())).start()
 print("powers", flush=True)
@@ -123,7 +123,7 @@ print("powers", flush=True)
         ("raise KeyboardInterrupt", -signal.SIGINT),
     ],
 )
-def test_a_fork_calls_exit_handlers_but_destroys_no_objects(
+def test_a_fork_calls_exit_handlers_and_then_its_programs_finalizers(
     backend: ProcessBackend, end: str, code: int
 ) -> None:
     (backend.run_dir / "waits.py").write_text(ENDS.format(end=end))
@@ -131,8 +131,7 @@ def test_a_fork_calls_exit_handlers_but_destroys_no_objects(
     eventually(lambda: backend.status()["peer-1"].state == "exited", "it ends")
     assert backend.status()["peer-1"] == ProcessStatus("exited", code)
     said = (backend.run_dir / "peers" / "peer-1" / "log").read_text()
-    assert said.index("a thread") < said.index("asked at the end")
-    assert "taken to pieces" not in said
+    assert said.index("a thread") < said.index("asked at the end") < said.index("taken to pieces")
     assert ("a bug" in said) == ("a bug" in end)
     assert ("no room" in said) == ("no room" in end)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import signal
 import subprocess
 import sys
@@ -221,7 +222,9 @@ def test_a_program_that_fails_leaves_no_process(ending, message, capsys):
 def test_a_program_that_hangs_is_named_and_leaves_no_process(capsys):
     Path("mine.py").write_text("import threading\nthreading.Event().wait()\n")
     assert main(["up", "two.toml", "mine.py", "--start-timeout=10"]) == 1
-    assert "of real time without a step of an optimizer" in capsys.readouterr().err
+    message = capsys.readouterr().err
+    assert "of real time without a step of an optimizer" in message
+    assert re.search(r"It was in wait \(.*threading.py.*called from .*mine.py, line 2\)", message)
     assert not process_tags.find_processes(run_directory.find("two").key)
 
 
