@@ -151,9 +151,9 @@ def named_cluster() -> Iterator[tuple[ClusterMachine, ...]]:
     if not (address := _named_address()):
         yield ()
         return
-    require()
     if re.fullmatch(r"[\w.-]+:\d+", address) and not is_reachable(RayCluster(address, False)):
         raise BackendError(f"The Ray cluster at {address} does not answer.")
+    require()
     _connect_to(address)
     try:
         yield live_machines()
