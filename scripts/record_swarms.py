@@ -4,8 +4,8 @@ python scripts/record_swarms.py FOLDER          # writes plain.tar.xz, invited.t
 python scripts/record_swarms.py FOLDER plain    # writes this one only
 
 Each archive contains ``swarm.yaml``, the configuration that all peers share, and for each peer
-``1/state``, ``1/run`` and, in a closed swarm, ``1/invitation``; ``fleet.tar.xz`` contains the run
-directory of a testnet's fleet. The script uses public names only: to record what an earlier version
+``1/state``, ``1/run`` and, in a closed swarm, ``1/invitation``; the archives of ``FLEETS`` contain
+run directories of the testnet. The script uses public names only: to record what an earlier version
 writes, run it with that version in ``PYTHONPATH``.
 """
 
@@ -53,6 +53,16 @@ Sections = Mapping[str, Mapping[str, Any]]
 BeforeExchange = Callable[[AsyncPeer, int], Awaitable[None]]
 """Called after the first peer has trained a round, with the peer and the round."""
 
+
+def merged(*layers: Sections) -> dict[str, dict[str, Any]]:
+    """Merge configuration sections; later keys replace earlier ones."""
+    result: dict[str, dict[str, Any]] = {}
+    for layer in layers:
+        for name, keys in layer.items():
+            result.setdefault(name, {}).update(keys)
+    return result
+
+
 COMMON: Sections = {
     "federate": {"client_num": 2, "total_round_num": TOTAL_ROUNDS, "join_timeout": PATIENCE},
     "bittorrent": {"timeout": PATIENCE},
@@ -83,6 +93,9 @@ CUT_MESH: Sections = {
     "chunk": {"progressive_share": 0.25},
 }
 """Recorded as ``cut-mesh``: the first peer misses updates in round 2, and rebases in round 3."""
+
+LARGE: Sections = {"swarm": {"name": "large"}, "chunk": {"block_size": 65_536}}
+"""A swarm of this name has a model of 150 kB, whose cut depends on the mode and the members."""
 
 SWARMS: Mapping[str, Sections] = {
     "plain": {"federate": {"client_num": 3}},
@@ -121,6 +134,10 @@ SWARMS: Mapping[str, Sections] = {
     "killed-swarm-layers": {"chunk": {"compression": "progressive", **LAYERS["chunk"]}},
     "mesh-layers": MESH,
     "killed-mesh-layers": MESH,
+    "large-reduce": merged(LAYERS, LARGE),
+    "killed-large-reduce": merged(LAYERS, LARGE),
+    "large-mesh": merged(MESH, LARGE),
+    "killed-large-mesh": merged(MESH, LARGE),
     "corrected": CORRECTED,
     "killed-corrected": CORRECTED,
     "secure-corrected": {
@@ -149,26 +166,32 @@ action = "kill"
 peers = "peer-3"
 round = 3
 """
+VIRTUAL_FLEET = """\
+name = "fleet"
+backend = "virtual"
+rounds = 2
+devices = {edge_server = 1, raspberry_pi = 1}
+"""
+SWEEP = ("sweep", "--seeds=1", "--vary=chunk.compression=none,int8")
+FLEETS = {
+    "fleet": (FLEET, ("up",)),
+    "virtual-fleet": (VIRTUAL_FLEET, ("up",)),
+    "sweep": (VIRTUAL_FLEET, SWEEP),
+}
+"""The text of ``fleet.toml`` and the testnet's arguments, by the name of the archive."""
 
 
-def merged(*layers: Sections) -> dict[str, dict[str, Any]]:
-    """Merge configuration sections; later keys replace earlier ones."""
-    result: dict[str, dict[str, Any]] = {}
-    for layer in layers:
-        for name, keys in layer.items():
-            result.setdefault(name, {}).update(keys)
-    return result
-
-
-def small_model(*, has_buffers: bool) -> nn.Sequential:
-    """Return a model of four chunks whose equal weights compress very well.
+def small_model(*, has_buffers: bool, is_large: bool = False) -> nn.Sequential:
+    """Return a model whose equal weights compress very well.
 
     Args:
         has_buffers: whether to add a layer with buffers, which are not trained.
+        is_large: whether the model has 150 kB. Otherwise it has 32 kB, in four chunks.
     """
-    layer = nn.Linear(128, 64, bias=False)
+    width = 296 if is_large else 64
+    layer = nn.Linear(128, width, bias=False)
     nn.init.zeros_(layer.weight)
-    return nn.Sequential(layer, nn.BatchNorm1d(64)) if has_buffers else nn.Sequential(layer)
+    return nn.Sequential(layer, nn.BatchNorm1d(width)) if has_buffers else nn.Sequential(layer)
 
 
 def train(model: nn.Sequential, optimizer: torch.optim.Optimizer, step: int) -> None:
@@ -210,7 +233,8 @@ async def run_swarm(
         config = PeerConfig.from_mapping(merged(shared, own))
         is_plain = (config.chunk.compression, config.federate.aggregator) == ("none", "fedavg")
         is_corrected = config.chunk.norm_policy == "auto"
-        model = small_model(has_buffers=is_corrected or not is_plain)
+        is_large = config.swarm.name == LARGE["swarm"]["name"]
+        model = small_model(has_buffers=is_corrected or not is_plain, is_large=is_large)
         optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
         options: dict[str, Any] = {"optimizer": optimizer} if is_corrected else {}
         if config.federate.aggregator == "scaffold":
@@ -241,11 +265,11 @@ async def run_swarm(
 
 
 def record(name: str, archive: Path) -> None:
-    """Run the fleet, or a swarm for some rounds, and pack its directories."""
+    """Run a fleet, or a swarm for some rounds, and pack its directories."""
     with tempfile.TemporaryDirectory() as temporary:
         folder = Path(temporary)
-        if name == "fleet":
-            run_fleet(folder)
+        if name in FLEETS:
+            run_fleet(name, folder)
         elif name == "cut-mesh":
             run_with_slow_link(folder)
         else:
@@ -260,14 +284,15 @@ def pack(folder: Path, archive: Path) -> None:
             packed.add(path, path.name, filter=_without_owner)
 
 
-def run_fleet(folder: Path) -> None:
-    """Run a small fleet to its end, and delete its peers' state directories, which are large."""
-    description = folder / "fleet.toml"
-    description.write_text(FLEET, encoding="utf-8")
-    line = [sys.executable, "-m", "testnet", "up", str(description), "--plain"]
-    subprocess.run(line, check=True, env={**os.environ, "P2PFL_TESTNET_RUNS": str(folder)})
-    description.unlink()
-    for state in folder.glob("fleet/**/state"):
+def run_fleet(name: str, folder: Path) -> None:
+    """Run one of ``FLEETS``, and delete its peers' state directories, which are large."""
+    description, arguments = FLEETS[name]
+    (folder / "fleet.toml").write_text(description, encoding="utf-8")
+    line = [sys.executable, "-m", "testnet", *arguments, str(folder / "fleet.toml"), "--plain"]
+    variables = {**os.environ, "P2PFL_TESTNET_RUNS": str(folder)}
+    # The names of a sweep's runs depend on the working directory, so use one that tests have too.
+    subprocess.run(line, check=True, cwd="/", env=variables)
+    for state in folder.glob("*/**/state"):
         shutil.rmtree(state)
 
 
@@ -374,7 +399,7 @@ def main(arguments: list[str]) -> None:
     """Record the named swarms, by default all."""
     folder = Path(arguments[0])
     folder.mkdir(parents=True, exist_ok=True)
-    for name in arguments[1:] or (*SWARMS, "cut-mesh", "fleet"):
+    for name in arguments[1:] or (*SWARMS, "cut-mesh", *FLEETS):
         record(name, folder / f"{name}.tar.xz")
 
 
