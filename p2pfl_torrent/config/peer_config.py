@@ -42,6 +42,7 @@ from p2pfl_torrent.core.genesis import EVEN_CUT, RoundTerms, Terms
 from p2pfl_torrent.core.membership.credentials import AdmissionTerms, merkle_root
 from p2pfl_torrent.core.membership.overlay_topology import (
     first_disconnected_round,
+    first_misordered_nodes,
     hash_first_graphs,
 )
 from p2pfl_torrent.core.membership.registered_topologies import is_registered
@@ -461,14 +462,21 @@ def config_warnings(config: PeerConfig) -> Iterator[str]:
 
 def _graph_warnings(config: PeerConfig) -> Iterator[str]:
     federate = config.federate
+    terms = config.topology_terms()
     round = first_disconnected_round(
-        config.topology_terms(), config.swarm.seed, federate.client_num, federate.total_round_num
+        terms, config.swarm.seed, federate.client_num, federate.total_round_num
     )
     if round:
         yield (
             f"The graph of topology {config.topology.type!r} is not connected in round {round} "
             f"with {federate.client_num} members (federate.client_num), so the peers add links "
             "between its parts. To decide on all links yourself, return connected graphs."
+        )
+    if nodes := first_misordered_nodes(terms, config.swarm.seed, federate.client_num):
+        yield (
+            f"The nodes of topology {config.topology.type!r} are text, so {nodes[0]!r} comes "
+            f"before {nodes[1]!r} among the members. To order them by number in a new swarm, make "
+            "them integers, for example with nodetype=int in networkx.read_edgelist."
         )
 
 

@@ -27,6 +27,7 @@ from p2pfl_torrent.core.membership.registered_topologies import (
     draw_graph,
     hash_graphs,
     is_registered,
+    misordered_nodes,
 )
 from p2pfl_torrent.core.peers import PeerId
 
@@ -116,7 +117,7 @@ def topology_of_round(
     if not is_registered(terms.type):
         return terms
     first_round = 1 + (max(0, round - 1) // terms.redraw * terms.redraw if terms.redraw else 0)
-    graph_seed = overlay_seed(seed, terms, round) % 2**32  # NumPy's RandomState takes no more
+    graph_seed = _graph_seed(seed, terms, round)
 
     def drawn_for(members: int) -> TopologyTerms:
         graph = draw_graph(terms.type, members, first_round, graph_seed)
@@ -162,6 +163,20 @@ def first_disconnected_round(terms: TopologyTerms, seed: int, client_num: int, r
         if len(graph.components()) > 1:
             return round
     return 0
+
+
+def first_misordered_nodes(
+    terms: TopologyTerms, seed: int, client_num: int
+) -> tuple[str, str] | None:
+    """Return ``misordered_nodes`` of a registered topology's first graph; None for other ones."""
+    if not is_registered(terms.type):
+        return None
+    members = len(topology_of_round(terms, seed, 1, client_num).custom_graph)
+    return misordered_nodes(terms.type, members, 1, _graph_seed(seed, terms, 1))
+
+
+def _graph_seed(seed: int, terms: TopologyTerms, round: int) -> int:
+    return overlay_seed(seed, terms, round) % 2**32  # NumPy's RandomState takes no more
 
 
 def _first_draws(terms: TopologyTerms) -> range:

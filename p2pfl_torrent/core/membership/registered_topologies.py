@@ -7,6 +7,8 @@ functions differ do not form one swarm.
 from __future__ import annotations
 
 import hashlib
+import itertools
+import re
 from collections.abc import Callable, Iterable
 from functools import lru_cache
 from typing import Any, Protocol, runtime_checkable
@@ -89,6 +91,22 @@ def draw_graph(name: str, members: int, round: int, seed: int) -> NumberedGraph:
         raise ConfigError(
             f"The function of topology {name!r}, for {members} members in round {round}, {error}."
         ) from error.__cause__
+
+
+def misordered_nodes(name: str, members: int, round: int, seed: int) -> tuple[str, str] | None:
+    """Return two nodes that are text and sort against their numbers, such as "10" and "2".
+
+    Returns None if there are none. ``draw_graph`` must have accepted these arguments.
+    """
+    nodes = _functions[name](members, round, seed).nodes
+    for first, second in itertools.pairwise(sorted(n for n in nodes if isinstance(n, str))):
+        if _natural_order(first) > _natural_order(second):
+            return first, second
+    return None
+
+
+def _natural_order(text: str) -> list[str | int]:
+    return [int(part) if part.isdecimal() else part for part in re.split(r"(\d+)", text)]
 
 
 def hash_graphs(graphs: Iterable[NumberedGraph]) -> str:

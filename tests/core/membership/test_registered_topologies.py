@@ -6,8 +6,10 @@ import networkx as nx
 import pytest
 
 from p2pfl_torrent import ConfigError, PeerConfig, register_topology
+from p2pfl_torrent.config import config_warnings
 from p2pfl_torrent.config.term_differences import explain_differences
 from p2pfl_torrent.core.membership.overlay_topology import round_overlay
+from p2pfl_torrent.core.membership.registered_topologies import draw_graph
 from tests.test_config import SPEC
 
 pytestmark = pytest.mark.usefixtures("no_topologies")
@@ -130,3 +132,13 @@ def test_settings_that_do_not_fit_are_refused(values, sentence):
 def test_a_taken_name_or_a_graph_cannot_be_registered(name, function):
     with pytest.raises(ConfigError):
         register_topology(name, function)
+
+
+@pytest.mark.parametrize(
+    ("node", "hub"), [(int, 2), ("{:02}".format, 2), (str, 5), ("site-{}".format, 5)]
+)
+def test_text_nodes_keep_their_order_with_a_warning_if_their_numbers_have_another(node, hub):
+    register_topology("file", lambda *_: nx.star_graph([node(k) for k in (2, 1, *range(3, 13))]))
+    config = PeerConfig.from_mapping({"topology.type": "file", "federate.client_num": 12})
+    assert dict(draw_graph("file", 12, 1, 0))[1] == (hub,)
+    assert any("nodetype=int" in warning for warning in config_warnings(config)) == (hub != 2)
