@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import numpy as np
+import pandas as pd
 import pytest
 import torch
 
@@ -10,11 +11,19 @@ from p2pfl_torrent import ConfigError, split_indices
 from p2pfl_torrent.learning.demo.partition import partition
 
 LABELS = np.arange(200) % 5
+TAGS = [[0] * count for count in LABELS]
 
 
 @pytest.mark.parametrize("scheme", ["iid", "dirichlet(0.3)", "label_skew(2)"])
 @pytest.mark.parametrize(
-    "labels", [torch.tensor(LABELS), LABELS.astype(float), ["abcde"[k] for k in LABELS]]
+    "labels",
+    [
+        torch.tensor(LABELS),
+        LABELS.astype(float),
+        ["abcde"[k] for k in LABELS],
+        LABELS[:, None],
+        pd.DataFrame({"name": LABELS.astype(str)}),
+    ],
 )
 def test_the_parts_are_the_recipes_and_have_each_sample_once(labels, scheme):
     parts = [split_indices(labels, part, 4, scheme, seed=3) for part in (1, 2, 3, 4)]
@@ -24,8 +33,17 @@ def test_the_parts_are_the_recipes_and_have_each_sample_once(labels, scheme):
     assert parts[0] != split_indices(labels, 1, 4, scheme, seed=4)
 
 
-def test_iid_takes_any_targets():
-    assert len(split_indices(np.full((200, 3), 0.5), 1, 4)) == 50
+@pytest.mark.parametrize("labels", [np.full((200, 3), 0.5), TAGS, ["a", None] * 100])
+def test_iid_takes_any_targets(labels):
+    assert split_indices(labels, 1, 4) == split_indices(LABELS, 1, 4)
+
+
+@pytest.mark.parametrize("container", [list, pd.Series])
+@pytest.mark.parametrize("gap", [None, np.nan, pd.NA])
+@pytest.mark.parametrize("label", ["a", True, 1])
+def test_other_schemes_name_gaps(label, gap, container):
+    with pytest.raises(ConfigError, match="no class for 100 of 300 samples, first at index 2"):
+        split_indices(container([label, label, gap] * 100), 1, 3, "dirichlet(0.3)")
 
 
 @pytest.mark.parametrize(
@@ -38,6 +56,9 @@ def test_iid_takes_any_targets():
         ((LABELS, 1, 40, "dirichlet(1)"), "fewer parts"),
         ((np.eye(5)[LABELS], 1, 4, "dirichlet(1)"), "one class for each sample"),
         ((LABELS / 3, 1, 4, "label_skew(2)"), "one class for each sample"),
+        ((TAGS, 1, 4, "label_skew(2)"), "one class for each sample"),
+        ((pd.Series(TAGS), 1, 4, "label_skew(2)"), "one class for each sample"),
+        ((pd.Series([1, "a"] * 99), 1, 4, "label_skew(2)"), "one class for each sample"),
         ((200, 1, 4), "one class for each sample"),
     ],
 )
