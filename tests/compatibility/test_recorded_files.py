@@ -11,6 +11,7 @@ import pytest
 from p2pfl_torrent import PeerConfig, PeerEvent
 from p2pfl_torrent.cli import main
 from p2pfl_torrent.runlog import read_events
+from scripts.record_swarms import SWEEP
 from testnet import entry as testnet
 from tests.compatibility.archives import each_recorded, unpack
 
@@ -73,6 +74,43 @@ def test_the_run_directory_of_a_fleet_is_read(
     report = json.loads(capsys.readouterr().out)
     assert Path(report["page"]).exists()
     assert len(report["plots"]) >= 10
+
+
+@pytest.mark.thorough
+@each_recorded("virtual-fleet.tar.xz")
+def test_the_run_directory_of_a_virtual_fleet_is_read(
+    path: Path,
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("P2PFL_TESTNET_RUNS", str(unpack(path, tmp_path)))
+    for program, arguments, expected in (
+        (main, ["watch", "fleet", "--plain"], "round 2 is over"),
+        (testnet.main, ["status", "fleet"], "peer-2"),
+        (testnet.main, ["logs", "fleet"], "all peers have finished"),
+    ):
+        assert program(arguments) == 0
+        assert expected in capsys.readouterr().out
+    assert main(["report", "fleet", "--json", "-"]) == 0
+    page = Path(json.loads(capsys.readouterr().out)["page"])
+    assert "simulated" in page.read_text(encoding="utf-8")
+
+
+@pytest.mark.thorough
+@each_recorded("sweep.tar.xz")
+def test_a_sweep_finds_its_finished_runs_and_compares_them(
+    path: Path,
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("P2PFL_TESTNET_RUNS", str(unpack(path, tmp_path)))
+    monkeypatch.chdir("/")  # as in the recording
+    assert main(["report", "fleet-sweep"]) == 0
+    assert "int8" in capsys.readouterr().out
+    assert testnet.main([*SWEEP, str(tmp_path / "fleet.toml")]) == 0
+    assert capsys.readouterr().out.count("has finished before") == 2
 
 
 @each_recorded("invited.tar.xz")
