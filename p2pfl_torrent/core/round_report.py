@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from p2pfl_torrent.core.peers import PeerId
 
@@ -246,6 +246,16 @@ class RoundReport:
     def underway(self) -> bool:
         """Whether the round is still being exchanged, so that its result is unknown."""
         return self.closed_by == UNDERWAY
+
+
+def with_scores_after(report: RoundReport, scores: Mapping[str, float]) -> RoundReport:
+    """Return a report with these scores of the model that its ``model_hash`` names."""
+    return replace(
+        report,
+        loss_after=scores.get("loss"),
+        accuracy_after=scores.get("accuracy"),
+        scores_after=scores,
+    )
 
 
 def report_without_merging(

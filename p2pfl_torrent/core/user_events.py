@@ -464,7 +464,8 @@ class RoundFinished:
     """The aggregate of a round was loaded into the model.
 
     Attributes:
-        report: what ``exchange`` returned.
+        report: what ``exchange`` returned. A peer that takes the others' final model when it
+            leaves reports its last round again, with the hash and the scores of that model.
     """
 
     report: RoundReport

@@ -152,10 +152,10 @@ def score(report: RoundReport, name: str) -> float | None:
     """Return a score such as ``auc_before`` or ``auc_after``, or a shared metric: ``auc_shared``.
 
     Without ``evaluate``, the metric "loss" is ``loss_before``. A solo round has no merge, so it
-    ends with the scores from before.
+    ends with the scores from before, unless its peer then took the others' model.
     """
     what, _, when = name.rpartition("_")
-    if when == "after" and report.solo and not report.scores(when):
+    if when == "after" and report.solo and not report.attested and not report.scores(when):
         when = "before"
     value = (report.shared_metrics if when == "shared" else report.scores(when)).get(what)
     if name == "loss_before" and value is None and report.loss_after is None:

@@ -163,6 +163,7 @@ class ExchangeSchedule(ABC):
             self._stored = self._link.load_plans()
         self._link.set_phase(TrainerPhase.RUNNING)
         self._link.set_advice(self._advice())
+        self._link.reports = self.reports
         self._result_warnings = self._link.result_warnings
         try:
             self.peer.schedule_link.use_optimizer(training.optimizer, trains=self._num_samples != 0)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import replace
 
 import trio
@@ -17,7 +17,13 @@ from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.round.round_runner import ExchangeResult
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.shared_metrics import with_metrics
-from p2pfl_torrent.core.user_events import Left, TrainingProgress, WaitingForMembers, WarningIssued
+from p2pfl_torrent.core.user_events import (
+    Left,
+    RoundFinished,
+    TrainingProgress,
+    WaitingForMembers,
+    WarningIssued,
+)
 from p2pfl_torrent.core.value_sums.exact import NamedArrays
 from p2pfl_torrent.core.value_sums.messages import Result
 from p2pfl_torrent.core.value_sums.origins import Origin
@@ -69,6 +75,7 @@ class ArrayPeer:
         start_note: says whose weights have replaced this peer's, if any have.
         losses: follows the losses that the program gives.
         holds_reports: whether a report without scores waits for those of a trainer's validation.
+        before_close: is awaited after the peer has left with an ``adopted`` model.
     """
 
     def __init__(
@@ -103,6 +110,7 @@ class ArrayPeer:
         self.start_note = ""
         self.losses = LossCheck(config)
         self.holds_reports = False
+        self.before_close: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
         self._held: RoundReport | None = None
 
     @property
@@ -201,6 +209,8 @@ class ArrayPeer:
         if self._member is not None:
             note_farewell(self.feed.advice.in_text(describe_farewell(self._member.life)))
             self._member.life.stop()
+        if self.adopted is not None:
+            self.feed.emit(RoundFinished(self.adopted))
         self.feed.emit(Left(reason))
 
     # --- called by the user's program --------------------------------------------------------
@@ -219,6 +229,11 @@ class ArrayPeer:
     def final_weights(self) -> FinalWeights | None:
         """The swarm's weights when this peer left; None before, or if nothing is exchanged."""
         return None if self._member is None else self._member.final_weights
+
+    @property
+    def adopted(self) -> RoundReport | None:
+        """The last round's new report, if this peer took the others' model when it left."""
+        return None if self._member is None else self._member.adopted
 
     def start_weights(self) -> dict[str, Array]:
         """Return the weights to train this round from, with control variates and own tensors."""

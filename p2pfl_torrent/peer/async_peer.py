@@ -84,6 +84,7 @@ class AsyncPeer:
         )
         self._model = self._parts.model
         self._inner = self._parts.inner
+        self._inner.before_close = partial(trio.to_thread.run_sync, self._parts.score_adopted)
         self._output = self._parts.output
         self._origins = CallOrigins()
         self._stack = AsyncExitStack()

@@ -127,6 +127,9 @@ class Peer:
         self._origins = CallOrigins()
         self._thread = threading.Thread(target=self._run, name="p2pfl-torrent", daemon=True)
         self._ready = _Flag()
+        self._has_left = _Flag()
+        self._is_scored = trio.Event()
+        self._inner.before_close = self._wait_for_scores
         self._ended = _Flag()
         self._is_ending = False
         self._calls: trio.Nursery | None = None
@@ -151,6 +154,12 @@ class Peer:
         finally:
             self._ready.set()
             self._ended.set()
+            self._has_left.set()
+
+    async def _wait_for_scores(self) -> None:
+        """Keep the logs open while the user's thread scores an adopted model."""
+        self._has_left.set()
+        await self._is_scored.wait()
 
     async def _main(self) -> None:
         self._token = trio.lowlevel.current_trio_token()
@@ -272,7 +281,10 @@ class Peer:
         try:
             # After an error leave at once; otherwise upload first what the neighbours still need.
             with self._output.shown(LEAVING if kind is None else ""):
-                self._end(self._stop.set if kind is None else self._scope.cancel)
+                if kind is None:
+                    self._finish()
+                else:
+                    self._end(self._scope.cancel)
         except BaseException:  # Ctrl-C during these uploads
             self._end(self._scope.cancel)
             raise
@@ -280,6 +292,7 @@ class Peer:
             raise self._stopped_error() from self._error
         if self._inner.final_weights is not None:
             self._model.end(self._inner.final_weights, has_failed=kind is not None)
+        self.schedule_link.correct_report(self._inner.adopted)
         self._issue_warnings()
 
     def stop(self) -> None:
@@ -296,8 +309,15 @@ class Peer:
     def _issue_warnings(self) -> None:
         self._inner.feed.warnings.issue()
 
-    def _end(self, stop: Callable[[], object]) -> None:
-        """Stop the network's thread, and wait until everything is closed."""
+    def _finish(self) -> None:
+        """Leave in order, and score the final model if it was taken from other members."""
+        self._request_end(self._stop.set)
+        _wait(self._has_left)
+        if not self._ended.is_set:
+            self._parts.score_adopted()
+        self._end(self._is_scored.set)
+
+    def _request_end(self, stop: Callable[[], object]) -> None:
         self._model.corrections.close()
         self._is_ending = True
         if self._token is not None:
@@ -305,6 +325,10 @@ class Peer:
                 self._token.run_sync_soon(stop)
             except trio.RunFinishedError:
                 pass
+
+    def _end(self, stop: Callable[[], object]) -> None:
+        """Stop the network's thread, and wait until everything is closed."""
+        self._request_end(stop)
         # Not only Thread.join: on Python 3.11, the thread counts as ended if Ctrl-C interrupts it.
         _wait(self._ended)
         self._thread.join()

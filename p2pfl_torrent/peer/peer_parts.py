@@ -143,6 +143,12 @@ class PeerParts:
         is_scored = before is not None or self.inner.member.is_at_end
         return self.model.apply_result(result, before or {}, on_report, is_scored=is_scored)
 
+    def score_adopted(self) -> None:
+        """Add scores to ``ArrayPeer.adopted``, if there is such a report."""
+        inner = self.inner
+        if inner.adopted is not None and (final := inner.final_weights) is not None:
+            inner.member.adopted = self.model.score_adopted(final.weights, inner.adopted)
+
     def _update_unfinished(self, report: RoundReport) -> None:
         """Store the training of a round that the schedule will give up, until that round ends.
 

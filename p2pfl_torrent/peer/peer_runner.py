@@ -77,6 +77,8 @@ async def _run(peer: ArrayPeer) -> AsyncIterator[None]:
                     await peer.member.abandon()
             if failure is not None:
                 raise failure
+        if peer.adopted is not None:
+            await peer.before_close()
     except BaseExceptionGroup as group:
         cause = _only_error(group)
         reason = _reason(cause)

@@ -41,6 +41,7 @@ class ScheduleLink:
     Attributes:
         leave: leaves the swarm in order. ``restore_weights`` still works afterwards.
         result_warnings: what the program's last line repeats. Only rank 0 prints it.
+        reports: the schedule's list, for ``correct_report``.
     """
 
     def __init__(
@@ -56,6 +57,7 @@ class ScheduleLink:
         self._call = call
         self._steps = steps if parts is None else parts.model.steps
         self.leave = leave
+        self.reports: list[RoundReport] = []
         self.result_warnings = [] if parts is None else parts.inner.feed.warnings.about_result
 
     def set_phase(self, phase: TrainerPhase) -> None:
@@ -152,6 +154,11 @@ class ScheduleLink:
             with suppress(trio.RunFinishedError):
                 token.run_sync_soon(self._parts.inner.release_report, report)
             self._parts.output.show_round(report, is_complete=True)
+
+    def correct_report(self, adopted: RoundReport | None) -> None:
+        """Replace the last report with ``ArrayPeer.adopted``, if it is of that round."""
+        if adopted is not None and self.reports and self.reports[-1].round == adopted.round:
+            self.reports[-1] = adopted
 
     def interrupted_by(self, is_stopping: Callable[[], bool]) -> AbstractContextManager[None]:
         """As ``Interruption.watch``. The peer's calls then raise PeerStoppedError at every rank."""

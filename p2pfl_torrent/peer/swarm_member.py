@@ -32,7 +32,7 @@ from p2pfl_torrent.core.round.overlapped_rounds import OverlappedRounds, choose_
 from p2pfl_torrent.core.round.plan import make_plan
 from p2pfl_torrent.core.round.round_merger import MergedRound
 from p2pfl_torrent.core.round.round_runner import ExchangeResult, RoundRunner
-from p2pfl_torrent.core.round_report import RoundReport
+from p2pfl_torrent.core.round_report import RoundReport, with_scores_after
 from p2pfl_torrent.core.user_events import (
     Joined,
     MemberChanged,
@@ -242,7 +242,7 @@ class SwarmMember:
         self._departures = Departures(self.life, lists_sites=bool(config.swarm.sites))
         self._farewell = Farewell.ENDED  # why this peer leaves, unless the run is over
         self._last_report: RoundReport | None = None
-        self._has_adopted = False  # whether most members had other final weights
+        self.adopted: RoundReport | None = None  # if most members had other final weights
 
     def _emit(self, event: PeerEvent) -> None:
         is_urgent = isinstance(event, WarningIssued) and event.topic in (STUCK, FAILING, DISMISSED)
@@ -603,9 +603,8 @@ class SwarmMember:
         handover = FinalHandover(self.life, needs_majority=self.plan.needs_majority)
         taken = await handover.run(is_restart=self._had_final_model)
         if taken is not None and self._last_report is not None:
-            self._has_adopted = True
-            report = replace(self._last_report, model_hash=taken.base_hash.hex(), attested=True)
-            self._local.feed.emit(RoundFinished(report))
+            unscored = with_scores_after(self._last_report, {})
+            self.adopted = replace(unscored, model_hash=taken.base_hash.hex(), attested=True)
         return handover.overdue()
 
     async def leave(self, error: BaseException | None = None) -> None:
@@ -622,7 +621,7 @@ class SwarmMember:
         is_empty = last is not None and (last.solo or last.untouched == len(self.layout.chunks))
         return FinalWeights(
             self.rounds.start_weights(),
-            is_average=self._has_adopted or not is_empty,
+            is_average=self.adopted is not None or not is_empty,
             has_noise=self.plan.has_noise,
         )
 

@@ -11,7 +11,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from p2pfl_torrent.fleetlog.run_history import score
+from p2pfl_torrent.fleetlog.run_history import has_scores, score
 from p2pfl_torrent.progress import result_tables
 from p2pfl_torrent.progress.fleet_state import FleetState
 from p2pfl_torrent.progress.peer_state import PeerState
@@ -254,7 +254,10 @@ def _final_score(report: RoundReport | None, name: str) -> str:
     if report is None:
         return "-"
     after = score(report, f"{name}_after")
-    return number(score(report, f"{name}_before") if after is None else after)
+    is_of_discarded_model = report.attested and has_scores(report)
+    if after is None and not is_of_discarded_model:
+        return number(score(report, f"{name}_before"))
+    return number(after)
 
 
 def _finished_text(unlimited: bool) -> Text:

@@ -19,7 +19,7 @@ from p2pfl_torrent.core.model.chunking_by_architecture import Architecture
 from p2pfl_torrent.core.model.own_tensors import own_part
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, model_hash
 from p2pfl_torrent.core.round.round_runner import ExchangeResult
-from p2pfl_torrent.core.round_report import RoundReport
+from p2pfl_torrent.core.round_report import RoundReport, with_scores_after
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.learning.architecture import architecture_of
 from p2pfl_torrent.learning.class_labels import class_labels
@@ -416,7 +416,7 @@ class LocalModel:
                     self.load(result.weights)
                 self._recalibrate()
                 if is_scored and result.aggregate is None:
-                    report = self._with_scores(report)
+                    report = with_scores_after(report, self.score())
         finally:
             on_report(report)
         return report
@@ -437,16 +437,25 @@ class LocalModel:
             return report
         self._write(result.aggregate)
         self._recalibrate()
-        return self._with_scores(report)
+        return with_scores_after(report, self.score())
 
-    def _with_scores(self, report: RoundReport) -> RoundReport:
-        after = self.score()
-        return replace(
-            report,
-            loss_after=after.get("loss"),
-            accuracy_after=after.get("accuracy"),
-            scores_after=after,
-        )
+    def score_adopted(self, weights: Arrays, report: RoundReport) -> RoundReport:
+        """Load the final weights that the peer took from others, and add their scores to a report.
+
+        If the user has changed the model since the last exchange, both stay as they are.
+        """
+        if self._evaluate is None or self.is_changed():
+            return report
+        self.reset(weights)
+        try:
+            return with_scores_after(report, self.score())
+        except Exception as error:  # noqa: BLE001 - the program may have closed its test data
+            message = (
+                "This site took the others' final model. The last report has no scores for it, "
+                f"since evaluate raised {shorten(repr(error))}."
+            )
+            self._emit(WarningIssued("final scores", message))
+            return report
 
 
 @contextmanager

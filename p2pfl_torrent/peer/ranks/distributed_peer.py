@@ -144,12 +144,13 @@ class DistributedPeer:
     def _leave_swarm(self) -> None:
         """Leave in order. The ranks stay connected, so ``restore_weights`` still works."""
 
-        def leave() -> None:
+        def leave() -> RoundReport | None:
             self._is_running = False
             self._peer.__exit__(None, None, None)
+            return self._peer.parts.inner.adopted
 
         with self._closed_on_error():
-            self._call("__exit__", leave, None)
+            self.schedule_link.correct_report(self._call("__exit__", leave, RoundReport | None))
 
     @contextmanager
     def _closed_on_error(self) -> Iterator[None]:
