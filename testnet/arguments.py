@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import re
+import shlex
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -43,6 +44,16 @@ def parse(argv: Sequence[str] | None) -> argparse.Namespace:
     arguments = _parser().parse(words[:end])
     arguments.words, arguments.program_arguments = words[:end], words[end + 1 :]
     return arguments
+
+
+def command_of(arguments: argparse.Namespace) -> str:
+    """Return a command line without the options by which the testnet starts its own processes."""
+    words = [word for word in arguments.words if word != "--detached"]
+    if "--only" in words:
+        del words[words.index("--only") :]
+    if arguments.program_arguments:
+        words += ["--", *arguments.program_arguments]
+    return f"python -m testnet {shlex.join(words)}"
 
 
 class _Parser(CommandParser):
@@ -120,6 +131,8 @@ def _fleet(command: argparse.ArgumentParser, *, backend: bool = True) -> None:
     if backend:
         add("--backend", metavar="B",
             help="netns, docker, process, ray or virtual (default: the best here)")  # fmt: skip
+        add("--rehearsal-keys", action="store_true",
+            help="give a virtual fleet your keys, and so the graphs of real fleets")  # fmt: skip
 
 
 def _package(command: argparse.ArgumentParser) -> None:
@@ -207,7 +220,7 @@ def _sweep(commands: Any) -> None:
     _launch(command)
     add = command.add_argument
     add("--vary", dest="varied", type=_variation, action="append", default=[], metavar="KEY=A,B",
-        help="a key as for --set, and its values; several keys give all combinations")  # fmt: skip
+        help="values of a key, or of a {KEY} after --; several give all combinations")  # fmt: skip
     add("--seeds", type=_seed_count, default=3, metavar="N",
         help="number of seeds, counted from --seed or from 1 (3)")  # fmt: skip
     add("--jobs", type=_job_count, metavar="N",
@@ -216,6 +229,8 @@ def _sweep(commands: Any) -> None:
     add("--alone", action="store_true", help="also train each site alone, to compare by site")
     add("--pooled", metavar="DIR",
         help="as --alone, and also train on all sites' data, which is in DIR")  # fmt: skip
+    add("--server", nargs="?", const="", metavar="DEVICE",
+        help="also compute central FedAvg, on this device's link or the best one")  # fmt: skip
     add("--report", action="store_true",
         help="then compare the runs, on a page in the folder comparison")  # fmt: skip
     add("--target", dest="targets", action="append", default=[], metavar="SCORE=VALUE",

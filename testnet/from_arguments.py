@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from argparse import Namespace
-from dataclasses import replace
+from dataclasses import fields, replace
 from typing import Any
 
 import yaml
 
+from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.config.yaml_file import parse_yaml
-from p2pfl_torrent.core.errors import quoted
+from p2pfl_torrent.core.errors import ConfigError, quoted
 from p2pfl_torrent.system.processes import RUNS_TESTNETS
 from testnet import machine as machines
 from testnet import ray_cluster
@@ -19,9 +20,11 @@ from testnet.plans import description, graph_checks, planning
 from testnet.plans.description import Fleet
 from testnet.plans.plan import VIRTUAL, Plan
 from testnet.programs import inputs
-from testnet.programs.workload import DATA_KEY, read_workload
+from testnet.programs.workload import DATA_KEY, PLACEHOLDER, checked_keys, read_workload
 from testnet.runs.run_directory import NAME
 from testnet.testnet_errors import BackendError, DescriptionError, Unavailable
+
+SECTIONS = frozenset(section.name for section in fields(PeerConfig))
 
 
 def load_fleet(arguments: Namespace) -> Fleet:
@@ -34,15 +37,21 @@ def load_fleet(arguments: Namespace) -> Fleet:
     changes: dict[str, Any] = {name: getattr(arguments, name, None) for name in options}
     changes["peers"] = arguments.clients
     settings: dict[str, Any] = {DATA_KEY: arguments.data} if arguments.data else {}
+    placeholders = _placeholders(arguments)
     for key, text in arguments.settings:
-        is_fleets = key in description.KEYS or key.startswith(("devices.", "profiles."))
-        (changes if is_fleets else settings)[key] = _parse_value(key, text)
+        if description.is_key(key):
+            changes[key] = _parse_value(key, text)
+        elif key not in placeholders:
+            settings[key] = _parse_value(key, text)
+            _check_name(key, settings[key])
     workload = read_workload(
         arguments.files, arguments.program_arguments, settings, arguments.config
     )
+    workload = replace(workload, placeholders=placeholders)
     fleet = description.load(arguments.fleet, workload, **changes)
     packages = description.checked_packages([*fleet.packages, *arguments.packages])
-    return replace(fleet, packages=packages)
+    wants_rehearsal_keys = getattr(arguments, "rehearsal_keys", False)
+    return replace(fleet, packages=packages, wants_rehearsal_keys=wants_rehearsal_keys)
 
 
 def machine_for(fleet: Fleet, known: Machine | None = None) -> Machine:
@@ -96,6 +105,36 @@ def run_name(arguments: Namespace, loaded: Fleet) -> str:
             "with a letter or digit."
         )
     return str(given)
+
+
+def _placeholders(arguments: Namespace) -> dict[str, str]:
+    """Return the given values that have a placeholder, except for keys of the configuration."""
+    texts = [*arguments.program_arguments, arguments.data or ""]
+    names = {name for text in texts for name in PLACEHOLDER.findall(text)} - {
+        "part",
+        "peer",
+        "seed",
+    }
+    return {
+        key: text for key, text in arguments.settings if key in names and not _is_in_section(key)
+    }
+
+
+def _is_in_section(key: str) -> bool:
+    section, dot, _ = key.partition(".")
+    return bool(dot) and section in SECTIONS
+
+
+def _check_name(key: str, value: object) -> None:
+    """Raise DescriptionError for an unknown name that may be meant for the program."""
+    if "." in key or key in SECTIONS:
+        return
+    try:
+        checked_keys({key: value})
+    except ConfigError as error:
+        raise DescriptionError(
+            f"{error} If it is a flag of your program, write {{{key}}} in its arguments after --."
+        ) from error
 
 
 def _parse_value(key: str, text: str) -> object:

@@ -17,6 +17,7 @@ from p2pfl_torrent.cli import program_copy
 from p2pfl_torrent.cli.ended_copies import EndedCopies
 from p2pfl_torrent.config import PeerConfig, combine_sources
 from p2pfl_torrent.fleetlog import ENDED_EVENT, FleetFile, FleetPeer, write_fleet
+from p2pfl_torrent.fleetlog.run_origin import ORIGIN, RunOrigin
 from p2pfl_torrent.progress.display import Display
 from p2pfl_torrent.progress.fleet_state import FleetState
 from p2pfl_torrent.progress.follower import RunFollower
@@ -37,6 +38,7 @@ from testnet.network.measure import (
     require,
     table,
 )
+from testnet.plans import fleet_keys
 from testnet.plans.description import START_TIMEOUT
 from testnet.plans.plan import Plan
 from testnet.processes import forkserver, process_tags
@@ -47,6 +49,7 @@ from testnet.programs import inputs, layout, overlays, peer_files, protection
 from testnet.programs.supervision import Supervisor
 from testnet.programs.workload import Workload
 from testnet.runs import run_directory
+from testnet.runs.origin import find_origin, with_changes
 from testnet.runs.run_directory import RunDir
 from testnet.runs.summary import (
     RunOutcome,
@@ -88,6 +91,7 @@ class FleetJob:
         start_timeout: seconds within which a user's program must join.
         checks_links: whether links are measured before the peers start.
         settings, training: as in ``FleetFile``.
+        command: the command line that has asked for it.
     """
 
     plan: Plan
@@ -101,6 +105,7 @@ class FleetJob:
     checks_links: bool = True
     settings: Mapping[str, str] = field(default_factory=dict)
     training: str = ""
+    command: str = ""
 
     @property
     def max_seconds(self) -> float:
@@ -198,6 +203,7 @@ class FleetLauncher:
     backend: Backend = field(init=False)
     _display: Display = field(init=False)
     _fleet: FleetFile = field(init=False)
+    _origin: RunOrigin = field(init=False)
     _supervisor: Supervisor = field(init=False)
     _ended_once: set[str] = field(default_factory=set)
     _checked_at: float = 0.0
@@ -220,6 +226,7 @@ class FleetLauncher:
         job, federate = self.job, self.job.config.federate
         about = ("", 0) if job.workload.program else (job.topology, federate.total_round_num)
         self._fleet = FleetFile(plan.run, *about, seats, plan.seed, job.settings, job.training)
+        self._origin = find_origin(job.command, plan, job.workload)
         self.state = FleetState(plan.run, *about, seats)
         self._supervisor = Supervisor(job.start_timeout)
         self.outcome.may_end_early = bool(
@@ -235,7 +242,11 @@ class FleetLauncher:
         """Write the description and the plan, before anything is created."""
         self.run.fleet.write_bytes(self.job.description)
         write_fleet(self.run.path, self._fleet)
+        self._write_origin(self._origin)
         self.run.write(self.run.plan, msgspec.json.format(msgspec.json.encode(self.job.plan)))
+
+    def _write_origin(self, origin: RunOrigin) -> None:
+        self.run.write(self.run.path / ORIGIN, msgspec.json.format(msgspec.json.encode(origin)))
 
     def execute(self) -> None:
         """Build the fleet, measure its links, start the peers and wait for their end."""
@@ -297,6 +308,9 @@ class FleetLauncher:
             self._log_and_print("left", sentence)
         if removed:
             self.run.log_event(run_directory.REMOVED, "")
+        now = find_origin(self.job.command, self.job.plan, self.job.workload)
+        trace = self.outcome.simulation.trace if self.outcome.simulation else ""
+        self._write_origin(replace(with_changes(self._origin, now), trace=trace))
         self.run.write(self.run.summary, msgspec.json.format(msgspec.json.encode(self._result())))
 
     def _stop(self) -> None:
@@ -394,6 +408,7 @@ class FleetLauncher:
         require(self.links)
 
     def _start_bootstrap(self) -> str:
+        fleet_keys.store_bootstrap_key(self.job.plan, self.run.state)
         self.backend.start(BOOTSTRAP, node_commands.bootstrap_process(self.run, self.backend))
         deadline = self.run.clock.monotonic() + BOOTSTRAP_TIMEOUT
         while (address := node_commands.address(self.run.log(BOOTSTRAP))) is None:
@@ -413,8 +428,8 @@ class FleetLauncher:
 
         plan = self.job.plan
         workload = self.job.workload
-        states = {peer.name: self.run.state(peer.name) for peer in plan.peers}
-        sites = program_copy.store_keys(states, partial(self._log_and_print, "keys"))
+        warn = partial(self._log_and_print, "keys")
+        sites = fleet_keys.store_peer_keys(plan, self.run.state, warn)
         # Pooled training may start a single peer, whose settings are valid only for the full swarm.
         for number in range(len(sites), self.job.config.federate.client_num):
             sites[f"peer-{number + 1}"] = Identity.ephemeral().peer_id

@@ -58,7 +58,10 @@ give up root's privileges, cannot read the user's."""
 SWEEP_SUFFIX = ".sweep.json"
 """Follows a sweep's name in that of the file which lists its runs."""
 
-ALONE, FEDERATED, POOLED = "alone", "federated", "pooled"
+VARIED_SUFFIX = ".varied.json"
+"""Likewise for the file with each run's values of ``--vary``."""
+
+ALONE, FEDERATED, POOLED, SERVER = "alone", "federated", "pooled", "server"
 """The values of ``FleetFile.training``."""
 
 
@@ -98,7 +101,8 @@ class FleetFile:
         seats: the peers.
         seed: the fleet's seed; None if it is not known.
         settings: all else that defines the run, as text by key.
-        training: its kind, in a sweep with baselines. All kinds have the federated run's settings.
+        training: its kind, in a sweep with baselines. ``ALONE`` and ``POOLED`` have the settings
+            of their federated run.
     """
 
     name: str
@@ -176,9 +180,17 @@ def find_named(name: str) -> Path:
 def write_sweep(name: str, runs: Sequence[str]) -> None:
     """Record the names of a sweep's runs."""
     runs_root().mkdir(parents=True, exist_ok=True)
-    fresh = runs_root() / f"{name}{SWEEP_SUFFIX}.new"
-    fresh.write_bytes(msgspec.json.format(msgspec.json.encode(runs)))
-    replace(fresh, fresh.with_suffix(""))
+    _write_json(runs_root() / f"{name}{SWEEP_SUFFIX}", runs)
+
+
+def write_varied(sweep: str, values: Mapping[str, Mapping[str, str]]) -> None:
+    """Record the varied values of a sweep's runs, by the names of the runs."""
+    _write_json(runs_root() / f"{sweep}{VARIED_SUFFIX}", values)
+
+
+def read_varied(sweep: str) -> dict[str, dict[str, str]]:
+    """Return what ``write_varied`` has recorded; nothing for a sweep of an older version."""
+    return read_json(find_named(f"{sweep}{VARIED_SUFFIX}"), dict[str, dict[str, str]]) or {}
 
 
 def find_sweep(name: str) -> list[Path] | None:
@@ -276,10 +288,15 @@ def log_folders(directory: Path) -> list[Path]:
 
 
 def write_fleet(directory: Path, fleet: FleetFile) -> None:
-    """Write ``fleet.json`` in one step, so that readers never see a part of it."""
-    fresh = directory / f"{FLEET}.new"
-    fresh.write_bytes(msgspec.json.format(msgspec.json.encode(fleet)))
-    replace(fresh, directory / FLEET)
+    """Write ``fleet.json``."""
+    _write_json(directory / FLEET, fleet)
+
+
+def _write_json(path: Path, content: object) -> None:
+    """Write a file in one step, so that readers never see a part of it."""
+    fresh = path.with_name(f"{path.name}.new")
+    fresh.write_bytes(msgspec.json.format(msgspec.json.encode(content)))
+    replace(fresh, path)
 
 
 def launcher_pid(directory: Path) -> int | None:

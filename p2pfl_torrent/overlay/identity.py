@@ -17,6 +17,7 @@ from nacl.exceptions import CryptoError
 from nacl.signing import SigningKey, VerifyKey
 
 from p2pfl_torrent.core.errors import P2PFLError
+from p2pfl_torrent.overlay.virtual_keys import is_refused
 from p2pfl_torrent.system.files import (
     PRIVATE,
     command_to_make_private,
@@ -161,6 +162,11 @@ def _read_seed(file: Path) -> bytes:
 
 
 def verify(peer_id: str, message: bytes, signature: bytes) -> bool:
+    """As ``is_signed_by``, but False for keys of virtual fleets, with which anybody can sign."""
+    return not is_refused(peer_id) and is_signed_by(peer_id, message, signature)
+
+
+def is_signed_by(peer_id: str, message: bytes, signature: bytes) -> bool:
     """Whether ``signature`` is the signature of ``message`` by ``peer_id``. Never raises.
 
     Only Ed25519 PeerIds contain their public key, so the result is False for all others. It is also

@@ -39,6 +39,7 @@ from p2pfl_torrent.overlay.host import Host, StreamHandler
 from p2pfl_torrent.overlay.identity import verify
 from p2pfl_torrent.overlay.pubsub.gossip import Gossip
 from p2pfl_torrent.overlay.stream import Stream
+from p2pfl_torrent.overlay.virtual_keys import is_refused, refuse_virtual_keys
 from p2pfl_torrent.peer.adapters import STREAM_TIMEOUT, StreamAdapter
 from p2pfl_torrent.peer.joining.refusals import other_swarm_reason
 from p2pfl_torrent.protocols.admission_protocol import (
@@ -87,7 +88,7 @@ class AdmissionController:
 
     Raises:
         CredentialError: this peer itself is not admitted.
-        ConfigError: its invitation cannot be read.
+        ConfigError: its invitation cannot be read, or a setting lists a key of virtual fleets.
     """
 
     def __init__(
@@ -98,6 +99,12 @@ class AdmissionController:
         state_dir: Path,
         relay_nodes: Collection[PeerId] = (),
     ) -> None:
+        refuse_virtual_keys(config.swarm.sites.values(), "swarm.sites")
+        refuse_virtual_keys(config.security.allow, "security.allow")
+        refuse_virtual_keys(config.security.authorities, "security.authorities")
+        refuse_virtual_keys(config.topology.members, "topology.members")
+        refuse_virtual_keys(bootstrap_nodes, "network.bootstrap")
+        refuse_virtual_keys(relay_nodes, "network.relay_nodes")
         terms = config.admission_terms()
         self.machine = Admission(terms, config.swarm.name, verify, time.time())
         self.on_refusal: Callable[[PeerId, str], None] = lambda peer, reason: None
@@ -140,7 +147,7 @@ class AdmissionController:
 
     def is_allowed(self, peer_id: str) -> bool:
         """Whether a peer may open streams to this one."""
-        return self.machine.is_allowed(PeerId(peer_id))
+        return not is_refused(peer_id) and self.machine.is_allowed(PeerId(peer_id))
 
     async def authorize(self, peer_id: str, protocol: str) -> None:
         """Exchange credentials with a peer, once for each connection.

@@ -29,6 +29,7 @@ from p2pfl_torrent.drivers.interfaces import EdgeClosedError
 from p2pfl_torrent.overlay.connection.dialing import DialError
 from p2pfl_torrent.overlay.host import Host, open_host
 from p2pfl_torrent.overlay.identity import Identity, is_peer_id
+from p2pfl_torrent.overlay.virtual_keys import refuse_virtual_keys
 from p2pfl_torrent.peer.adapters import CONNECT_TIMEOUT
 from p2pfl_torrent.peer.admission_controller import send_admission_request
 from p2pfl_torrent.protocols.admission_protocol import Revoked
@@ -82,6 +83,7 @@ class Authority:
                 remedy = "give --authority the directory of a key in security.authorities"
             raise ConfigError(f"There is no key in {folder}: {remedy}.")
         self._identity = Identity.load_or_create(folder / "identity.key")
+        refuse_virtual_keys([self.peer_id], folder)
         self._swarm = config.swarm.name
         self._log_path = folder / "invitations.jsonl"
         if self.peer_id not in config.security.authorities:
@@ -101,6 +103,7 @@ class Authority:
         Raises:
             ConfigError: ``peer`` is not a PeerId, or the invitation cannot be recorded.
         """
+        refuse_virtual_keys([peer], "The invited peer")
         issued = self._issue_time(peer)
         until = min(MAX_DATE, issued + round(days * DAY))
         statement = Invitation(VERSION, self._swarm, peer, issued, until, self.peer_id)

@@ -23,6 +23,7 @@ from p2pfl_torrent.overlay.identity import Identity, verify
 from p2pfl_torrent.overlay.reach.autonat import serve_autonat
 from p2pfl_torrent.overlay.reach.relay_server import RelayLimits, serve_relay
 from p2pfl_torrent.overlay.swarm_registry import SwarmRegistry
+from p2pfl_torrent.overlay.virtual_keys import refuse_virtual_keys
 from p2pfl_torrent.peer.admission_controller import (
     admission_handler,
     exchange_revocations,
@@ -61,12 +62,14 @@ async def serve_bootstrap(
     Raises:
         HostError: an address cannot be listened on or announced.
         IdentityError: the key cannot be read or created.
+        ConfigError: it is a key of virtual fleets.
     """
     identity = (
         Identity.ephemeral()
         if state_dir is None
         else Identity.load_or_create(state_dir / "identity.key")
     )
+    refuse_virtual_keys([identity.peer_id], state_dir)
     announced = with_peer_id(announce, identity.peer_id)
     for given, address in zip(announce, announced, strict=True):
         if not is_dialable(identity.peer_id, address):

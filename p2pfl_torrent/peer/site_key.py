@@ -10,6 +10,7 @@ from p2pfl_torrent.config import PeerConfig, SiteNames
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.overlay.identity import Identity
+from p2pfl_torrent.overlay.virtual_keys import refuse_virtual_keys
 from p2pfl_torrent.store.virtual_mark import refuse_virtual_state
 
 KEY_FILE = "identity.key"
@@ -20,7 +21,7 @@ def existing_key(config: PeerConfig) -> Identity | None:
 
     Raises:
         ConfigError: the configuration names a key, and there is none or another; or a state
-            directory is that of a virtual fleet.
+            directory or its key is that of a virtual fleet.
         IdentityError: the key cannot be used.
     """
     storage, site, security = config.storage, config.swarm.site, config.security
@@ -39,6 +40,7 @@ def existing_key(config: PeerConfig) -> Identity | None:
             )
         return None
     identity = Identity.load_or_create(folder / KEY_FILE)
+    refuse_virtual_keys([identity.peer_id], folder)
     if site and identity.peer_id != config.swarm.sites[site]:
         owner = SiteNames(config).by_id.get(identity.peer_id)
         remedy = (

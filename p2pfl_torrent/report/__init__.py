@@ -2,6 +2,7 @@
 
 run_summary          the data of a run, limited in size
 load_run             reads a run directory into a run summary
+run_figures          times, bytes and shares, for a run's page and for comparisons
 round_attendance     whose updates were merged in which rounds
 slow_links           finds links that slowed down the exchange
 highlights           describes a run in sentences

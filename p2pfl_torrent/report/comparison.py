@@ -7,20 +7,42 @@ import posixpath
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from statistics import fmean, median, stdev
+from statistics import fmean, stdev
 
 from p2pfl_torrent.core.user_input import repair_text
-from p2pfl_torrent.fleetlog import ALONE, POOLED, NoRunError, describe_simulated_time, read_run
+from p2pfl_torrent.fleetlog import (
+    ALONE,
+    FEDERATED,
+    POOLED,
+    SERVER,
+    NoRunError,
+    describe_simulated_time,
+    read_run,
+    read_varied,
+)
+from p2pfl_torrent.fleetlog.round_costs import SERVER_FILE, RoundCosts, ServerCosts
 from p2pfl_torrent.fleetlog.run_history import PeerHistory, score
+from p2pfl_torrent.fleetlog.run_origin import RunOrigin, describe_mixture
 from p2pfl_torrent.report.load_run import load_run
+from p2pfl_torrent.report.run_figures import (
+    arrived_in_run,
+    arrived_share,
+    round_costs,
+)
 from p2pfl_torrent.report.run_summary import RunSummary
 from p2pfl_torrent.report.score_direction import direction
+from p2pfl_torrent.runlog import read_json
 from p2pfl_torrent.wording import counted, ranges
 
-SECONDS, BYTES, COMPLETENESS = "seconds", "bytes", "completeness"
-"""Names of the values that every round has, beside its scores."""
+SECONDS = "seconds"
+BYTES = "bytes"
+ALL_BYTES = "all bytes"
+COMPLETENESS = "completeness"
+MEASURES = (SECONDS, BYTES, ALL_BYTES, COMPLETENESS)
+"""Names of a round's values beside its scores. Every round has the first two."""
 
 ROUND = "round"
+ALL_SEEDS = "all seeds"
 TRAINING_LOSS = "training loss"
 
 
@@ -46,6 +68,9 @@ class RunCurve:
         training, fleet: ``training`` and ``settings`` of its ``FleetFile``.
         sites: the results of the peers that have finished the last round.
         peer_ids: by the peers' labels.
+        varied: its values of the names that its sweep has varied.
+        arrived: the result of ``arrived_in_run``.
+        method: says how its costs were computed, if they are those of a server.
     """
 
     name: str
@@ -58,11 +83,21 @@ class RunCurve:
     fleet: Mapping[str, str]
     sites: Mapping[str, SiteResult]
     peer_ids: Mapping[str, str] = field(default_factory=dict)
+    varied: Mapping[str, str] = field(default_factory=dict)
+    arrived: float | None = None
+    origin: RunOrigin | None = None
+    method: str = ""
 
     @property
     def is_baseline(self) -> bool:
         """Whether a sweep has derived it from a federated run."""
-        return self.training in (ALONE, POOLED)
+        return self.training in (ALONE, POOLED, SERVER)
+
+    @property
+    def sends_nothing(self) -> bool:
+        """Whether its exchange is switched off."""
+        is_off = self.settings.get("bittorrent.enable", "").lower() == "false"
+        return is_off or self.training in (ALONE, POOLED)
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,6 +152,17 @@ class Comparison:
     notes: Sequence[str]
 
     @property
+    def runs(self) -> list[RunCurve]:
+        """The runs of all variants."""
+        return [run for variant in self.variants for run in variant.runs]
+
+    @property
+    def traffic(self) -> str:
+        """The bytes for plots and targets: ``ALL_BYTES`` if every run has them, else ``BYTES``."""
+        rounds = (values for run in self.runs for values in run.rounds.values())
+        return ALL_BYTES if all(ALL_BYTES in values for values in rounds) else BYTES
+
+    @property
     def extremes(self) -> list[str]:
         """The ``extreme_names`` of the scores, as far as the runs have them."""
         names = (name for score in self.scores for name in extreme_names(score))
@@ -125,8 +171,7 @@ class Comparison:
     @property
     def headline(self) -> str:
         """The comparison in one sentence."""
-        runs = sum(len(variant.runs) for variant in self.variants)
-        return f"{counted(runs, 'run')} of {counted(len(self.variants), 'variant')}."
+        return f"{counted(len(self.runs), 'run')} of {counted(len(self.variants), 'variant')}."
 
 
 def extreme_names(score: str) -> tuple[str, str]:
@@ -146,19 +191,23 @@ def compare_runs(
     Raises:
         RunLogError: a log cannot be read, or no run has finished a round.
     """
-    runs, notes = [], []
+    runs = []
+    notes = []
+    sweeps = sweeps or {}
+    varied = {sweep: read_varied(sweep) for sweep in set(sweeps.values())}
     names = [path.name for path in directories]
     for path in directories:
         name = repair_text(path.name if names.count(path.name) == 1 else str(path))
         try:
-            runs.append(_read_curve(path, name, (sweeps or {}).get(path, name)))
+            run = _read_curve(path, name, sweeps.get(path, name))
+            runs.append(replace(run, varied=varied.get(run.source, {}).get(path.name, {})))
         except NoRunError:
             notes.append(f"{name} is left out: it has not finished a round.")
     if not runs:
         raise NoRunError("None of these runs has finished a round, so there is nothing to compare.")
     found = dict.fromkeys(name for run in runs for values in run.rounds.values() for name in values)
     extremes = {extreme for name in found for extreme in extreme_names(name)}
-    scores = [name for name in found if name not in (SECONDS, BYTES, COMPLETENESS, *extremes)]
+    scores = [name for name in found if name not in (*MEASURES, *extremes)]
     if not scores:
         notes.append(
             "The runs have no scores: pass evaluate= to attach, join, Peer or the callback."
@@ -168,8 +217,15 @@ def compare_runs(
             f"Runs with the same seed ({ranges(seeds)}) had other graphs and leads, since their "
             "peers had other keys. Differences between them may come from that."
         )
+    notes += describe_mixture([run.origin for run in runs])
     notes += _simulated_times(runs)
-    return Comparison(_group(runs), scores, notes)
+    notes += dict.fromkeys(run.method for run in runs if run.method)
+    # A server has no graph, mode or deadline, which would otherwise be listed as differences.
+    servers = [run for run in runs if run.training == SERVER]
+    swarms = _group([run for run in runs if run.training != SERVER])
+    if servers and len(swarms) == 1 and swarms[0].label == ALL_SEEDS:
+        swarms = [replace(swarms[0], label=FEDERATED)]
+    return Comparison([*swarms, *_group(servers)], scores, notes)
 
 
 def _simulated_times(runs: Sequence[RunCurve]) -> list[str]:
@@ -196,13 +252,14 @@ def _seeds_with_other_keys(runs: Sequence[RunCurve]) -> set[int]:
 
 
 def _read_curve(directory: Path, name: str, source: str) -> RunCurve:
-    fleet, run = read_run(directory), load_run(directory)
-    rounds = dict(_costs(run))
-    if not rounds:
+    fleet = read_run(directory)
+    run = load_run(directory)
+    server = read_json(directory / SERVER_FILE, ServerCosts)
+    rounds = dict(_measures(run, server.rounds if server else round_costs(run)))
+    if not rounds or (fleet.training == SERVER and not server):
         raise NoRunError(f"{name} has not finished a round.")
     keys = {
-        f"score {what}" if what in (SECONDS, BYTES, COMPLETENESS) else what: f"{what}_after"
-        for what in run.score_names()
+        f"score {what}" if what in MEASURES else what: f"{what}_after" for what in run.score_names()
     }
     shared = {f"shared {what}": f"{what}_shared" for what in run.shared_names()}
     loss = {} if "loss" in keys else {TRAINING_LOSS: "loss_before"}
@@ -230,6 +287,7 @@ def _read_curve(directory: Path, name: str, source: str) -> RunCurve:
     return RunCurve(
         name, fleet.seed, settings, rounds, is_complete, source, fleet.training, fleet.settings,
         sites, {peer.label: peer.peer for peer in peers if peer.peer},
+        arrived=arrived_in_run(run), origin=run.origin, method=server.method if server else "",
     )  # fmt: skip
 
 
@@ -260,19 +318,18 @@ def _site_result(peer: PeerHistory, keys: Mapping[str, str]) -> SiteResult:
     return SiteResult(scores, last.num_samples, last.test_samples, last.test_checksum)
 
 
-def _costs(run: RunSummary) -> Iterator[tuple[int, dict[str, float]]]:
-    """Yield the seconds and received bytes until the end of each round, and its mean completeness.
-
-    Times are the peers' medians, so that a single wrong clock or late peer does not move them.
-    """
-    began, received = 0.0, 0
+def _measures(
+    run: RunSummary, costs: Mapping[int, RoundCosts]
+) -> Iterator[tuple[int, dict[str, float]]]:
+    """Yield each round with those of its ``MEASURES`` that are known."""
     for number, by_peer in run.rounds():
-        began = began or median(done.phase_times[0] for done in by_peer.values())
-        ended = median(done.ended for done in by_peer.values())
-        reports = [done.report for done in by_peer.values()]
-        received += sum(report.bytes_payload + report.bytes_duplicate for report in reports)
-        completeness = fmean(report.completeness for report in reports)
-        yield number, {SECONDS: ended - began, BYTES: received, COMPLETENESS: completeness}
+        values = {
+            SECONDS: costs[number].seconds,
+            BYTES: costs[number].chunk_bytes,
+            ALL_BYTES: 0 if run.trains_alone else costs[number].all_bytes,
+            COMPLETENESS: arrived_share(by_peer.values()),
+        }
+        yield number, {name: value for name, value in values.items() if value is not None}
 
 
 def _group(runs: Sequence[RunCurve]) -> list[Variant]:
@@ -307,7 +364,7 @@ def _label(members: Sequence[RunCurve], runs: Sequence[RunCurve]) -> str:
         name, runs = first.source if len(siblings) < len(runs) else "", siblings
     label = ", ".join(filter(None, [name, first.training, _differences(runs)[first.name]]))
     if first.is_complete:
-        return label or "all seeds"
+        return label or ALL_SEEDS
     return (
         f"{label} ({first.name}, unfinished)"
         if label not in ("", first.name)

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import csv
 import io
+import math
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import astuple
-from statistics import fmean
 
+from p2pfl_torrent.core.user_input import parse_float
 from p2pfl_torrent.report.comparison import (
+    ALL_BYTES,
     BYTES,
     COMPLETENESS,
     ROUND,
@@ -21,7 +23,7 @@ from p2pfl_torrent.report.comparison import (
 from p2pfl_torrent.report.plotting import format_bytes
 from p2pfl_torrent.report.site_scores import OTHER, SiteScore, describe_test_data, site_tables
 from p2pfl_torrent.report.targets import COSTS, Target
-from p2pfl_torrent.wording import number, printable, score_title
+from p2pfl_torrent.wording import mean, number, printable, score_title
 
 MONTHS = "jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec"
 CONVERTED = re.compile(rf"[\W\d].*|true|false|({MONTHS})[a-z]*[-/. ]*\d[-/. \d]*", re.IGNORECASE)
@@ -35,7 +37,7 @@ Table = tuple[str, list[str], list[list[str]], str]
 
 def result_table(comparison: Comparison) -> tuple[list[str], list[list[str]]]:
     """Return the heads and rows of each variant's mean and standard deviation at its end."""
-    names = [*comparison.scores, SECONDS, BYTES]
+    names = [*comparison.scores, SECONDS, comparison.traffic]
     rows = [
         [
             printable(variant.label),
@@ -61,12 +63,13 @@ def target_tables(comparison: Comparison, targets: Sequence[Target]) -> Iterator
                 _cell(name, Spread.of([costs[name] for costs in reached]))
                 if reached
                 else NOT_REACHED
-                for name in COSTS
+                for name in (ROUND, SECONDS, comparison.traffic)
             ]
             rows.append(
                 [printable(variant.label), f"{len(reached)} of {len(variant.runs)}", *cells]
             )
-        yield f"To {target}", ["variant", "runs", "rounds", SECONDS, BYTES], rows, caption
+        heads = ["variant", "runs", "rounds", SECONDS, comparison.traffic]
+        yield f"To {target}", heads, rows, caption
 
 
 def tables_of_extremes(comparison: Comparison) -> Iterator[Table]:
@@ -95,11 +98,10 @@ def tables_of_extremes(comparison: Comparison) -> Iterator[Table]:
 def completeness_tables(comparison: Comparison) -> Iterator[Table]:
     """Yield a table of the share of the bytes that arrived, unless all did in all variants."""
     shares = {
-        variant.label: fmean(
-            values[COMPLETENESS] for run in variant.runs for values in run.rounds.values()
-        )
+        variant.label: share
         for variant in comparison.variants
         if not variant.runs[0].is_baseline
+        and (share := mean(run.arrived for run in variant.runs)) is not None
     }
     if any(share < 1 for share in shares.values()):
         rows = [[printable(label), f"{100 * share:.1f} %"] for label, share in shares.items()]
@@ -129,7 +131,7 @@ def csv_files(comparison: Comparison, targets: Sequence[Target] = ()) -> dict[st
 
     With targets, a further file has what each run needed to reach them.
     """
-    names = [SECONDS, BYTES, *comparison.scores, *comparison.extremes, COMPLETENESS]
+    names = [SECONDS, BYTES, *comparison.scores, *comparison.extremes, COMPLETENESS, ALL_BYTES]
     rounds = (
         [variant.label, run.name, run.seed, round, *map(values.get, names)]
         for variant in comparison.variants
@@ -149,10 +151,10 @@ def csv_files(comparison: Comparison, targets: Sequence[Target] = ()) -> dict[st
         for label, score in row.items()
     )
     heads = ["runs", "mean", "std", "min", "max"]
-    files = {
-        "runs.csv": _csv(["variant", "run", "seed", "round", *names], rounds),
-        "spread.csv": _csv(["variant", "value", "round", *heads], spreads),
-        "sites.csv": _csv(["variant", "value", "site", *heads, "test data"], sites),
+    tables: dict[str, tuple[list[str], Iterable[Sequence[object]]]] = {
+        "runs.csv": (["variant", "run", "seed", "round", *names], rounds),
+        "spread.csv": (["variant", "value", "round", *heads], spreads),
+        "sites.csv": (["variant", "value", "site", *heads, "test data"], sites),
     }
     if targets:
         costs = (
@@ -167,15 +169,36 @@ def csv_files(comparison: Comparison, targets: Sequence[Target] = ()) -> dict[st
             for variant in comparison.variants
             for run in variant.runs
         )
-        files["targets.csv"] = _csv(["variant", "run", "seed", "target", *COSTS], costs)
-    return files
+        tables["targets.csv"] = (["variant", "run", "seed", "target", *COSTS], costs)
+    return {file: _csv(*_with_varied(comparison, *table)) for file, table in tables.items()}
+
+
+def _with_varied(
+    comparison: Comparison, heads: Sequence[str], rows: Iterable[Sequence[object]]
+) -> tuple[list[str], Iterable[Sequence[object]]]:
+    """Append a column for each varied name to rows that begin with a variant's label."""
+    names = dict.fromkeys(name for run in comparison.runs for name in run.varied)
+    cells: dict[object, list[object]] = {
+        variant.label: [_as_number(variant.runs[0].varied.get(name, "")) for name in names]
+        for variant in comparison.variants
+    }
+    further = [f"varied {name}" if name in heads else name for name in names]
+    return [*heads, *further], ([*row, *cells[row[0]]] for row in rows)
+
+
+def _as_number(text: str) -> float | str:
+    """Return the number that a text stands for, or else the text."""
+    value = parse_float(text)
+    if value is None or not math.isfinite(value):
+        return text
+    return int(text) if text.isdecimal() else value
 
 
 def _cell(name: str, spread: Spread | None) -> str:
     if spread is None:
         return "-"
     values = [spread.mean] if spread.deviation is None else [spread.mean, spread.deviation]
-    if name == BYTES:
+    if name in (BYTES, ALL_BYTES):
         return " ± ".join(map(format_bytes, values))
     return " ± ".join(
         f"{value:.1f}" if name in (ROUND, SECONDS) else number(value) for value in values

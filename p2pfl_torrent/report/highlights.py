@@ -10,12 +10,16 @@ from statistics import median
 
 from p2pfl_torrent.core.exchange.exchange_time import least_timeout
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.fleetlog import SERVER
 from p2pfl_torrent.fleetlog.run_history import average_kind, count_models, score
 from p2pfl_torrent.report.plotting import format_bit_rate
 from p2pfl_torrent.report.round_attendance import (
     describe_attendance,
     late_updates,
     round_attendance,
+)
+from p2pfl_torrent.report.run_figures import (
+    arrived_in_run,
 )
 from p2pfl_torrent.report.run_summary import PeerSummary, RunSummary
 from p2pfl_torrent.report.score_direction import direction
@@ -111,8 +115,7 @@ def findings(run: RunSummary) -> tuple[list[str], list[str]]:
     sentences = highlights(run)
     firsts = (next((each for each in kind if each in sentences), None) for kind in kinds)
     main = list(filter(None, firsts))[:MAX_FINDINGS]
-    if run.simulated_time:
-        main.append(run.simulated_time)
+    main += _simulation(run)
     return main, [sentence for sentence in sentences if sentence not in main]
 
 
@@ -120,7 +123,7 @@ def highlights(run: RunSummary) -> list[str]:
     """Return a sentence for each notable fact, ordered by topic."""
     links = slow_links(run)
     return [
-        *filter(None, [run.simulated_time]),
+        *_simulation(run),
         *_learning(run),
         *_models(run),
         *_weak_links(run),
@@ -145,12 +148,20 @@ def highlights(run: RunSummary) -> list[str]:
     ]
 
 
+def _simulation(run: RunSummary) -> Iterator[str]:
+    if run.simulated_time:
+        yield run.simulated_time
+    if run.training == SERVER:
+        yield (
+            "This swarm has supplied the scores and training times for --server, on links without "
+            "limits. The server's own times and bytes are in the report on the sweep."
+        )
+
+
 def _completeness(run: RunSummary) -> str:
-    rounds = (done for _, by_peer in run.rounds() for done in by_peer.values())
-    shared = [done.report for done in rounds if not done.is_alone and not done.report.late]
-    if not shared:
+    whole = arrived_in_run(run)
+    if whole is None:
         return "with the exchange switched off" if run.trains_alone else "none of them together"
-    whole = sum(report.completeness for report in shared) / len(shared)
     if whole == 1:
         return ALL_COMPLETE
     what = "averages" if run.mode == "reduce" else "updates"
@@ -367,7 +378,7 @@ def _links(run: RunSummary, links: Sequence[SlowLink]) -> Iterator[str]:
             continue
         text = f"{why}: the exchange ended too early {in_rounds(link.cut_rounds)}"
         if link.seconds_allowed and link.needed_seconds:
-            long = max(link.needed_seconds)
+            long = link.usual_need
             text += (
                 f", after {duration(link.seconds_allowed)} where it needed {duration(long)}. Set "
                 f"bittorrent.timeout to {least_timeout(long):g} or more"

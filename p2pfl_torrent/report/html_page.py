@@ -6,12 +6,14 @@ from collections.abc import Collection, Iterator, Sequence
 from datetime import datetime, timezone
 from html import escape
 from importlib.resources import files
+from itertools import pairwise
 from statistics import median_low
 
+from p2pfl_torrent.fleetlog.round_costs import RoundCosts
 from p2pfl_torrent.fleetlog.run_history import (
     RoundAttendance,
     average_cell,
-    mean_scores,
+    mean_of,
     score,
 )
 from p2pfl_torrent.report import choice_tables, traffic_table
@@ -33,11 +35,15 @@ from p2pfl_torrent.report.round_plots import (
     plot_other_scores,
     plot_round_times,
 )
+from p2pfl_torrent.report.run_figures import (
+    arrived_share,
+    round_costs,
+)
 from p2pfl_torrent.report.run_summary import PeerRound, PeerSummary, RunSummary
 from p2pfl_torrent.report.site_warnings import describe_warnings
 from p2pfl_torrent.report.timeline_plot import plot_timeline
-from p2pfl_torrent.report.traffic_plots import plot_memory, plot_speeds, plot_traffic
-from p2pfl_torrent.wording import byte_share, duration, in_rounds, mean, named
+from p2pfl_torrent.report.traffic_plots import peer_traffic, plot_memory, plot_speeds, plot_traffic
+from p2pfl_torrent.wording import byte_share, duration, in_rounds, named
 from p2pfl_torrent.wording import number as format_number
 
 MAX_ROWS = 500  # most rows of a table; of more rounds, only the last are listed
@@ -81,6 +87,7 @@ def html_page(run: RunSummary, drawn: Sequence[Plot]) -> str:
         *_peers(run),
         *_traffic(run),
         *_settings(run),
+        *_origin(run),
         *_fleet_events(run),
         "</body></html>\n",
     ]
@@ -170,34 +177,45 @@ def _rounds(run: RunSummary, attended: Sequence[RoundAttendance]) -> Iterator[st
     counted = {each.round: f"{len(each.counted)} of {each.expected}" for each in attended}
     what = "accuracy" if run.means("accuracy_after") else "loss"
     before = run.means(f"{what}_before")
+    costs = pairwise([RoundCosts(0.0, 0, 0), *round_costs(run).values()])
     rows = [
-        _round(number, counted.get(number, "none"), [*by_peer.values()], what, before.get(number))
-        for number, by_peer in rounds[-MAX_ROWS:]
+        _round(
+            number, counted.get(number, "none"), [*by_peer.values()], cost, what, before.get(number)
+        )
+        for (number, by_peer), cost in list(zip(rounds, costs, strict=True))[-MAX_ROWS:]
     ]
-    caption = "Before and after the merge: the mean of the score named accuracy, or else the loss."
+    caption = (
+        "A round ends at the median of its peers. The received chunks include the unused ones. "
+        "Before and after the merge: the mean of the score named accuracy, or else the loss."
+    )
     if len(rounds) > MAX_ROWS:
         caption += f" These are the last {MAX_ROWS} of {len(rounds)} rounds."
     yield html_table("Rounds", heads, rows, caption)
 
 
 def _round(
-    number: int, counted: str, done: Sequence[PeerRound], what: str, before: float | None
+    number: int,
+    counted: str,
+    done: Sequence[PeerRound],
+    costs: tuple[RoundCosts, RoundCosts],
+    what: str,
+    before: float | None,
 ) -> tuple[str, ...]:
     reports = [each.report for each in done]
     closed = sorted({report.closed_by for report in reports})
-    seconds = [each.ended - (each.training_started or each.exchange_started) for each in done]
+    at_start, at_end = costs
     return (
         str(number),
         str(len(reports)),
         counted,
-        f"{max(seconds):.1f}",
+        f"{at_end.seconds - at_start.seconds:.1f}",
         f"{max(report.seconds for report in reports):.1f} s",
-        _percent(mean(each.report.completeness for each in done if not each.is_alone)),
+        _percent(arrived_share(done)),
         average_cell(reports),
-        format_bytes(sum(report.bytes_payload for report in reports)),
+        format_bytes(at_end.chunk_bytes - at_start.chunk_bytes),
         format_bytes(sum(report.bytes_duplicate for report in reports)),
         format_number(before),
-        format_number(mean_scores(reports, "after").get(what)),
+        format_number(mean_of(reports, f"{what}_after")),
         str(len({report.model_hash for report in reports})),
         ", ".join(closed),
     )
@@ -259,7 +277,7 @@ def _peers(run: RunSummary) -> Iterator[str]:
 def _peer(
     run: RunSummary, peer: PeerSummary, scores: Sequence[str], *, with_device: bool
 ) -> tuple[str, ...]:
-    reports = [done.report for done in peer.rounds.values()]
+    traffic = peer_traffic(peer)
     final = peer.last_scored
     if peer.stopped is not None:
         end = peer.stopped[1]
@@ -268,11 +286,11 @@ def _peer(
     return (
         peer.label,
         *((run.seats[peer.label].device,) if with_device else ()),
-        str(len(reports)),
-        format_bytes(sum(report.bytes_payload for report in reports)),
-        format_bytes(sum(report.bytes_uploaded for report in reports)),
+        str(len(peer.rounds)),
+        format_bytes(traffic.received),
+        format_bytes(traffic.sent),
         str(len(peer.neighbours)),
-        _percent(None if peer.trains_alone else mean(report.completeness for report in reports)),
+        _percent(arrived_share(peer.rounds.values())),
         *(format_number(score(final, f"{name}_after") if final else None) for name in scores),
         end,
     )
@@ -295,6 +313,12 @@ def _settings(run: RunSummary) -> Iterator[str]:
     ]
     if rows:
         yield html_table("Settings that differ from the defaults", ("key", "value", "peers"), rows)
+
+
+def _origin(run: RunSummary) -> Iterator[str]:
+    if (origin := run.origin) is not None:
+        rows = [*origin.facts(), *([("trace", origin.trace)] if origin.trace else [])]
+        yield html_table("What made this run", ("what", "value"), rows)
 
 
 def _fleet_events(run: RunSummary) -> Iterator[str]:

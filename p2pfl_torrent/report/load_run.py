@@ -19,6 +19,10 @@ from p2pfl_torrent.fleetlog import (
     launcher_pid,
     read_run,
 )
+from p2pfl_torrent.fleetlog.run_origin import read_origin
+from p2pfl_torrent.report.run_figures import (
+    count_received,
+)
 from p2pfl_torrent.report.run_summary import (
     MAX_ARRIVALS,
     MAX_WARNINGS,
@@ -37,6 +41,7 @@ def load_run(directory: Path) -> RunSummary:
         RunLogError: a file cannot be read, or has a newer format.
     """
     run = RunSummary(read_run(directory), is_running=launcher_pid(directory) is not None)
+    run.origin = read_origin(directory)
     logs = [FleetEventTail(directory / name) for name in (FLEET_EVENTS_FILE, FAULTS)]
     for event in sorted((event for log in logs for event in log.poll()), key=lambda each: each.t):
         if event.what == UNREADABLE_EVENT:
@@ -52,7 +57,9 @@ def load_run(directory: Path) -> RunSummary:
             reader.handle_event(logged.t, logged.event)
             if isinstance(shown := logged.event, events.ScoresShown):
                 run.shown_scores.setdefault((shown.round, shown.member), {}).update(shown.scores)
-        for sample in _accumulate_counts(read_samples(run_dir, errors.append)):
+        samples = list(_accumulate_counts(read_samples(run_dir, errors.append)))
+        count_received(peer, samples)
+        for sample in samples:
             peer.samples.add(sample)
     run.unreadable_lines += len(errors)
     if not any(peer.last_event for peer in run.peers.values()):
@@ -164,6 +171,7 @@ class _PeerLogReader:
                 self._take_chunk(t, event)
             case events.RoundStarted():
                 self._unfinished[event.round].began = t
+                peer.first_training = peer.first_training or t
             case events.RoundFinished():
                 self._finish(t, peer.reports[event.report.round])
             case events.Joined():
@@ -207,7 +215,9 @@ class _PeerLogReader:
         elif isinstance(event, events.DeadlineSet):
             unfinished.seconds_allowed = (unfinished.seconds_allowed or 0.0) + event.in_seconds
         elif unfinished.closed is None:
-            unfinished.announced, unfinished.late_bytes = t, 0
+            self._peer.update_bytes = max(self._peer.update_bytes, event.payload_bytes)
+            unfinished.announced = t
+            unfinished.late_bytes = 0
             unfinished.published[event.owner] = t
 
     def _finish(self, t: float, report: RoundReport) -> None:

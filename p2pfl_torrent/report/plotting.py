@@ -29,6 +29,9 @@ WAITING = "#e9dfc4"
 RANKS = ("#0d3a61", "#2b659a", "#5a8fc0", "#8fb6d9", "#c0d7ea", "#e4eef6")
 """Colours for importance, the most important first."""
 
+SERIES = (MERGED, OWN, "#2f8f6b", WRONG, "#8a5fb0", THIRD, "#7a5230")
+"""Colours for the values of a varied name."""
+
 PHASES = (
     ("training", THIRD),
     ("waiting", WAITING),
@@ -44,6 +47,7 @@ SOLO_PHASES = (("training", THIRD), ("", OWN), ("", OWN), ("", OWN), ("end of th
 DARK = {
     INK: "#e8ecf0", QUIET: "#a3aeb9", GRID: "#39424b", PAPER: "#1a2027",
     MERGED: "#63aee8", OWN: "#f2a65a", THIRD: "#5f7283", WRONG: "#ff8a86", WAITING: "#45412f",
+    SERIES[2]: "#62c9a0", SERIES[4]: "#c3a0e6", SERIES[6]: "#b8926f",
     **dict(zip(RANKS, ("#e2effb", "#a9cdee", "#74a7d4", "#4a7dab", "#315678", "#243a4f"),
                strict=True)),
 }  # fmt: skip
@@ -111,19 +115,22 @@ class Plot:
     wide_height: float | None = None
 
 
-@contextmanager
-def plot_style() -> Iterator[None]:
-    """Set matplotlib's options for the block.
-
-    Raises:
-        PlotsMissingError: matplotlib is not installed.
-    """
+def check_matplotlib() -> None:
+    """Raise PlotsMissingError if matplotlib cannot be imported."""
     try:
-        import matplotlib as mpl
+        import matplotlib as mpl  # noqa: F401
     except ImportError as error:
         raise PlotsMissingError(
             f"Reports need matplotlib: install it with `{install_command('plots')}`."
         ) from error
+
+
+@contextmanager
+def plot_style() -> Iterator[None]:
+    """Set matplotlib's options for the block; PlotsMissingError if it is not installed."""
+    check_matplotlib()
+    import matplotlib as mpl
+
     with mpl.rc_context(STYLE):
         yield
 
@@ -224,7 +231,7 @@ def add_legend(axes: Axes, columns: int = 3, **options: Any) -> None:
     """Add a legend above the plot, where it covers nothing."""
     axes.legend(
         loc="lower left", bbox_to_anchor=(-0.02, 1.0), ncols=columns, borderaxespad=0.0,
-        handlelength=1.2, columnspacing=1.2, **options,
+        columnspacing=1.2, **{"handlelength": 1.2, **options},
     )  # fmt: skip
 
 

@@ -20,6 +20,9 @@ from p2pfl_torrent.report.plotting import (
     add_legend,
     set_round_axis,
 )
+from p2pfl_torrent.report.run_figures import (
+    arrived_shares,
+)
 from p2pfl_torrent.report.run_summary import PeerRound, RunSummary
 from p2pfl_torrent.wording import duration, score_title
 
@@ -116,10 +119,7 @@ def _draw_learning(figure: Figure, run: RunSummary, what: str) -> None:
 
 def plot_completeness(run: RunSummary) -> Plot | None:
     """Plot the share of the other peers' updates that had arrived when a round was averaged."""
-    shares = {
-        number: [d.report.completeness for d in by_peer.values() if not d.is_alone]
-        for number, by_peer in run.rounds()
-    }
+    shares = {number: arrived_shares(by_peer.values()) for number, by_peer in run.rounds()}
     shares = {number: found for number, found in shares.items() if found}
     if not shares:
         return None

@@ -9,8 +9,13 @@ from typing import Generic, TypeVar
 
 from p2pfl_torrent.core.round_report import OwnerReport, RoundReport
 from p2pfl_torrent.core.user_events import ChoiceMade, ChunkReceived, Participation
-from p2pfl_torrent.fleetlog import FleetEvent, FleetFile, describe_simulated_time
+from p2pfl_torrent.fleetlog import (
+    FleetEvent,
+    FleetFile,
+    describe_simulated_time,
+)
 from p2pfl_torrent.fleetlog.run_history import PeerHistory, RunHistory
+from p2pfl_torrent.fleetlog.run_origin import RunOrigin
 from p2pfl_torrent.runlog import Sample
 
 MAX_POINTS = 600  # most points of a series over time; a plot cannot show more
@@ -95,9 +100,22 @@ class PeerRound:
         return began, called, published, closed, downloaded, self.ended
 
     @property
+    def training_seconds(self) -> float:
+        """The time from the start of its training to that of its exchange."""
+        return self.exchange_started - self.phase_times[0]
+
+    @property
     def incomplete_owners(self) -> list[OwnerReport]:
         """The owners whose updates were not completely merged in this round."""
         return [own for own in self.report.owners if own.status not in ("complete", "late")]
+
+
+@dataclass(frozen=True, slots=True)
+class Received:
+    """The bytes of chunks that a peer has received, and all its other bytes if its log has them."""
+
+    chunks: int = 0
+    other: int = 0
 
 
 @dataclass
@@ -121,6 +139,9 @@ class PeerSummary(PeerHistory):
         warnings: the first message of each topic.
         participation: its last count of the rounds; None until it has ended its rounds.
         was_restarted: whether it has joined again after it had begun a round.
+        first_training: when it began its first round; 0 if it never did.
+        update_bytes: of the largest update that was announced to it.
+        received, received_until: its bytes in the whole run, and until the end of each round.
     """
 
     joined: list[float] = field(default_factory=list)
@@ -139,6 +160,10 @@ class PeerSummary(PeerHistory):
     warnings: dict[str, str] = field(default_factory=dict)
     participation: Participation | None = None
     was_restarted: bool = False
+    first_training: float = 0.0
+    update_bytes: int = 0
+    received: Received = Received()
+    received_until: dict[int, Received] = field(default_factory=dict)
 
 
 class RunSummary(RunHistory[PeerSummary]):
@@ -150,6 +175,8 @@ class RunSummary(RunHistory[PeerSummary]):
         unreadable_lines: number of log lines that could not be read.
         is_running: whether the run has not ended yet.
         simulated_time: a sentence if the run was on virtual time; else "".
+        training: as in ``FleetFile``.
+        origin: what has made the run; None unless a testnet has recorded it.
     """
 
     def __init__(self, fleet: FleetFile, *, is_running: bool) -> None:
@@ -159,22 +186,26 @@ class RunSummary(RunHistory[PeerSummary]):
         self.unreadable_lines = 0
         self.is_running = is_running
         self.simulated_time = describe_simulated_time(fleet.settings)
+        self.training = fleet.training
+        self.origin: RunOrigin | None = None
 
     @property
     def began(self) -> float:
         """Time of the first event."""
-        times = [peer.first_event for peer in self._with_correct_clock() if peer.first_event]
+        times = [peer.first_event for peer in self.with_correct_clock() if peer.first_event]
         return min(times, default=0.0)
 
     @property
     def ended(self) -> float:
         """Time of the last event."""
-        return max((peer.last_event for peer in self._with_correct_clock()), default=0.0)
+        return max((peer.last_event for peer in self.with_correct_clock()), default=0.0)
 
-    def _with_correct_clock(self) -> list[PeerSummary]:
-        """The peers whose clock was not changed by a fault; if there are none, all peers."""
-        off = {name for each in self.faults if each.what == "clock_skew" for name in each.peers}
+    def with_correct_clock(self) -> list[PeerSummary]:
+        """Return the peers whose logged times no fault has changed; if there are none, all."""
         peers = list(self.peers.values())
+        if self.simulated_time and self.origin:  # older virtual runs have logged the wrong clocks
+            return peers
+        off = {name for each in self.faults if each.what == "clock_skew" for name in each.peers}
         return [peer for peer in peers if peer.label not in off] or peers
 
     def name_with_device(self, peer: str) -> str:

@@ -21,6 +21,7 @@ MIN_RATIO = 2.0  # a slow peer needs at least this many times as long as most pe
 MIN_EXTRA_SECONDS = 1.0  # and so many seconds more
 MIN_TIME_SHARE = 0.05  # ignore links that cost less than this share of the time of all exchanges
 LAST_SHARE = 2 / 3  # share of the peers at which a slow sender's chunks arrive last
+OUTLIER_RATIO = 2.0  # an estimate above this multiple of the median decides no advice
 MIN_PEERS = 3  # fewest peers to compare: of two, either could be the slow one
 BLAMED_SHARE = 0.5  # one link is to blame for more than this share of a round's missing data
 MIN_ANNOUNCED_SHARE = (
@@ -41,7 +42,7 @@ class SlowLink:
         lost_seconds: the additional time that each of them took.
         cut_rounds: the rounds whose exchange ended before everything had arrived.
         rates: measured bytes per second, by direction.
-        needed_seconds: the seconds that each exchange would have needed.
+        needed_seconds: the seconds that each exchange that was cut short would have needed.
         seconds_allowed: the seconds until the deadline; 0 if not known.
     """
 
@@ -52,6 +53,12 @@ class SlowLink:
     rates: dict[str, list[float]] = field(default_factory=dict)
     needed_seconds: list[float] = field(default_factory=list)
     seconds_allowed: float = 0.0
+
+    @property
+    def usual_need(self) -> float:
+        """The largest of ``needed_seconds``, without outliers such as a stalled download."""
+        limit = OUTLIER_RATIO * median_low(self.needed_seconds)
+        return max(seconds for seconds in self.needed_seconds if seconds <= limit)
 
     def add(
         self, round: int, direction: str, extra_seconds: float, waiting: Sequence[PeerRound]
@@ -66,7 +73,9 @@ class SlowLink:
             for done in waiting
         ]
         self.rates.setdefault(direction, []).extend(filter(None, rates))
-        self.needed_seconds.extend(filter(None, map(seconds_needed, waiting)))
+        self.needed_seconds.extend(
+            filter(None, map(seconds_needed, filter(was_cut_short, waiting)))
+        )
         self.seconds_allowed = max(
             self.seconds_allowed, *(done.seconds_allowed or 0.0 for done in waiting)
         )
@@ -190,10 +199,8 @@ def was_cut_short(done: PeerRound) -> bool:
 
 
 def seconds_needed(done: PeerRound) -> float | None:
-    """Return the seconds that an exchange would have needed for everything to arrive."""
+    """Return the seconds that an exchange that was cut short would have needed."""
     share = done.report.completeness
-    if not was_cut_short(done):
-        return done.averaging_started - done.exchange_started
     if not (done.seconds_allowed and done.late_rate and share):
         return None
     missing = done.report.bytes_payload * (1 / share - 1)

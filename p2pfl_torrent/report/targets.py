@@ -8,11 +8,11 @@ from dataclasses import dataclass
 
 from p2pfl_torrent.core.errors import ConfigError, quoted
 from p2pfl_torrent.core.user_input import match_word, parse_float
-from p2pfl_torrent.report.comparison import BYTES, ROUND, SECONDS, Comparison, RunCurve
+from p2pfl_torrent.report.comparison import ALL_BYTES, BYTES, ROUND, SECONDS, Comparison, RunCurve
 from p2pfl_torrent.report.score_direction import direction
 from p2pfl_torrent.wording import printable
 
-COSTS = (ROUND, SECONDS, BYTES)
+COSTS = (ROUND, SECONDS, BYTES, ALL_BYTES)
 
 _TARGET = re.compile(r"(?:(?P<score>.+?)(?P<sign>[<>]?=))?(?P<value>[^<>=%]+)(?P<percent>%?)")
 
@@ -33,7 +33,7 @@ class Target:
         for round, values in sorted(run.rounds.items()):
             score = values.get(self.score, math.nan)
             if score >= self.value if self.is_rising else score <= self.value:
-                return {ROUND: round, SECONDS: values[SECONDS], BYTES: values[BYTES]}
+                return {ROUND: round} | {name: values[name] for name in COSTS[1:] if name in values}
         return None
 
 

@@ -58,7 +58,7 @@ def label_rows(axes: Axes, labels: Sequence[str]) -> None:
 
 def plot_traffic(run: RunSummary) -> Plot | None:
     """Plot the bytes that each peer sent and received."""
-    traffic = [_peer_traffic(peer) for peer in run.peers.values()]
+    traffic = [peer_traffic(peer) for peer in run.peers.values()]
     total = sum(flow.received for flow in traffic)
     if not total and not any(flow.sent for flow in traffic):
         return None
@@ -87,14 +87,14 @@ def plot_traffic(run: RunSummary) -> Plot | None:
     )
 
 
-def _peer_traffic(peer: PeerSummary) -> PeerTraffic:
+def peer_traffic(peer: PeerSummary) -> PeerTraffic:
+    """Return the bytes of a peer's chunks in the whole run."""
     reports = [done.report for done in peer.rounds.values()]
     duplicate = sum(report.bytes_duplicate for report in reports)
-    received = sum(report.bytes_payload for report in reports) + duplicate
     sent = sum(report.bytes_uploaded for report in reports)
     for sample in list(peer.samples)[-1:]:  # also includes traffic between rounds
-        received, sent = max(received, int(sample.bytes_down)), max(sent, int(sample.bytes_up))
-    return PeerTraffic(peer.label, received, duplicate, sent)
+        sent = max(sent, int(sample.bytes_up))
+    return PeerTraffic(peer.label, peer.received.chunks, duplicate, sent)
 
 
 class LinkSpeed(NamedTuple):

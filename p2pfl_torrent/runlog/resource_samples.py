@@ -50,7 +50,7 @@ class Sample:
 
 
 class Sampler:
-    """Takes samples, at first every second and later less often.
+    """Takes samples, at first every second and later less often, and when a round begins.
 
     Args:
         gpu_memory: returns the value of ``Sample.gpu_memory``.
@@ -59,13 +59,15 @@ class Sampler:
     def __init__(self, gpu_memory: Callable[[], int | None] = lambda: None) -> None:
         self._gpu_memory = gpu_memory
         self._taken = 0
+        self._round = 0
         self._due = 0.0  # on the monotonic clock
 
     def take(self, snapshot: PeerStatistics, missed: int, *, last: bool = False) -> Sample | None:
         """Return a sample if it is time for one, or if ``last`` is set; otherwise None."""
         now = time.monotonic()
-        if now < self._due and not last:
+        if now < self._due and snapshot.round == self._round and not last:
             return None
+        self._round = snapshot.round
         self._due = now + SAMPLE_INTERVAL * 2 ** (self._taken // SAMPLES_PER_INTERVAL)
         self._taken += 1
         return Sample(

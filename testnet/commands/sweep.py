@@ -1,70 +1,36 @@
-"""``python -m testnet sweep``: runs a fleet with several values and seeds.
-
-A run's name has a hash of all that defines the run. So the same command finds the runs that have
-finished, also after values or seeds were added, and repeats those whose program has changed.
-"""
+"""``python -m testnet sweep``: runs a fleet with several values and seeds."""
 
 from __future__ import annotations
 
-import hashlib
-import json
-import math
-import os
 import signal
 import sys
 from argparse import Namespace
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
-from itertools import product
+from collections.abc import Sequence
+from dataclasses import replace
 
 from p2pfl_torrent.cli.arguments import parse_arguments
 from p2pfl_torrent.cli.exit_with_parent import exit_with_parent
-from p2pfl_torrent.fleetlog import ALONE, POOLED, runs_root, write_sweep
+from p2pfl_torrent.fleetlog import write_sweep, write_varied
 from p2pfl_torrent.progress.display import create_console
-from p2pfl_torrent.wording import some_of
-from testnet import from_arguments, ray_cluster
+from p2pfl_torrent.report.plotting import PlotsMissingError, check_matplotlib
+from testnet import ray_cluster
 from testnet.commands import down, up
 from testnet.entry import interrupt
-from testnet.launcher import FleetJob, LauncherError, run_fleet
-from testnet.plans.baselines import with_baselines
-from testnet.plans.description import Fleet
-from testnet.plans.plan import VIRTUAL
-from testnet.programs.program_sources import program_source
+from testnet.launcher import LauncherError, run_fleet
 from testnet.runs.run_directory import RunDir, lock_holder
-from testnet.runs.run_settings import describe_settings
+from testnet.sweeps import earlier_runs
+from testnet.sweeps.server import write_server_costs
 from testnet.sweeps.side_by_side import PendingRun, run_side_by_side
+from testnet.sweeps.trials import Trial, plan_sweep
 from testnet.sweeps.workers import LocalWorker, RayWorker, Worker
 from testnet.testnet_errors import DescriptionError
 from testnet.virtual.conductor import NodeHangs
 from testnet.virtual.memory import available_memory, check_memory, least_memory
 
-NAME_LENGTH = 31  # of the sweep's name in that of a run, which has up to 40 characters
-MAX_RUNS = 10_000  # without baselines; all are planned and checked before the first starts
-
-
-@dataclass(frozen=True, slots=True)
-class Trial:
-    """One run of a sweep, with its values and seed in words."""
-
-    title: str
-    job: FleetJob
-
-    @property
-    def run(self) -> RunDir:
-        """The directory of its run."""
-        return RunDir(runs_root() / self.job.plan.run)
-
-    def has_finished(self) -> bool:
-        """Return whether an earlier command has run it to its end."""
-        try:
-            return not json.loads(self.run.summary.read_bytes())["problem"]
-        except (OSError, ValueError, KeyError):
-            return False
-
-    def peer_ids(self) -> dict[int, str]:
-        """Return the PeerIds of a finished trial by number, without peers that never joined."""
-        peers = json.loads(self.run.summary.read_bytes()).get("by_peer", [])
-        return {number: peer["peer_id"] for number, peer in enumerate(peers, 1) if peer["peer_id"]}
+KEEPS_ITS_KEYS = (
+    "This sweep has begun with your rehearsal keys, and keeps them. For runs that anybody can "
+    "repeat, give another --name."
+)
 
 
 def run(arguments: Namespace) -> int:
@@ -72,9 +38,15 @@ def run(arguments: Namespace) -> int:
     name, trials = plan_sweep(arguments)
     if arguments.only:
         return _run_only(trials, arguments)
+    _check_plots(arguments)
     write_sweep(name, [trial.run.name for trial in trials])
+    write_varied(name, {trial.run.name: trial.values for trial in trials})
     signal.signal(signal.SIGHUP, interrupt)
-    if warning := describe_other_graphs(trials):
+    trials, warnings = earlier_runs.review(trials)
+    virtual = [trial.job.plan for trial in trials if trial.job.plan.is_virtual]
+    if virtual and not virtual[0].has_virtual_keys and not arguments.rehearsal_keys:
+        warnings.append(KEEPS_ITS_KEYS)
+    for warning in warnings:
         print(warning, flush=True)
     run_all = _run_in_turn if arguments.jobs is None else _run_side_by_side
     problems = run_all(trials, arguments)
@@ -86,6 +58,16 @@ def run(arguments: Namespace) -> int:
             f"first was {problems[0]}"
         )
     return 0
+
+
+def _check_plots(arguments: Namespace) -> None:
+    """Report a missing matplotlib before hours of runs. It is an error if a page is asked for."""
+    try:
+        check_matplotlib()
+    except PlotsMissingError as error:
+        if arguments.report or arguments.targets:
+            raise
+        print(error, flush=True)
 
 
 def _run_in_turn(trials: Sequence[Trial], arguments: Namespace) -> list[str]:
@@ -169,99 +151,6 @@ def _report(name: str, arguments: Namespace) -> None:
     report_command.run(parse_arguments(["report", name, *targets]))
 
 
-def plan_sweep(arguments: Namespace) -> tuple[str, list[Trial]]:
-    """Return the sweep's name and its trials, after checking all of them.
-
-    Raises:
-        P2PFLError: a value is wrong, or does not fit the other settings.
-    """
-    here = None
-    name = ""
-    trials = {}
-    for title, own in _variants(arguments):
-        fleet = from_arguments.load_fleet(own)
-        here = from_arguments.with_cluster(from_arguments.machine_for(fleet, here), fleet)
-        name = from_arguments.run_name(own, fleet) + ("" if arguments.name else "-sweep")
-        has_baselines = own.alone or own.pooled is not None
-        for training, each in with_baselines(fleet, own.pooled) if has_baselines else [("", fleet)]:
-            # A baseline belongs to one federated run, also if it has replaced the varied key.
-            origin = training and training + _fingerprint(fleet)
-            own.name = f"{name[:NAME_LENGTH]}-{_fingerprint(each, origin)}"
-            job = replace(up.create_job(own, each, here), training=training)
-            job = replace(job, settings=describe_settings(fleet, job.plan))
-            if training in (ALONE, POOLED):
-                job = _as_baseline(job)
-            trials[own.name] = Trial(", ".join(filter(None, [training, title])), job)
-    return name, list(trials.values())
-
-
-def describe_other_graphs(trials: Sequence[Trial]) -> str:
-    """Return a warning about finished trials whose peers had other keys; "" if there are none."""
-    from p2pfl_torrent.peer.rehearsal_keys import RehearsalKeys  # libp2p takes a second to load
-
-    keys = RehearsalKeys.load()
-    others = [
-        str(place)
-        for place, trial in enumerate(trials, 1)
-        if trial.job.training not in (ALONE, POOLED)
-        and trial.has_finished()
-        and any(peer != keys.peer_id(number) for number, peer in trial.peer_ids().items())
-    ]
-    if not others:
-        return ""
-    runs = f"Run {others[0]}" if len(others) == 1 else f"Runs {some_of(others)}"
-    return (
-        f"{runs} had other graphs and leads than new runs of the same seed, since the peers had "
-        "other keys. To compare all settings on the same graphs, start again with another --name."
-    )
-
-
-def _as_baseline(job: FleetJob) -> FleetJob:
-    """Leave out the check of links, and peers that would repeat the first one's pooled training."""
-    plan, workload = job.plan, job.workload
-    if job.training == POOLED:
-        folders = {workload.data(peer.number) for peer in plan.peers}
-        if missing := sorted(folder for folder in folders if not os.path.exists(folder)):
-            raise DescriptionError(
-                f"{missing[0] or 'The path'} does not exist: give --pooled the data of all sites, "
-                "laid out as one site's."
-            )
-        plan = replace(plan, peers=plan.peers[: len(folders)])
-    return replace(job, plan=plan, checks_links=False)
-
-
-def _variants(arguments: Namespace) -> Iterator[tuple[str, Namespace]]:
-    """Yield each trial's arguments. Values alternate, so that a busy hour affects all alike."""
-    keys = [key for key, _ in arguments.varied]
-    if twice := [key for key in keys if keys.count(key) > 1]:
-        raise DescriptionError(f"--vary has {twice[0]} twice: list its values once, with commas.")
-    if {"seed", "swarm.seed"} & {*keys, *dict(arguments.settings)}:
-        raise DescriptionError(
-            "A sweep sets the seed itself: give --seeds, and --seed for the first."
-        )
-    runs = arguments.seeds * math.prod(len(values) for _, values in arguments.varied)
-    if runs > MAX_RUNS:
-        raise DescriptionError(
-            f"These values and seeds make {runs:,} runs, and a sweep can have {MAX_RUNS:,}: "
-            "give --vary fewer keys or values, or lower --seeds."
-        )
-    first = 1 if arguments.seed is None else arguments.seed
-    for seed in range(first, first + arguments.seeds):
-        for values in product(*(values for _, values in arguments.varied)):
-            chosen = list(zip(keys, values, strict=True))
-            own = {**vars(arguments), "seed": seed, "settings": [*arguments.settings, *chosen]}
-            yield ", ".join([*map("=".join, chosen), f"seed {seed}"]), Namespace(**own)
-
-
-def _fingerprint(fleet: Fleet, origin: str = "") -> str:
-    program = program_source(fleet.workload.program) if fleet.workload.program else b""
-    defining = replace(fleet, start_timeout=0.0, tolerance=0.0)  # these do not change a result
-    if fleet.backend == VIRTUAL:
-        of_devices = [(each.step_time, each.round_time) for each in fleet.profiles.values()]
-        origin += repr([(fleet.step_time, fleet.round_time), *of_devices, *fleet.real_clock])
-    return hashlib.sha256(f"{defining!r}{origin}".encode() + program).hexdigest()[:8]
-
-
 def _run_trial(trial: Trial, arguments: Namespace, *, are_links_checked: bool) -> str:
     """Run a trial; return why it failed, or "" if it did not."""
     if trial.run.plan.exists() and not trial.run.removed() and lock_holder(trial.run) is None:
@@ -271,6 +160,9 @@ def _run_trial(trial: Trial, arguments: Namespace, *, are_links_checked: bool) -
         check_memory(job.plan, available_memory())
     up.prepare(job, yes=arguments.yes, stream=sys.stdout)
     try:
-        return str(run_fleet(job, lambda _: create_console(plain=arguments.plain))["problem"])
+        problem = str(run_fleet(job, lambda _: create_console(plain=arguments.plain))["problem"])
     except (LauncherError, NodeHangs) as error:
         return str(error)
+    if trial.server and not problem:
+        write_server_costs(trial.run, trial.server, job.plan.seed)
+    return problem

@@ -17,6 +17,7 @@ from p2pfl_torrent.cli.training_task import prepare_data
 from p2pfl_torrent.fleetlog import runs_root
 from p2pfl_torrent.progress.display import create_console
 from testnet import from_arguments, machine
+from testnet.arguments import command_of
 from testnet.entry import interrupt
 from testnet.launcher import FleetJob, LauncherError, run_fleet
 from testnet.plans.description import Fleet, swarm_config
@@ -70,6 +71,7 @@ def create_job(arguments: Namespace, fleet: Fleet, here: machine.Machine) -> Fle
         start_timeout=fleet.start_timeout,
         checks_links=not arguments.skip_link_check,
         settings=describe_settings(fleet, plan),
+        command=command_of(arguments),
     )
 
 

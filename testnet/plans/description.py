@@ -99,6 +99,7 @@ class Fleet:
         round_time: likewise of a round's other training. Both are left out of ``repr``, by which
             sweeps on the other back ends find their finished runs.
         real_clock: further modules that get the real clock in a virtual fleet; not in ``repr``.
+        wants_rehearsal_keys: whether even a virtual fleet gets the user's secret keys.
     """
 
     name: str
@@ -123,6 +124,12 @@ class Fleet:
     step_time: float = field(default=STEP_TIME, repr=False)
     round_time: float = field(default=0.0, repr=False)
     real_clock: tuple[str, ...] = field(default=(), repr=False)
+    wants_rehearsal_keys: bool = field(default=False, repr=False)
+
+    @property
+    def has_virtual_keys(self) -> bool:
+        """Whether the peers have the keys that are the same for all users."""
+        return self.backend == VIRTUAL and not self.wants_rehearsal_keys
 
     @property
     def known_rounds(self) -> int | None:
@@ -138,6 +145,11 @@ class Fleet:
                 return name
             number -= count
         raise IndexError(f"there are {self.peers} peers")
+
+
+def is_key(name: str) -> bool:
+    """Return whether a name of ``--set`` or ``--vary`` belongs to the fleet's file."""
+    return name in KEYS or name.startswith(("devices.", "profiles."))
 
 
 def load(path: Path, workload: Workload | None = None, /, **changes: object) -> Fleet:

@@ -1,4 +1,4 @@
-"""Finds where the graph of a fleet differs from the custom graph that its user has written."""
+"""Describes a fleet's graph: its centre, and how it differs from the user's custom graph."""
 
 from __future__ import annotations
 
@@ -6,8 +6,27 @@ from collections.abc import Iterator
 
 from p2pfl_torrent.cli.commands.topology_command import build_overlay
 from p2pfl_torrent.cli.custom_graph import GraphChanges
+from p2pfl_torrent.core.membership.roster import first_roster
 from p2pfl_torrent.wording import printable
 from testnet.plans.description import Fleet, peer_config
+from testnet.plans.fleet_keys import peer_ids
+from testnet.plans.plan import Plan
+from testnet.sites import KINDS
+
+FIRST_PLACES = {"star": "centre of the star", "tree": "root of the tree"}
+
+
+def describe_centre(fleet: Fleet, plan: Plan) -> str:
+    """Name the device at the centre of a star or the root of a tree; "" for other graphs."""
+    config = peer_config(fleet, fleet.name)
+    if (place := FIRST_PLACES.get(config.topology_type())) is None:
+        return ""
+    members = peer_ids(fleet.peers, has_virtual_keys=fleet.has_virtual_keys)
+    by_id = dict(zip(members, plan.peers, strict=True))
+    roster = [by_id[member] for member in first_roster(members, config.swarm.seed)]
+    dialable = [peer for peer in roster if not peer.site or KINDS[peer.site].forwards]
+    first = (dialable or roster)[0]
+    return f"With this seed, the {place} is {first.name} ({first.device})."
 
 
 def graph_changes(fleet: Fleet) -> GraphChanges:
@@ -15,10 +34,7 @@ def graph_changes(fleet: Fleet) -> GraphChanges:
     config = peer_config(fleet, fleet.name)
     if config.topology_type() != "custom":
         return GraphChanges()
-    from p2pfl_torrent.peer.rehearsal_keys import RehearsalKeys  # libp2p takes a second to load
-
-    keys = RehearsalKeys.load()
-    members = [keys.peer_id(number) for number in range(1, fleet.peers + 1)]
+    members = peer_ids(fleet.peers, has_virtual_keys=fleet.has_virtual_keys)
     return build_overlay(config.with_values(topology__members=members), 1).changes
 
 

@@ -127,6 +127,7 @@ class Plan:
         not_enforced: sentences on what the fleet asks for and this machine cannot provide.
         packages: what the peers need besides this package, as arguments for pip.
         real_clock: as in ``Fleet``; empty unless time is simulated.
+        has_virtual_keys: as in ``Fleet``.
     """
 
     run: str
@@ -143,6 +144,7 @@ class Plan:
     not_enforced: tuple[str, ...] = ()
     packages: tuple[str, ...] = ()
     real_clock: tuple[str, ...] = ()
+    has_virtual_keys: bool = False
 
     @property
     def key(self) -> str:

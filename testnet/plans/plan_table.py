@@ -12,7 +12,7 @@ from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.progress.fitted_table import FittedTable
 from testnet import units
 from testnet.plans.description import Fleet, own_topology, swarm_config
-from testnet.plans.graph_checks import graph_changes
+from testnet.plans.graph_checks import describe_centre, graph_changes
 from testnet.plans.plan import GpuShare, LinkShape, PeerPlan, Plan
 from testnet.runs.simulation_summary import describe_charges
 
@@ -48,6 +48,8 @@ def show(plan: Plan, fleet: Fleet, console: Console) -> None:
     if plan.is_virtual:
         print_line(_describe_time(plan), markup=False, soft_wrap=True)
     if sentence := graph_changes(fleet).describe_made_mutual():
+        print_line(sentence, markup=False, soft_wrap=True)
+    if sentence := describe_centre(fleet, plan):
         print_line(sentence, markup=False, soft_wrap=True)
     table = FittedTable(["memory", "cores"])
     for name in COLUMNS:

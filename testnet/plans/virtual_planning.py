@@ -48,6 +48,7 @@ def plan_virtual(fleet: Fleet, run: str, gpus: Mapping[int, GpuShare]) -> Plan:
         not_enforced=tuple(_left_out(fleet, [fleet.profiles[name] for name, _ in fleet.devices])),
         packages=fleet.packages,
         real_clock=fleet.real_clock,
+        has_virtual_keys=fleet.has_virtual_keys,
     )
 
 

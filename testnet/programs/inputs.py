@@ -146,6 +146,19 @@ def absolute_arguments(workload: Workload, number: int) -> Iterator[str]:
                 yield path
 
 
+def named_inputs(workload: Workload, number: int) -> Iterator[Path]:
+    """Yield a peer's data, and the files and folders in its program's arguments.
+
+    Folders above the working directory are left out: they hold much more than a study.
+    """
+    values = [_split_option(workload.expand(word, number))[1] for word in workload.arguments]
+    listed = [part for value in values for part in value.split(",")]
+    for value in filter(None, {data_folder(workload, number), *values, *listed}):
+        path = Path(os.path.normpath(Path(workload.directory, os.path.expanduser(value))))
+        if os.path.exists(path) and path not in Path(workload.directory).parents:
+            yield path
+
+
 def model_caches() -> dict[str, str]:
     """Return the folders with the user's downloads, by the variables that name them."""
     home = os.path.expanduser(f"~{os.environ.get('SUDO_USER', '')}")

@@ -19,6 +19,7 @@ Keys = Mapping[str, Any]
 """Values of the peers' configuration, by the dotted names of their keys."""
 
 DATA_KEY, DATA_VARIABLE = "task.data_root", "P2PFL_TORRENT_DATA"
+PLACEHOLDER = re.compile(r"\{([\w.-]+)\}")
 SET_BY_TESTNET = frozenset(
     {*program_copy.common_keys({}), *program_copy.own_keys(0, Path(), Path(), (), "")}
 )
@@ -48,6 +49,7 @@ class Workload:
         directory: the user's working directory.
         settings: the keys from the command line.
         fleet_keys: the keys from the fleet's file.
+        placeholders: further values for ``expand``, such as those of the program's own flags.
     """
 
     program: str = ""
@@ -56,6 +58,7 @@ class Workload:
     files: tuple[SwarmFile, ...] = ()
     settings: Keys = field(default_factory=dict)
     fleet_keys: Keys = field(default_factory=dict)
+    placeholders: Mapping[str, str] = field(default_factory=dict, repr=False)
 
     @property
     def is_built_in(self) -> bool:
@@ -100,8 +103,9 @@ class Workload:
     def expand(self, text: str, number: int) -> str:
         """Replace ``{part}``, ``{peer}``, ``{seed}`` and keys such as ``{task.lr}`` in a text."""
         seed = self._value("swarm.seed", number) or 0
-        values = {**self.settings, "part": number, "peer": f"peer-{number}", "seed": seed}
-        return re.sub(r"\{([\w.]+)\}", lambda found: str(values.get(found[1], found[0])), text)
+        own = {"part": number, "peer": f"peer-{number}", "seed": seed}
+        values = {**self.placeholders, **self.settings, **own}
+        return PLACEHOLDER.sub(lambda found: str(values.get(found[1], found[0])), text)
 
     def _value(self, key: str, number: int) -> object:
         return {**self.fleet_keys, **self.file_keys(number), **self.settings}.get(key)

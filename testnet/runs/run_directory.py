@@ -5,6 +5,7 @@ fleet.toml           the description as the user gave it
 plan.json            the plan, written before anything is created
 swarm.yaml           the peers' configuration
 fleet.json           the peers, for programs that show the run
+origin.json          the command, the versions, hashes of the named files, and the trace
 links.json           each link as planned and as measured
 fleet.jsonl          what the launcher did
 faults.jsonl         the faults that were applied

@@ -8,7 +8,7 @@ from dataclasses import asdict
 from pathlib import Path
 
 from testnet import units
-from testnet.plans.description import Fleet
+from testnet.plans.description import Fleet, is_key
 from testnet.plans.plan import Plan
 from testnet.programs.peer_files import without_replaced
 from testnet.programs.program_sources import program_source
@@ -42,6 +42,9 @@ def describe_settings(fleet: Fleet, plan: Plan) -> dict[str, str]:
                 found[f"profiles.{device}.{key}"] = FORMATS[key](value) if key in FORMATS else value
     faults = (" ".join(f"{key} {value}" for key, value in each.items()) for each in fleet.faults)
     found["faults"] = "; ".join(faults) or "none"
+    for name, text in workload.placeholders.items():
+        if not is_key(name):
+            found[f"{{{name}}}" if name in found else name] = text
     return {
         key: str(value).lower() if isinstance(value, bool) else str(value)
         for key, value in found.items()

@@ -1,1 +1,1 @@
-"""Runs the virtual fleets of a sweep side by side, on this machine or on a Ray cluster."""
+"""Plans the runs of a sweep, and runs virtual fleets side by side, here or on a Ray cluster."""

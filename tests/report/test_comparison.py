@@ -14,7 +14,10 @@ from p2pfl_torrent import RoundFinished, fleetlog
 from p2pfl_torrent.cli import main
 from p2pfl_torrent.report.comparison import Spread, compare_runs
 from p2pfl_torrent.report.comparison_page import comparison_plots
-from p2pfl_torrent.report.comparison_tables import csv_files
+from p2pfl_torrent.report.comparison_tables import completeness_tables, csv_files
+from p2pfl_torrent.report.highlights import headline
+from p2pfl_torrent.report.load_run import load_run
+from p2pfl_torrent.report.slow_links import SlowLink
 from p2pfl_torrent.runlog import read_events
 from tests.report.written_runs import ROUND, Written, write_demo, write_run
 
@@ -83,6 +86,48 @@ def test_a_variant_keeps_its_colour_in_a_plot_that_lacks_another(tmp_path):
         plots[name].draw(figure := Figure())
         lines.append([line.get_color() for line in figure.axes[0].lines])
     assert lines[0] == lines[1][1:]
+
+
+def test_the_share_that_arrived_is_that_of_the_runs_own_page(tmp_path):
+    write_run(tmp_path, Written(partial=frozenset({(1, 2)}), cut_off=frozenset({(2, 3)})))
+    [(_, _, [[_, share]], _)] = completeness_tables(compare_runs([tmp_path]))
+    assert share.replace(" ", "") in headline(load_run(tmp_path))
+
+
+def test_an_outlier_does_not_decide_the_advised_deadline():
+    assert SlowLink("", needed_seconds=[11, 900, 10, 14]).usual_need == 14
+
+
+def test_each_varied_name_has_a_column_and_a_property_of_the_lines(tmp_path, monkeypatch):
+    monkeypatch.setenv(fleetlog.RUNS_VARIABLE, str(tmp_path))
+    varied = {
+        f"{graph}{rate}": {"topology": graph, "task.lr": rate}
+        for graph in ("ring", "star")
+        for rate in ("0.1", "2")
+    }
+    fleetlog.write_varied("s", varied)
+    runs = [a_run(tmp_path / name, 1, name, rounds=1) for name in varied]
+    comparison = compare_runs(runs, dict.fromkeys(runs, "s"))
+    for data in csv_files(comparison).values():
+        assert rows_of(data)[-1].items() >= varied["star2"].items()
+    comparison_plots(comparison)[0].draw(figure := Figure())
+    [axes] = figure.axes
+    assert [line.get_linestyle() for line in axes.lines] == ["-", "--", "-", "--"]
+    colours = [line.get_color() for line in axes.lines]
+    assert colours[0] == colours[1] != colours[2] == colours[3]
+    labels = [text.get_text() for text in axes.get_legend().texts]
+    assert labels == ["topology ring", "topology star", "lr 0.1", "lr 2"]
+
+
+def test_a_baseline_that_sends_nothing_is_a_horizontal_line_by_bytes(tmp_path):
+    runs = [a_run(tmp_path / name, 1, "none") for name in ("federated", "pooled")]
+    for run in runs:
+        fleetlog.write_fleet(run, replace(fleetlog.read_fleet(run), training=run.name))
+    comparison = compare_runs(runs)
+    plots = {plot.name: plot for plot in comparison_plots(comparison)}
+    plots["accuracy-by-bytes"].draw(figure := Figure())
+    final = comparison.variants[1].at_end("accuracy").mean
+    assert list(figure.axes[0].lines[1].get_ydata()) == [final, final]
 
 
 def test_the_spread_of_values():

@@ -14,12 +14,16 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.record.history import RecordedRun
 from p2pfl_torrent.core.record.record_file import VerificationError, Verified
 from p2pfl_torrent.peer.export.model_record import SUFFIX, record_path, verify_files
-from p2pfl_torrent.peer.peer_identity import is_peer_id
+from p2pfl_torrent.peer.peer_identity import is_peer_id, is_virtual_key
 from p2pfl_torrent.wording import counted, in_rounds, joined, printable, some_of
 
 COMPARE_KEYS = (
     "Anybody can make keys and choose names: compare these PeerIds with those that the sites gave "
     "you, or pass them as --site."
+)
+VIRTUAL_KEYS = (
+    "This record has keys of virtual fleets. Anybody can sign with them, so their signatures prove "
+    "nothing."
 )
 LIMITS = "The record shows who took part and what they agreed on, not that they trained honestly."
 
@@ -31,13 +35,22 @@ def run(arguments: Namespace) -> int:
     record = Path(arguments.record).expanduser() if arguments.record else _record_beside(model)
     verified = verify_files(model, record)
     _check_sites(verified, arguments.site or ())
+    virtual = _virtual_keys(verified)
     if arguments.json:
         earlier = [_as_json(each) for each in verified.earlier_runs]
-        print(json.dumps({**_as_json(verified), "earlier_runs": earlier}))
+        print(json.dumps({**_as_json(verified), "earlier_runs": earlier, "virtual_keys": virtual}))
         return 0
     lines = [*_describe(model, verified), *([] if arguments.site else [COMPARE_KEYS]), LIMITS]
+    if virtual:
+        lines.insert(0, VIRTUAL_KEYS)
     print("\n".join(map(printable, lines)))
     return 0
+
+
+def _virtual_keys(verified: Verified) -> list[PeerId]:
+    """Return the sites with keys of virtual fleets, also those of earlier runs."""
+    sites = {site for run in (verified, *verified.earlier_runs) for site in run.sites}
+    return sorted(filter(is_virtual_key, sites))
 
 
 def _as_json(history: RecordedRun) -> dict[str, object]:
@@ -77,6 +90,11 @@ def _check_sites(verified: Verified, sites: Sequence[str]) -> None:
         raise VerificationError(
             f"--site {quoted(wrong[0])} is not a PeerId. Anybody can choose a name, so give the "
             "whole PeerId (12D3KooW...) that the site has sent you."
+        )
+    if virtual := [site for site in sites if is_virtual_key(site)]:
+        raise VerificationError(
+            f"--site {virtual[0]} is a key of virtual fleets, so its signatures prove nothing: "
+            "give the PeerId of a real site."
         )
     if lacking := [site for site in sites if site not in verified.confirmed_by]:
         raise VerificationError(

@@ -27,7 +27,7 @@ from p2pfl_torrent.core.record.record_file import (
     seal,
     verify_model,
 )
-from p2pfl_torrent.overlay.identity import Identity, verify
+from p2pfl_torrent.overlay.identity import Identity, is_signed_by
 from p2pfl_torrent.peer.site_key import KEY_FILE
 from p2pfl_torrent.store.earlier_records import EarlierRecords
 from p2pfl_torrent.store.record_log import RecordLog
@@ -98,7 +98,7 @@ def verify_files(model: Path, record: Path) -> Verified:
     with _opened(record) as file:
         sealed = file.read(len(MAGIC))
         sealed += file.read() if sealed in (MAGIC, CHAIN_MAGIC) else b""
-    contents, exporter = open_sealed(sealed, verify)
+    contents, exporter = open_sealed(sealed, is_signed_by)
     with _opened(model) as file:
         data = file.read() if _may_have_hash(file, contents.file_hash) else b""
     if blake3(data).digest() != contents.file_hash:
@@ -113,7 +113,7 @@ def verify_files(model: Path, record: Path) -> Verified:
         }
     except (SafetensorError, KeyError, ValueError) as error:
         raise VerificationError(f"{model} is no model that export writes ({error}).") from error
-    return verify_model(contents, exporter, arrays, verify)
+    return verify_model(contents, exporter, arrays, is_signed_by)
 
 
 def _may_have_hash(file: BinaryIO, expected: bytes) -> bool:

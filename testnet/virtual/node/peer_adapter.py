@@ -11,6 +11,7 @@ import itertools
 import os
 import socket
 import sys
+import time
 from collections.abc import Callable
 from types import FrameType, SimpleNamespace
 from typing import Any, NoReturn
@@ -19,7 +20,7 @@ import trio
 
 from p2pfl_torrent.cli import live_view
 from p2pfl_torrent.core.errors import ConfigError
-from p2pfl_torrent.overlay import addresses, identify, isolation
+from p2pfl_torrent.overlay import addresses, identify, isolation, virtual_keys
 from p2pfl_torrent.overlay.connection import ciphers
 from p2pfl_torrent.overlay.connection.tcp_transport import ExactTcpStream
 from p2pfl_torrent.overlay.reach import punch_port
@@ -62,6 +63,7 @@ def adapt_network(sockets: Sockets, seed: str, *, has_firewall: bool) -> None:
     replace(base_timed_cache, "threading", THREADING)
     replace(ciphers, "aes_is_fast", lambda: True)  # a measurement
     replace(identify, "AGENT", AGENT)
+    replace(virtual_keys, "_refused", frozenset())
     for name in ("fsync", "fdatasync"):  # no fault of a fleet loses what the kernel has
         if hasattr(os, name):
             replace(os, name, lambda descriptor: None)
@@ -129,6 +131,15 @@ def _is_recursive(frame: FrameType) -> bool:
     while caller is not None and caller.f_code is not frame.f_code:
         caller = caller.f_back
     return caller is not None
+
+
+def adapt_logs(date: Callable[[], float]) -> None:
+    """Take the times in a peer's logs from the simulation, even if the device's date is wrong."""
+    from p2pfl_torrent.peer import event_feed
+    from p2pfl_torrent.runlog import resource_samples
+
+    for module in (event_feed, resource_samples):
+        replace(module, "time", SimpleNamespace(**{**vars(time), "time": date}))
 
 
 def _refusal(message: str) -> Callable[..., NoReturn]:

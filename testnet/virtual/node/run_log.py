@@ -8,6 +8,7 @@ from pathlib import Path
 
 import trio
 
+from p2pfl_torrent.core.user_events import RoundStarted
 from p2pfl_torrent.learning.torch_installation import reserved_gpu_memory
 from p2pfl_torrent.peer.event_feed import EventFeed
 from p2pfl_torrent.peer.outputs.run_outputs import Snapshot
@@ -45,6 +46,8 @@ class _Recorder:
             self._pause = SAMPLE_INTERVAL
             for t, event in self._events.drain_timed():
                 self._log.write(event, t)
+                if isinstance(event, RoundStarted):  # so that reports know each round's bytes
+                    self._pause = 0.0
 
     def _write_statistics(self, *, last: bool) -> None:
         self._written_at = self._clock()
@@ -54,7 +57,8 @@ class _Recorder:
         traffic = snapshot.bytes_down + snapshot.bytes_up
         is_idle = traffic == self._traffic
         self._traffic = traffic
-        self._pause = min(LONGEST_PAUSE, 2 * self._pause) if is_idle else SAMPLE_INTERVAL
+        longer = min(LONGEST_PAUSE, 2 * max(SAMPLE_INTERVAL, self._pause))
+        self._pause = longer if is_idle else SAMPLE_INTERVAL
         self._log.write_statistics(snapshot)
         if (sample := self._sampler.take(snapshot, self._events.missed, last=last)) is not None:
             self._log.write_sample(sample)

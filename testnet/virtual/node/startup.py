@@ -23,7 +23,7 @@ from testnet.virtual.node import peer_adapter
 from testnet.virtual.node.processor import Processor
 from testnet.virtual.node.scheduler import Scheduler, strands
 from testnet.virtual.node.sockets import Sockets
-from testnet.virtual.node.system_calls import SystemCalls
+from testnet.virtual.node.system_calls import EPOCH, SystemCalls
 
 
 def become_node(
@@ -58,6 +58,7 @@ def become_node(
     calls.configure(request.seed, request.real_clock)
     peer_adapter.adapt_network(sockets, request.seed, has_firewall=request.has_firewall)
     if request.is_member:
+        peer_adapter.adapt_logs(lambda: EPOCH + scheduler.now)
         peer_adapter.adapt_training(sockets, processor)
     if (torch := sys.modules.get("torch")) is not None:
         torch.set_num_threads(int(os.environ["OMP_NUM_THREADS"]))

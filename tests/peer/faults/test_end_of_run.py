@@ -74,6 +74,27 @@ async def test_members_with_different_final_models_adopt_the_most_common_one(
 
 
 @pytest.mark.thorough
+@pytest.mark.filterwarnings("ignore:This site took the others' final model")
+@pytest.mark.parametrize("can_score", [True, False])
+async def test_an_adopted_model_is_reported_with_its_own_scores_or_none(
+    skipping_clock, can_score: bool
+) -> None:
+    def evaluate(model: torch.nn.Module) -> dict[str, float]:
+        if len(members[0].reports) == LAST and not can_score:
+            raise ValueError("the test data is closed")
+        return {"loss": sum(each.sum().item() for each in model.parameters())}
+
+    async with swarm(3) as members:
+        members[0].peer._model._evaluate = evaluate
+        end_differently(members[0])
+        await all_done(members)
+    *_, discarded, adopted = (event.report for event in members[0].events_of(RoundFinished))
+    assert adopted.scores("after") == (evaluate(members[1].model) if can_score else {})
+    assert adopted.scores("after") != discarded.scores("after")
+    assert have_one_model(members)
+
+
+@pytest.mark.thorough
 async def test_members_adopt_a_final_model_without_waiting_for_a_slow_one(skipping_clock) -> None:
     others_have_left = trio.Event()
 

@@ -10,8 +10,8 @@ import pytest
 
 from p2pfl_torrent.fleetlog import RUNS_VARIABLE
 from testnet.arguments import parse
-from testnet.commands.sweep import plan_sweep
 from testnet.entry import main
+from testnet.sweeps.trials import plan_sweep
 from tests.page_reader import ROOT, blocks, commands
 
 SMALLER = ["--peers", "4", "--rounds", "2", "--seeds", "1", "--jobs", "1", "--plain"]

@@ -13,9 +13,10 @@ from p2pfl_torrent.config import OVERRIDES_VARIABLE
 from p2pfl_torrent.peer.peer_identity import identity_of
 from p2pfl_torrent.peer.rehearsal_keys import RehearsalKeys
 from testnet.arguments import parse
-from testnet.commands.sweep import describe_other_graphs, plan_sweep
 from testnet.entry import main
 from testnet.runs import run_directory
+from testnet.sweeps.earlier_runs import describe_other_graphs
+from testnet.sweeps.trials import plan_sweep
 from tests.testnet.machines import a_machine
 from tests.testnet.programs.test_workload import rendered, second_copy
 

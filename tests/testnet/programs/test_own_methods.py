@@ -10,9 +10,9 @@ import pytest
 
 from p2pfl_torrent import cli
 from testnet.arguments import parse
-from testnet.commands.sweep import plan_sweep
 from testnet.entry import main
 from testnet.runs import run_directory
+from testnet.sweeps.trials import plan_sweep
 from tests.testnet.machines import a_machine
 from tests.testnet.programs.test_workload import second_copy
 

@@ -14,12 +14,12 @@ from safetensors.torch import load_file
 from p2pfl_torrent import cli
 from p2pfl_torrent.report.load_run import load_run
 from testnet.arguments import parse
-from testnet.commands.sweep import plan_sweep
 from testnet.entry import main
 from testnet.launcher import describe_remains
 from testnet.machine import inspect_machine
 from testnet.plans.gpu import Gpu
 from testnet.runs import run_directory
+from testnet.sweeps.trials import plan_sweep
 from tests.page_reader import ROOT, blocks, commands
 from tests.testnet.engine_here import needs_image, needs_root
 

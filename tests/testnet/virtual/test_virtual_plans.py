@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from testnet.arguments import parse
-from testnet.commands.sweep import plan_sweep
 from testnet.entry import main
 from testnet.plans import description, planning
 from testnet.plans.virtual_planning import suggest_virtual
+from testnet.sweeps.trials import plan_sweep
 from testnet.testnet_errors import Unavailable
 from testnet.virtual.node import task_order
 from tests.testnet.machines import a_machine

@@ -1,0 +1,57 @@
+"""Real peers refuse the keys of virtual fleets, wherever somebody has copied them."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+
+from p2pfl_torrent import ConfigError, Peer, PeerConfig, cli
+from p2pfl_torrent.overlay.identity import Identity, is_signed_by, verify
+from p2pfl_torrent.overlay.virtual_keys import PEER_IDS, virtual_seed
+from p2pfl_torrent.peer.admission_controller import AdmissionController
+from p2pfl_torrent.peer.authority import Authority
+from p2pfl_torrent.peer.peer_identity import identity_of
+
+VIRTUAL = Identity(virtual_seed(7))
+REAL = Identity(bytes(32)).peer_id
+REFUSAL = "has a key of virtual fleets"
+
+
+def test_the_list_has_the_peer_id_of_each_seed():
+    assert list(PEER_IDS) == [Identity(virtual_seed(n)).peer_id for n in range(len(PEER_IDS))]
+
+
+def test_no_peer_or_bootstrap_node_starts_with_a_copied_key(tmp_path, capsys):
+    identity_of(tmp_path, VIRTUAL)
+    with pytest.raises(ConfigError, match=REFUSAL):
+        Peer({"storage.state_dir": str(tmp_path)}, torch.nn.Linear(2, 2)).__enter__()
+    assert cli.main(["bootstrap", "--listen", "/ip4/127.0.0.1/tcp/0", "--state", str(tmp_path)])
+    assert REFUSAL in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        {"swarm.sites": {"north": REAL, "south": VIRTUAL.peer_id}},
+        {"security.allow": [REAL, VIRTUAL.peer_id], "security.admission": "allowlist"},
+        {"security.authorities": [VIRTUAL.peer_id], "security.admission": "invitation"},
+    ],
+)
+def test_a_setting_may_not_list_one(keys, tmp_path):
+    with pytest.raises(ConfigError, match=f"{next(iter(keys))} {REFUSAL}"):
+        AdmissionController(PeerConfig.from_mapping(keys), REAL, (), tmp_path)
+
+
+def test_an_open_swarm_takes_neither_its_streams_nor_its_signatures(tmp_path):
+    admission = AdmissionController(PeerConfig(), REAL, (), tmp_path)
+    assert admission.is_allowed(REAL)
+    assert not admission.is_allowed(VIRTUAL.peer_id)
+    signed = VIRTUAL.peer_id, b"a member's record", VIRTUAL.sign(b"a member's record")
+    assert is_signed_by(*signed)
+    assert not verify(*signed)
+
+
+def test_it_gets_no_invitation(tmp_path):
+    keys = {"security.authorities": [identity_of(tmp_path)], "security.admission": "invitation"}
+    with pytest.raises(ConfigError, match=REFUSAL):
+        Authority(PeerConfig.from_mapping(keys), tmp_path).invite(VIRTUAL.peer_id, 1)
