@@ -124,9 +124,9 @@ def write_server_costs(directory: RunDir, server: ServerPlan, seed: int) -> None
         "The server is computed. Its scores and training times are those of a swarm with exact "
         f"averages ({aggregator}) and no deadline. In each round, every device uploads "
         f"{size(update)} without compression, and downloads the average once all updates have "
-        "arrived. These transfers are played on the same simulated links. The server is a further "
-        f"machine with the link of {server.device}. Only weights count as its bytes, and "
-        "encryption and averaging take no time."
+        "arrived. These transfers are played on the same simulated links, where loss slows TCP "
+        f"only a little. The server is an extra machine with the link of {server.device}. "
+        "Only weights count as its bytes, and encryption and averaging take no time."
     )
     encoded = msgspec.json.encode(ServerCosts(method, rounds))
     directory.write(directory.path / SERVER_FILE, msgspec.json.format(encoded))

@@ -51,14 +51,17 @@ def run_smaller_tutorial(topologies):
 @pytest.mark.first_level
 def test_the_tutorial_writes_its_page_with_a_graph_of_the_program():
     rows = list(csv.DictReader(run_smaller_tutorial("wheel").splitlines()))
+    assert [row["variant"] for row in rows] == ["federated"] * 2 + ["server"] * 2
     # A wheel of four is a full graph, so all peers have the same average. A ring would not be.
-    assert rows[-1]["accuracy of the worst peer"] == rows[-1]["accuracy of the best peer"]
-    assert float(rows[-1]["accuracy"]) > 0.3
+    assert rows[1]["accuracy of the worst peer"] == rows[1]["accuracy of the best peer"]
+    assert float(rows[1]["accuracy"]) > 0.3
     assert "To accuracy" in Path("comparison/report.html").read_text()
 
 
 @pytest.mark.slow
-def test_the_tutorial_gives_the_same_figures_twice(monkeypatch, tmp_path):
+def test_the_tutorial_gives_another_user_the_same_figures(monkeypatch, tmp_path):
     first = run_smaller_tutorial("ring,wheel")
     monkeypatch.setenv(RUNS_VARIABLE, str(tmp_path / "other runs"))
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "other home"))
+    monkeypatch.chdir(shutil.copytree(ROOT / "examples/experiment", tmp_path / "papers/a copy"))
     assert run_smaller_tutorial("ring,wheel") == first
