@@ -5,10 +5,16 @@ If a partner dies, the others then have enough shares to cancel its pair masks.
 
 from __future__ import annotations
 
+from collections import Counter
+
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.secure_sums.sum_group import Members, from_bits, mutual_members, to_bits
 from p2pfl_torrent.core.secure_sums.sum_member import SumMember
 from p2pfl_torrent.core.secure_sums.sum_messages import Deal, DealRequest, Ready
+
+RECHECK_AFTER = 8
+"""Exchanges of Ready with one member, after which the dealers that it lacks are asked again.
+That takes about four seconds; a deal that is merely under way seldom needs as long."""
 
 
 class Pairing:
@@ -21,6 +27,7 @@ class Pairing:
         self._member = member
         self._held_by: dict[int, Members] = {}
         self._announced: dict[int, Members] = {}  # to each member, which deals this one holds
+        self._exchanges: Counter[int] = Counter()  # of Ready, with each member
         self._is_impatient = False
 
     def next_request(self, other: int, present: Members) -> DealRequest | Ready | None:
@@ -49,6 +56,11 @@ class Pairing:
         known = self._held_by.get(other, frozenset())  # a response may overtake a request
         self._held_by[other] = known | from_bits(theirs.dealers)
         self._announced[other] = from_bits(ours.dealers)
+        self._exchanges[other] += 1
+        if self._exchanges[other] % RECHECK_AFTER == 0:
+            # A dealer that has restarted is live, but deals no more. Only its answer shows that.
+            for dealer in self._held - self._held_by[other]:
+                self._announced.pop(dealer, None)
 
     def stop_waiting(self) -> None:
         """Wait no longer for members whose deals are not here."""

@@ -49,6 +49,27 @@ def test_a_lead_opens_more_chunks_than_fit_into_a_request() -> None:
     np.testing.assert_allclose(merged, np.average(world.trained, 0, world.weights), atol=1e-6)
 
 
+@pytest.mark.parametrize("size", [3, 4])
+def test_nobody_waits_for_a_deal_that_a_restart_has_lost(size: int) -> None:
+    world = SumWorld(size)
+    dealer = size - 1
+    # Only member 0 lacks the deal, so the others have no further request for the dealer.
+    ask = world.ask
+    world.ask = lambda *message: None if message[:2] == (0, dealer) else ask(*message)
+    world.members[1].machine.finish_training()
+    world.run()
+    assert dealer in world.sums(1).member.deals.keys() - world.sums(0).member.deals.keys()
+    world.restart(dealer)
+    world.ask = ask
+    for _ in range(10):  # requests without an effect are repeated, at least once a second
+        world.run()
+    assert all(member.machine.is_paired() for member in world.members)
+    world.mask()
+    assert world.timeouts == 0
+    if world.needed < size:
+        world.assert_exact(world.average(), range(dealer))
+
+
 def steps_of(size: int, member: int) -> int:
     """The number of messages that a member sends or receives in a round without faults."""
     world = SumWorld(size)
