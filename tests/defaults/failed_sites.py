@@ -77,15 +77,12 @@ def pool(parts):
 
 def compare_sensors(seed, config, *, is_standardised):
     train, test = sensors.site_data(seed, is_standardised=is_standardised)
-
-    def make_loops(parts=train):
-        torch.manual_seed(seed)
-        model = sensors.make_model()
-        pairs = zip(parts, test, strict=False)
-        return [sensors.SensorLoop(copy.deepcopy(model), *pair) for pair in pairs]
-
     config = config.with_values(federate__total_round_num=sensors.ROUNDS)
-    return compare(make_loops, lambda: make_loops([pool(train)])[0], config)
+    return compare(
+        lambda: sensors.make_loops(seed, train, test),
+        lambda: sensors.make_loops(seed, [pool(train)], test)[0],
+        config,
+    )
 
 
 def compare_program(program, seed, config):

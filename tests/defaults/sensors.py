@@ -3,6 +3,8 @@
 A record is a noisy signal of 48 values, in which the shape of its class begins anywhere.
 """
 
+import copy
+
 import torch
 from torch import nn
 
@@ -46,6 +48,13 @@ def make_model():
     return model.extend([nn.AdaptiveMaxPool1d(1), nn.Flatten(), nn.Linear(24, CLASSES)])
 
 
+def make_loops(seed, train, test):
+    """Return a loop for each part of the training data, all with the same start weights."""
+    torch.manual_seed(seed)
+    model = make_model()
+    return [SensorLoop(copy.deepcopy(model), *pair) for pair in zip(train, test, strict=False)]
+
+
 class SensorLoop:
     """Trains with AdamW in one cycle. It has the parts of a ``loops.Loop`` that a swarm uses."""
 
@@ -68,5 +77,9 @@ class SensorLoop:
         return nn.functional.cross_entropy(self.attached(x), y)
 
     def scores(self):
-        x, y = self.test
-        return {"accuracy": 100 * (self.attached.eval()(x).argmax(1) == y).float().mean().item()}
+        return {"accuracy": accuracy(self.attached, self.test)}
+
+
+def accuracy(model, data):
+    x, y = data
+    return 100 * (model.eval()(x).argmax(1) == y).float().mean().item()
