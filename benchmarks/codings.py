@@ -15,8 +15,11 @@ from statistics import fmean
 
 import numpy as np
 
+from benchmarks.harness.learning_run import LearningRun
+from benchmarks.harness.link_namespaces import LinkRates
 from benchmarks.harness.results_output import create_parser, format_table, write
-from benchmarks.learning.uneven_links import scaled
+from benchmarks.harness.uneven_links import UnevenLinks
+from benchmarks.learning.scaled_links import scaled
 from benchmarks.speed.links import MBIT, devices_of
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.config.open_keys import Settings
@@ -25,10 +28,8 @@ from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.tensors import Arrays, ModelSpec, TensorSpec, model_hash
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.reports import owner_reports
-from p2pfl_torrent.simulation import LastDelivered, LearningRun, SimulatedNetwork
+from p2pfl_torrent.simulation import LastDelivered, SimulatedNetwork
 from p2pfl_torrent.simulation.run_settings import configure
-from p2pfl_torrent.simulation.simulated_links import UnevenLinks
-from testnet.link_namespaces import LinkRates
 
 COLUMNS = 256  # of the model's only tensor; int8 has a scale for each row
 

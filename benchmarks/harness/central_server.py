@@ -23,6 +23,7 @@ import numpy as np
 import trio
 
 from benchmarks.harness.child_process import ProcessGroup
+from benchmarks.harness.link_namespaces import NetworkNamespace
 from benchmarks.swarm_member import next_line
 from benchmarks.systems.central import average, receive, send
 from benchmarks.systems.child import print_json
@@ -38,7 +39,6 @@ from p2pfl_torrent.core.model.tensors import Array, array_bytes
 from p2pfl_torrent.overlay.host import open_host
 from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.overlay.stream import Stream
-from testnet.link_namespaces import NetworkNamespace
 
 PROTOCOL = "/p2pfl-torrent/benchmark/star/1.0.0"
 PATIENCE = 60.0  # seconds to connect

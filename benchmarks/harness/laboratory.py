@@ -19,8 +19,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from benchmarks.harness.link_namespaces import process_run_name, remove_stale
 from testnet import machine, sites
-from testnet.link_namespaces import process_run_name, remove_stale
 from testnet.network import namespaces
 from testnet.network.command import run_command
 from testnet.network.namespaces import setup_script

@@ -14,9 +14,9 @@ import time
 from collections.abc import Sequence
 
 from benchmarks.harness.child_process import ChildProcess, ProcessGroup
+from benchmarks.harness.link_namespaces import NetworkNamespace
 from benchmarks.harness.links_bound import Goodput
 from benchmarks.systems.child import print_json
-from testnet.link_namespaces import NetworkNamespace
 
 SETTLE_SECONDS = 1.0  # at the start, when bursts and TCP's slow start distort the rate
 PIECE = 64 << 10

@@ -8,8 +8,8 @@ from statistics import median
 from typing import Any
 
 from benchmarks.harness.child_process import joining_swarm
+from benchmarks.harness.link_namespaces import NetworkNamespace
 from benchmarks.swarm_member import MemberSpec
-from testnet.link_namespaces import NetworkNamespace
 
 ROUNDS = 5
 

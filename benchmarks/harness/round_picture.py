@@ -13,11 +13,11 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from benchmarks.harness.link_namespaces import DEVICE
 from p2pfl_torrent.core.round.round_merger import RoundMerger
 from p2pfl_torrent.core.round.update_maker import UpdateMaker
 from p2pfl_torrent.core.transfer.uploader import Upload
 from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver
-from testnet.link_namespaces import DEVICE
 
 SAMPLE_SECONDS = 0.04
 COLUMNS = 60

@@ -18,9 +18,9 @@ from typing import Any
 import torch
 
 from benchmarks.harness import round_picture
+from benchmarks.harness.link_namespaces import NetworkNamespace
 from p2pfl_torrent import LinksObserved, Peer, join
 from p2pfl_torrent.learning.demo.sgd import SGD
-from testnet.link_namespaces import NetworkNamespace
 
 STARTS = ("head", "same", "random")
 """How the sites' first weights differ: only in a small last layer, not at all, or everywhere."""

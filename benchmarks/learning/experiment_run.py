@@ -12,9 +12,10 @@ from typing import Any
 
 import numpy as np
 
+from benchmarks.harness.learning_run import LearningRun, Outcome
+from benchmarks.learning.scaled_links import LINKS, ChangingLinks
 from benchmarks.learning.task_learner import TaskLearner
 from benchmarks.learning.tasks import TASKS, LearningTask, Score
-from benchmarks.learning.uneven_links import LINKS, ChangingLinks
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.config.open_keys import with_settings
 from p2pfl_torrent.core.exchange import exchange_events as ev
@@ -28,14 +29,7 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.reports import owner_reports
 from p2pfl_torrent.core.transfer.picker import PickerPolicy
 from p2pfl_torrent.learning.demo.sgd import SGD
-from p2pfl_torrent.simulation import (
-    LearningRun,
-    Link,
-    Outcome,
-    SharedLinks,
-    SimulatedNetwork,
-    SimulatedNode,
-)
+from p2pfl_torrent.simulation import Link, SharedLinks, SimulatedNetwork, SimulatedNode
 
 WINDOW = 60.0  # virtual seconds that an exchange may take
 TRAINING = 10.0

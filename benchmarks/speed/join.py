@@ -15,10 +15,15 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from benchmarks.harness.child_process import ProcessGroup
+from benchmarks.harness.link_namespaces import (
+    LinkRates,
+    NetworkError,
+    NetworkNamespace,
+    shaped_namespaces,
+)
 from benchmarks.harness.links_meter import measure as goodputs
 from benchmarks.harness.results_output import create_parser, format_table, write
 from benchmarks.swarm_member import MemberSpec
-from testnet.link_namespaces import LinkRates, NetworkError, NetworkNamespace, shaped_namespaces
 
 METER_SECONDS = 4.0
 

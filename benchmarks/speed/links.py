@@ -32,11 +32,7 @@ from typing import Any
 
 from benchmarks.harness import central_server, progressive_rounds
 from benchmarks.harness.child_process import ChildProcess, joining_swarm
-from benchmarks.harness.links_bound import Bound, Goodput, average_bound, bound
-from benchmarks.harness.links_meter import measure as goodputs
-from benchmarks.harness.results_output import add_json, write
-from benchmarks.swarm_member import MemberSpec
-from testnet.link_namespaces import (
+from benchmarks.harness.link_namespaces import (
     CONGESTION,
     LinkRates,
     NetworkError,
@@ -44,6 +40,10 @@ from testnet.link_namespaces import (
     link_bytes,
     shaped_namespaces,
 )
+from benchmarks.harness.links_bound import Bound, Goodput, average_bound, bound
+from benchmarks.harness.links_meter import measure as goodputs
+from benchmarks.harness.results_output import add_json, write
+from benchmarks.swarm_member import MemberSpec
 
 Device = tuple[str, LinkRates]
 MBIT = 1e6

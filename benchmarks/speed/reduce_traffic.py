@@ -17,6 +17,7 @@ from statistics import median
 
 import numpy as np
 
+from benchmarks.harness.link_namespaces import LinkRates
 from benchmarks.harness.links_bound import Goodput, average_bound
 from benchmarks.harness.results_output import MEGABYTES, PEERS, create_parser, format_table, write
 from benchmarks.speed.links import Device, devices_of
@@ -32,7 +33,6 @@ from p2pfl_torrent.core.transfer.messages import Message, encode_message
 from p2pfl_torrent.core.transfer.update_aliases import UpdateAliases
 from p2pfl_torrent.simulation import Link, SharedLinks, SimulatedNetwork, SimulatedNode
 from p2pfl_torrent.simulation.simulated_network import sign_as
-from testnet.link_namespaces import LinkRates
 
 EQUAL: Device = ("equal", LinkRates(20e6, 20e6))
 TIMEOUT = 3600.0  # seconds; no round needs its deadline

@@ -18,13 +18,13 @@ from unittest.mock import patch
 
 from benchmarks.codings import NoiseLearner
 from benchmarks.harness.cpu_costs import CpuCosts
+from benchmarks.harness.learning_run import LearningRun
+from benchmarks.harness.link_namespaces import LinkRates
 from benchmarks.harness.results_output import create_parser, format_table, write
 from benchmarks.speed.links import IOT, MBIT, devices_of
 from benchmarks.speed.scaling import ScaledSwarm
 from p2pfl_torrent.core.adaptation import rules
 from p2pfl_torrent.core.model.depths import EXACT
-from p2pfl_torrent.simulation import LearningRun
-from testnet.link_namespaces import LinkRates
 
 MODEL_BYTES, FACTOR, ROUNDS = 20_000_000, 64, 6
 COSTS = CpuCosts(update=1e-8, source=3e-9, average=1e-8, step=4e-9, message=3e-4)

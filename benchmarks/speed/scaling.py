@@ -24,8 +24,11 @@ import numpy as np
 
 from benchmarks.codings import COLUMNS, NoiseLearner
 from benchmarks.harness.cpu_costs import CpuCosts, measure_costs
+from benchmarks.harness.learning_run import LearningRun
+from benchmarks.harness.link_namespaces import LinkRates
 from benchmarks.harness.results_output import create_parser, format_table, write
-from benchmarks.learning.uneven_links import scaled
+from benchmarks.harness.uneven_links import UnevenLinks
+from benchmarks.learning.scaled_links import scaled
 from benchmarks.speed.links import devices_of
 from p2pfl_torrent.core.adaptation.rules import FAST_MODEL_SECONDS
 from p2pfl_torrent.core.exchange import exchange_events as ev
@@ -37,11 +40,9 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.reports import owner_reports
 from p2pfl_torrent.core.transfer.manifest import Level
 from p2pfl_torrent.core.transfer.messages import Message, Piece, encode_message
-from p2pfl_torrent.simulation import LearningRun, Link, SimulatedNetwork, SimulatedNode
+from p2pfl_torrent.simulation import Link, SimulatedNetwork, SimulatedNode
 from p2pfl_torrent.simulation.run_settings import configure, resolve_auto
-from p2pfl_torrent.simulation.simulated_links import UnevenLinks
 from p2pfl_torrent.simulation.simulated_network import SimulatedStream
-from testnet.link_namespaces import LinkRates
 
 TRAINING = 30.0  # seconds
 ROUNDS = 2  # the last one is timed

@@ -24,6 +24,13 @@ from typing import Any
 import yaml
 
 from benchmarks.harness import central_server
+from benchmarks.harness.link_namespaces import (
+    DEVICE,
+    LinkRates,
+    NetworkError,
+    NetworkNamespace,
+    shaped_namespaces,
+)
 from benchmarks.harness.links_bound import Goodput, average_bound
 from benchmarks.harness.results_output import create_parser, format_table, write
 from benchmarks.harness.timed_sites import STARTS, RunTimes, Workload, forked, time_run
@@ -31,13 +38,6 @@ from benchmarks.speed.links import MBIT, devices_of
 from p2pfl_torrent import ConfigError
 from p2pfl_torrent.config import combine_sources
 from p2pfl_torrent.peer.peer_identity import identity_of
-from testnet.link_namespaces import (
-    DEVICE,
-    LinkRates,
-    NetworkError,
-    NetworkNamespace,
-    shaped_namespaces,
-)
 
 LINKS = {
     "equal": "all sites have --mbit up",

@@ -4,8 +4,8 @@ Each peer has the exchange machine of a real peer, and a ``SimulatedNetwork`` ca
 A ``TrainingPeer`` takes the place of a user's program and of ``p2pfl_torrent.Peer``: it trains, and
 runs the rounds of real peers. Two kinds of run use it:
 
-- ``LearningRun`` is for experiments on accuracy. Its peers train real models, and the run keeps the
-  roster for them.
+- ``LearningRun``, in the benchmarks, is for experiments on accuracy. Its peers train real models,
+  and the run keeps the roster for them.
 - ``simulated_run.SimulatedRun`` looks for bugs, for ``p2pfl-torrent simulate``. Each of its peers
   is a ``VirtualPeer``, which also joins, detects failures and leaves by the code of real peers, on
   a ``FaultyNetwork``.
@@ -15,21 +15,15 @@ it with a membership machine, for the ``VirtualPeer``.
 """
 
 from p2pfl_torrent.core.round.context import LastDelivered
-from p2pfl_torrent.simulation.learning_run import LearningRun, Outcome
-from p2pfl_torrent.simulation.simulated_learner import CorrectedLearner, Learner
 from p2pfl_torrent.simulation.simulated_links import EqualLinks, Link, Links, SharedLinks
 from p2pfl_torrent.simulation.simulated_network import SimulatedNetwork
 from p2pfl_torrent.simulation.simulated_node import SimulatedNode
 
 __all__ = [
-    "CorrectedLearner",
     "EqualLinks",
     "LastDelivered",
-    "Learner",
-    "LearningRun",
     "Link",
     "Links",
-    "Outcome",
     "SharedLinks",
     "SimulatedNetwork",
     "SimulatedNode",

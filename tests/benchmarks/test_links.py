@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 
 from benchmarks.harness.central_server import StarTask
+from benchmarks.harness.link_namespaces import LinkRates, NetworkNamespace
 from benchmarks.harness.links_bound import Goodput, average_bound, bound
 from benchmarks.harness.progressive_rounds import ProgressiveRounds
 from benchmarks.speed.links import LinkSampler, SwarmTrial
-from testnet.link_namespaces import LinkRates, NetworkNamespace
 
 FULL = {place: {0, 1, 2} - {place} for place in range(3)}
 RING = {0: {1, 3}, 1: {0, 2}, 2: {1, 3}, 3: {2, 0}}

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from benchmarks.harness.link_namespaces import LinkRates
 from benchmarks.harness.links_bound import Goodput
 from benchmarks.speed.schedule import FairLinks, run
 from p2pfl_torrent.core.peers import PeerId
-from testnet.link_namespaces import LinkRates
 
 A, B, C = PeerId("a"), PeerId("b"), PeerId("c")
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
+from benchmarks.harness.learning_run import DETECTION_DELAY
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.genesis import TopologyTerms
 from p2pfl_torrent.core.membership.groups import Groups
@@ -13,7 +14,6 @@ from p2pfl_torrent.core.routes.reduce.totals import SectionCommittees
 from p2pfl_torrent.core.transfer.manifest import Level
 from p2pfl_torrent.core.transfer.messages import ManifestData
 from p2pfl_torrent.simulation import Link, simulated_network
-from p2pfl_torrent.simulation.learning_run import DETECTION_DELAY
 from tests.simulation.test_learning_run import Adder
 from tests.simulation.test_progressive_rounds import FAST, Learner, unstarted
 from tests.simulation.test_reduce_rounds import WINDOW, ended_at, reducing, rejections, values_of

@@ -5,12 +5,13 @@ from itertools import pairwise
 import numpy as np
 import pytest
 
+from benchmarks.harness.learning_run import LearningRun
 from p2pfl_torrent.core.exchange.route import OfferedFiles
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec, model_hash
 from p2pfl_torrent.core.routes.everybody import EverybodyRoute
 from p2pfl_torrent.core.routes.reduce.committee_route import CommitteeRoute
-from p2pfl_torrent.simulation import LearningRun, Link, SharedLinks, SimulatedNetwork
+from p2pfl_torrent.simulation import Link, SharedLinks, SimulatedNetwork
 from p2pfl_torrent.simulation.run_settings import configure
 
 SHAPE = (100, 120)

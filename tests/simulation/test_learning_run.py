@@ -9,6 +9,8 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from benchmarks.harness.learning_run import LearningRun, Outcome
+from benchmarks.harness.simulated_learner import Learner
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.genesis import Genesis, RoundTerms, Terms, TopologyTerms
 from p2pfl_torrent.core.membership.overlay_topology import neighbours
@@ -19,10 +21,7 @@ from p2pfl_torrent.core.model.tensors import Arrays, ModelSpec, TensorSpec, mode
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.simulation import (
     LastDelivered,
-    Learner,
-    LearningRun,
     Link,
-    Outcome,
     SharedLinks,
     SimulatedNetwork,
     SimulatedNode,

@@ -5,6 +5,7 @@ from statistics import median
 import numpy as np
 import pytest
 
+from benchmarks.harness.learning_run import LearningRun
 from p2pfl_torrent.core.adaptation import rules
 from p2pfl_torrent.core.adaptation.observations import Observations, SpreadSeconds
 from p2pfl_torrent.core.genesis import Genesis
@@ -14,7 +15,7 @@ from p2pfl_torrent.core.round.reports import owner_reports
 from p2pfl_torrent.core.routes.reduce.committee_route import CommitteeRoute
 from p2pfl_torrent.core.routes.reduce.planner import Planner
 from p2pfl_torrent.core.user_events import ChunkReceived
-from p2pfl_torrent.simulation import LearningRun, Link, SharedLinks, SimulatedNetwork
+from p2pfl_torrent.simulation import Link, SharedLinks, SimulatedNetwork
 from p2pfl_torrent.simulation.fault_injector import parse_fault
 from p2pfl_torrent.simulation.run_settings import configure
 from p2pfl_torrent.simulation.seed_runner import run

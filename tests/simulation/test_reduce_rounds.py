@@ -7,6 +7,7 @@ from collections import Counter
 import numpy as np
 import pytest
 
+from benchmarks.harness.learning_run import DETECTION_DELAY
 from p2pfl_torrent.core.adaptation.rules import rate_candidates
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.model.chunking import encode_plain_slices
@@ -17,7 +18,6 @@ from p2pfl_torrent.core.transfer.manifest import Level
 from p2pfl_torrent.core.transfer.messages import GetSums, ManifestData, Request
 from p2pfl_torrent.core.user_events import AverageRejected
 from p2pfl_torrent.simulation import Link, SharedLinks
-from p2pfl_torrent.simulation.learning_run import DETECTION_DELAY
 from p2pfl_torrent.simulation.simulated_links import EqualLinks
 from p2pfl_torrent.simulation.simulated_network import sign_as
 from tests.simulation.test_learning_run import BYTES, Adder, federation

@@ -9,6 +9,8 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 
+from benchmarks.harness.learning_run import LearningRun
+from benchmarks.harness.simulated_learner import CorrectedLearner, check_learners
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.model.chunking import Layout, cut_model, slice_of
 from p2pfl_torrent.core.model.compression import Compression
@@ -16,8 +18,7 @@ from p2pfl_torrent.core.model.control_variates import with_controls
 from p2pfl_torrent.core.model.tensors import Array, Arrays, model_hash
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.plan import make_plan
-from p2pfl_torrent.simulation import CorrectedLearner, LastDelivered, LearningRun
-from p2pfl_torrent.simulation.simulated_learner import check_learners
+from p2pfl_torrent.simulation import LastDelivered
 from tests.simulation.test_learning_run import MODEL, Adder, federation, hashes
 
 LR = 0.1

@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from benchmarks.harness.uneven_links import UnevenLinks
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.simulation import EqualLinks, Link, SharedLinks
-from p2pfl_torrent.simulation.simulated_links import UnevenLinks
 
 A, B, C = map(PeerId, "abc")
 

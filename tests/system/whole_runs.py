@@ -11,6 +11,7 @@ from pathlib import Path
 import numpy as np
 from blake3 import blake3
 
+from benchmarks.harness.learning_run import LearningRun
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.model.aggregators import aggregator_names, make_aggregator
@@ -19,7 +20,7 @@ from p2pfl_torrent.core.model.codecs import CODECS
 from p2pfl_torrent.core.model.codecs.codec import narrow, widen
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec, model_hash
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.simulation import LearningRun, Link, SharedLinks, SimulatedNetwork
+from p2pfl_torrent.simulation import Link, SharedLinks, SimulatedNetwork
 
 RECORD = Path(__file__).parents[1] / "vectors" / "whole-runs.json"
 ROUNDS = 3

@@ -12,8 +12,8 @@ from torch import nn
 from benchmarks.learning.pooled.site_loop import SiteLearner, SiteLoop
 from benchmarks.learning.pooled.swarm_rounds import Fault, compute, simulate
 from benchmarks.learning.pooled.task_definition import SiteTask, pool
+from benchmarks.learning.scaled_links import devices
 from benchmarks.learning.tasks import Samples
-from benchmarks.learning.uneven_links import devices
 from benchmarks.noise import multiplier_for
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.learning.state import load_arrays, snapshot

@@ -8,6 +8,9 @@ from random import Random
 
 import numpy as np
 
+from benchmarks.harness.learning_run import LearningRun, Outcome
+from benchmarks.harness.simulated_learner import Learner
+from benchmarks.harness.uneven_links import UnevenLinks
 from benchmarks.learning.pooled.site_loop import SiteLearner
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.genesis import Genesis
@@ -20,9 +23,7 @@ from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, model_has
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.privacy.private_change import privatize
 from p2pfl_torrent.core.secure_sums.fixed_point import FixedPoint
-from p2pfl_torrent.simulation import Learner, LearningRun, Link, SimulatedNetwork
-from p2pfl_torrent.simulation.learning_run import Outcome
-from p2pfl_torrent.simulation.simulated_links import UnevenLinks
+from p2pfl_torrent.simulation import Link, SimulatedNetwork
 
 Updates = Sequence[tuple[Arrays, int]]
 """Each site's trained weights, and its weight in the average."""

@@ -10,14 +10,14 @@ from pathlib import Path
 
 import pytest
 
-from testnet.backends.netns import NetnsBackend
-from testnet.link_namespaces import (
+from benchmarks.harness.link_namespaces import (
     LinkRates,
     NetworkError,
     link_bytes,
     remove_stale,
     shaped_namespaces,
 )
+from testnet.backends.netns import NetnsBackend
 from testnet.processes import process_tags
 from testnet.testnet_errors import Unavailable
 from tests.testnet import fleets
@@ -88,7 +88,7 @@ def test_namespaces_of_a_killed_process_are_removed() -> None:
     program = textwrap.dedent(
         """
         import os, signal
-        from testnet.link_namespaces import LinkRates, shaped_namespaces
+        from benchmarks.harness.link_namespaces import LinkRates, shaped_namespaces
         with shaped_namespaces([LinkRates()]):
             print(os.getpid(), flush=True)
             os.kill(os.getpid(), signal.SIGKILL)

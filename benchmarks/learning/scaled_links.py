@@ -6,11 +6,11 @@ import random
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
+from benchmarks.harness.link_namespaces import LinkRates
+from benchmarks.harness.uneven_links import UnevenLinks
 from benchmarks.speed.links import MBIT, devices_of
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.simulation import Link
-from p2pfl_torrent.simulation.simulated_links import UnevenLinks
-from testnet.link_namespaces import LinkRates
 
 MODEL_BYTES = 23.5e6  # as in ``benchmarks.speed.links``
 UNEQUAL_MBIT = 10.0

@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from random import Random
 
+from benchmarks.harness.simulated_learner import Learner, check_learners, train
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.lifecycle.runtime import TakenState
 from p2pfl_torrent.core.membership.activity import Activity, Task
@@ -26,7 +27,6 @@ from p2pfl_torrent.core.round.context import LastDelivered
 from p2pfl_torrent.core.round.round_merger import MergedRound
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.simulation.coroutines import run_task
-from p2pfl_torrent.simulation.simulated_learner import Learner, check_learners, train
 from p2pfl_torrent.simulation.simulated_network import SimulatedNetwork, sign_as, verify
 from p2pfl_torrent.simulation.simulated_node import SimulatedNode
 from p2pfl_torrent.simulation.training_peer import TrainingPeer
