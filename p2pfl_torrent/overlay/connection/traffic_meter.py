@@ -37,14 +37,14 @@ class CountedStream(trio.abc.Stream):
         self._stream = stream
         self._byte_count = byte_count
 
-    async def send_all(self, data: bytes | bytearray | memoryview) -> None:
+    async def send_all(self, data: bytes | memoryview) -> None:
         await self._stream.send_all(data)
         self._byte_count.up += len(data)
 
     async def wait_send_all_might_not_block(self) -> None:
         await self._stream.wait_send_all_might_not_block()
 
-    async def receive_some(self, max_bytes: int | None = None) -> bytes | bytearray:
+    async def receive_some(self, max_bytes: int | None = None) -> bytes:
         data = await self._stream.receive_some(max_bytes)
         self._byte_count.down += len(data)
         return data
