@@ -236,6 +236,8 @@ class FleetLauncher:
         if isinstance(self.backend, Simulation):
             self.run = replace(self.run, clock=self.backend.clock)
             self.backend.patience = job.start_timeout
+            kills = (timed.action for timed in self.actions if timed.action.what == "kill")
+            self.backend.planned_kills = {name for kill in kills for name in kill.peers}
         self._began = self.run.clock.monotonic()
 
     def write_files(self) -> None:

@@ -158,6 +158,7 @@ class _PeerLogReader:
     def __init__(self, peer: PeerSummary) -> None:
         self._peer = peer
         self._unfinished: defaultdict[int, _UnfinishedRound] = defaultdict(_UnfinishedRound)
+        self._has_trained = False
         self._plotted_report: RoundReport | None = None
 
     def handle_event(self, t: float, event: events.PeerEvent) -> None:
@@ -172,6 +173,11 @@ class _PeerLogReader:
             case events.RoundStarted():
                 self._unfinished[event.round].began = t
                 peer.first_training = peer.first_training or t
+            case events.TrainingProgress(round=1, done=0) if not self._has_trained:
+                # Round 1 starts while the peer still connects, so a virtual peer also logs this.
+                self._has_trained = True
+                self._unfinished[1].began = t
+                peer.first_training = t
             case events.RoundFinished():
                 self._finish(t, peer.reports[event.report.round])
             case events.Joined():

@@ -147,10 +147,12 @@ class Simulation(Protocol):
     Attributes:
         clock: the fleet runs only while its launcher sleeps on this clock.
         patience: real seconds for which a node may compute while its clock stands.
+        planned_kills: the nodes that faults will kill, which keep their logs up to date.
     """
 
     clock: Clock
     patience: float
+    planned_kills: set[str]
 
     def set_clock_offset(self, node: str, seconds: float) -> None:
         """Make a node's date wrong by some seconds."""

@@ -68,12 +68,14 @@ class VirtualBackend:
 
     Attributes:
         patience: real seconds for which a node may compute while its clock stands.
+        planned_kills: see ``Simulation``.
     """
 
     def __init__(self, plan: Plan, run_dir: Path) -> None:
         self.plan = plan
         self.run_dir = run_dir.absolute()
         self.patience = START_TIMEOUT
+        self.planned_kills: set[str] = set()
         self._run = RunDir(self.run_dir)
         self._conductor = Conductor(plan.seed, self._collect)
         self.clock: Clock = VirtualClock(self._conductor, self)
@@ -253,6 +255,7 @@ class VirtualBackend:
             process=self._starts.total(),
             seed=f"{self.plan.seed} {peer.name} {self._starts[peer.name]}",
             address=peer.address,
+            will_be_killed=peer.name in self.planned_kills,
             has_firewall=_has_firewall(peer),
             delay=max(MIN_DELAY, peer.link.delay),
             cores=peer.limits.cpus or 1.0,

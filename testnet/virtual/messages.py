@@ -179,6 +179,7 @@ class NodeRequest(msgspec.Struct):
         delay: seconds of its link.
         step_time, round_time: seconds on one core.
         real_clock: further modules that get the real clock.
+        will_be_killed: whether a fault is planned to kill it.
     """
 
     module: str
@@ -196,6 +197,7 @@ class NodeRequest(msgspec.Struct):
     step_time: float
     round_time: float
     real_clock: list[str]
+    will_be_killed: bool
 
 
 class Channel(Generic[Received]):

@@ -13,6 +13,7 @@ import socket
 import sys
 import time
 from collections.abc import Callable
+from functools import partial
 from types import FrameType, SimpleNamespace
 from typing import Any, NoReturn
 
@@ -92,14 +93,12 @@ def adapt_training(sockets: Sockets, processor: Processor) -> None:
         progress_output,
         site_key,
     )
-    from testnet.virtual.node import run_log
 
     for module in (blocking_peer, interruption, progress_output, live_view):
         replace(module, "threading", THREADING)
     replace(blocking_peer, "trio", _trio_with(sockets))
     replace(progress_output, "INTERVAL", PROGRESS_INTERVAL)
     replace(live_view, "PLAIN_INTERVAL", PROGRESS_INTERVAL)
-    replace(peer_runner, "record_run", run_log.record_run)
     replace(peer_runner, "check_arithmetic", lambda: None)  # the server has done that for all
     replace(peer_runner, "install_in_background", lambda *_: None)  # and loaded the kernels
     replace(site_key, "refuse_virtual_state", lambda folder: None)
@@ -133,11 +132,14 @@ def _is_recursive(frame: FrameType) -> bool:
     return caller is not None
 
 
-def adapt_logs(date: Callable[[], float]) -> None:
-    """Take the times in a peer's logs from the simulation, even if the device's date is wrong."""
-    from p2pfl_torrent.peer import event_feed
+def adapt_logs(date: Callable[[], float], processor: Processor, *, will_be_killed: bool) -> None:
+    """Write a peer's logs with the simulation's date, even if that of its device is wrong."""
+    from p2pfl_torrent.peer import event_feed, peer_runner
     from p2pfl_torrent.runlog import resource_samples
+    from testnet.virtual.node import run_log
 
+    record_run = partial(run_log.record_run, processor=processor, will_be_killed=will_be_killed)
+    replace(peer_runner, "record_run", record_run)
     for module in (event_feed, resource_samples):
         replace(module, "time", SimpleNamespace(**{**vars(time), "time": date}))
 

@@ -19,6 +19,10 @@ class Processor:
 
     Args:
         step_time, round_time: seconds on one core.
+
+    Attributes:
+        round_began: when the program last began to train.
+        message_bytes: all that the peer has sent and received.
     """
 
     def __init__(
@@ -30,7 +34,8 @@ class Processor:
         self._round_time = round_time
         self._worked = 0.0  # seconds of the program on one core, before the current piece
         self._working_since: float | None = None
-        self._round_began = 0.0
+        self.round_began = 0.0
+        self.message_bytes = 0
         self._steps = 0
         self._first_step_cpu = 0.0
         self._last_step_cpu = 0.0
@@ -51,6 +56,7 @@ class Processor:
 
     def charge_message(self, size: int) -> None:
         """Charge the peer for a message. Nothing else of the node runs meanwhile."""
+        self.message_bytes += size
         self._scheduler.now += (MESSAGE_SECONDS + size * BYTE_SECONDS) / self._cores
 
     def charge_step(self) -> None:
@@ -65,7 +71,7 @@ class Processor:
 
     def begin_round(self) -> None:
         """Note that the program begins to train."""
-        self._round_began = self._scheduler.now
+        self.round_began = self._scheduler.now
         self._steps = 0
 
     def charge_round(self) -> None:
@@ -76,7 +82,7 @@ class Processor:
         now = self._scheduler.now
         timed_steps = max(0, self._steps - 1)  # from one step to the next
         cpu_seconds = self._last_step_cpu - self._first_step_cpu if timed_steps else 0.0
-        self._scheduler.send(RoundWork(now, timed_steps, cpu_seconds, now > self._round_began))
+        self._scheduler.send(RoundWork(now, timed_steps, cpu_seconds, now > self.round_began))
 
     def _work(self, seconds: float) -> None:
         scheduler = self._scheduler

@@ -58,7 +58,9 @@ def become_node(
     calls.configure(request.seed, request.real_clock)
     peer_adapter.adapt_network(sockets, request.seed, has_firewall=request.has_firewall)
     if request.is_member:
-        peer_adapter.adapt_logs(lambda: EPOCH + scheduler.now)
+        peer_adapter.adapt_logs(
+            lambda: EPOCH + scheduler.now, processor, will_be_killed=request.will_be_killed
+        )
         peer_adapter.adapt_training(sockets, processor)
     if (torch := sys.modules.get("torch")) is not None:
         torch.set_num_threads(int(os.environ["OMP_NUM_THREADS"]))

@@ -18,6 +18,7 @@ from p2pfl_torrent.fleetlog import RUNS_VARIABLE, find_sweep
 from p2pfl_torrent.fleetlog.run_origin import CHANGING, ORIGIN
 from p2pfl_torrent.overlay.virtual_keys import PEER_IDS
 from p2pfl_torrent.report.load_run import load_run
+from p2pfl_torrent.report.run_figures import round_costs
 from p2pfl_torrent.runlog import read_statistics
 from testnet.arguments import parse
 from testnet.entry import main
@@ -26,6 +27,8 @@ from testnet.programs.inputs import program_command
 from testnet.runs.origin import find_origin
 from testnet.sweeps.earlier_runs import review
 from testnet.sweeps.trials import plan_sweep
+from testnet.virtual.conductor import Conductor
+from testnet.virtual.messages import Data
 
 SWEEP = "sweep two.toml mine.py --seeds 1"
 
@@ -170,7 +173,7 @@ def test_the_figures_of_a_run_with_a_deadline_are_those_of_its_programs(capsys):
     assert [float(row["mean"]) for row in rows_of("sites.csv")[:3]] == [g["level"] for g in logs]
     first, last = rows_of("runs.csv")
     seconds = median(log["times"][1] for log in logs) - min(log["times"][0] for log in logs)
-    assert float(first["seconds"]) == pytest.approx(seconds, abs=0.2)
+    assert float(first["seconds"]) == pytest.approx(seconds, abs=0.1)
     counts = [read_statistics(folder) for folder in run.glob("peers/*/run")]
     assert int(last["bytes"]) == sum(each.bytes_down for each in counts)
     assert int(last["all bytes"]) == sum(each.traffic_down.total for each in counts)
@@ -197,3 +200,22 @@ def test_a_server_waits_for_the_weak_uplink_and_the_plan_names_the_centre(capsys
     centre = max(peers, key=lambda peer: len(peer.bytes_by_sender))
     assert main(["plan", "two.toml", "mine.py", "--seed", "1"]) == 0
     assert f"the centre of the star is {centre.label} (" in capsys.readouterr().out
+
+
+@pytest.mark.slow
+def test_all_bytes_are_those_that_the_network_has_carried_despite_a_kill(monkeypatch):
+    carried = []
+    post = Conductor.post
+
+    def count_and_post(conductor, seat, message):
+        if isinstance(message, Data) and seat.host.name != "bootstrap" and not seat.has_ended:
+            carried.append(len(message.data))
+        post(conductor, seat, message)
+
+    monkeypatch.setattr(Conductor, "post", count_and_post)
+    kill = 'faults = [{ action = "kill", peers = "peer-2", at = 1.5 }]'
+    Path("two.toml").write_text(WITH_A_WEAK_UPLINK.replace("100 kbit", "1 Mbit") + kill)
+    Path("mine.py").write_text(SCORES_ITSELF)
+    assert main(["up", "two.toml", "mine.py", "--", "{part}"]) == 0
+    costs = round_costs(load_run(Path("../runs/two")))
+    assert costs[2].all_bytes == pytest.approx(sum(carried), rel=0.02)
