@@ -15,6 +15,7 @@ from p2pfl_torrent.config.sections import Config, Origin, Sections
 from p2pfl_torrent.core.exchange.waiting import Patience
 from p2pfl_torrent.core.genesis import TIMING_DEFAULTS, Timing
 from p2pfl_torrent.core.model.aggregators import defaults_of
+from p2pfl_torrent.core.user_input import is_sequence
 
 MODE, AUTO = "federate.mode", "auto"
 TIMING_KEYS: dict[Timing, str] = {
@@ -81,7 +82,7 @@ def without_unset(data: object) -> object:
     """Undo ``with_unset`` in a copy. A listed key stays if its value was changed since."""
     if not (isinstance(data, Mapping) and isinstance(data.get("federate"), Mapping)):
         return data
-    if not isinstance(unset := data["federate"].get(UNSET), (list, tuple)):
+    if not is_sequence(unset := data["federate"].get(UNSET)):
         return data
     copy = {name: dict(keys) if isinstance(keys, Mapping) else keys for name, keys in data.items()}
     del copy["federate"][UNSET]

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any, get_args, get_origin
 
 from p2pfl_torrent.core.number_conversion import as_float, as_int
-from p2pfl_torrent.core.user_input import match_word, parse_float, parse_int
+from p2pfl_torrent.core.user_input import is_sequence, match_word, parse_float, parse_int
 
 _BOOLEANS = {"true": True, "yes": True, "on": True, "false": False, "no": False, "off": False}
 
@@ -52,7 +52,7 @@ def _as_list(value: object, hint: Any) -> object:
         value = [value]  # a single entry, written without brackets
     elif isinstance(value, (set, frozenset)):
         value = sorted(value, key=str)
-    if not isinstance(value, (list, tuple)):
+    if not is_sequence(value):
         return value
     if hint is int and set(map(type, value)) <= {int, str}:  # fast, for graphs with 100,000 numbers
         try:

@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import re
 import unicodedata
-from collections.abc import Iterable
-from typing import Any
+from collections.abc import Iterable, Sequence
+from typing import Any, TypeGuard
 
 _BEFORE_ADDRESS = re.compile(
     r"(^|=)[A-Za-z]:/[^=:]*?(?=/(?:ip[46]|dns[46]?)/[^/]+/(?:tcp/\d|(?:wss?|tls)/)|/dnsaddr/)"
 )
+
+
+def is_sequence(value: object) -> TypeGuard[Sequence[Any]]:
+    """Whether a value is a list of any type, such as Hydra's ``ListConfig``, and not a text."""
+    return isinstance(value, Sequence) and not isinstance(value, (str, bytes, bytearray))
 
 
 def restore_address(text: str) -> str:

@@ -9,6 +9,7 @@ from typing import Any
 
 from p2pfl_torrent.config import ConfigSource, PeerConfig, combine_sources
 from p2pfl_torrent.core.errors import ConfigError, quoted
+from p2pfl_torrent.core.user_input import is_sequence
 from p2pfl_torrent.integrations.round_counts import DEFAULT_ROUNDS
 from p2pfl_torrent.learning.optimizers import Optimizers
 from p2pfl_torrent.learning.state import Module
@@ -48,7 +49,7 @@ class CallbackArguments:
         self.may_lack_rounds = False
         if _is_address(first):
             self._add("address", first)
-        elif isinstance(first, (list, tuple)):
+        elif is_sequence(first):
             self._add("config", first)
         elif isinstance(first, (PeerConfig, str, os.PathLike, Mapping)):
             self._add("config", combine_sources(first))
@@ -80,7 +81,7 @@ class CallbackArguments:
 
 
 def _is_address(value: object) -> bool:
-    if isinstance(value, (list, tuple)):
+    if is_sequence(value):
         return all(map(_is_address, value))
     return isinstance(value, str) and (not value or value.startswith(_ADDRESS_PREFIXES))
 

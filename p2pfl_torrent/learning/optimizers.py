@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, MutableMapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
 from typing import Any
 
 import torch
 from torch import optim
 from torch.utils.hooks import RemovableHandle
 
+from p2pfl_torrent.core.user_input import is_sequence
 from p2pfl_torrent.learning.wrappers import unwrap_optimizer
 
 Optimizers = optim.Optimizer | Sequence[optim.Optimizer]
@@ -30,8 +31,10 @@ def all_optimizers(given: object) -> list[Any]:
                 for inner in filter(_is_optimizer, _members(value)):
                     visit(inner)
 
+    if isinstance(given, Mapping):
+        given = list(given.values())
     if given is not None:
-        for each in _members(given):
+        for each in given if is_sequence(given) else [given]:
             visit(each)
     return list(found.values())
 

@@ -14,6 +14,7 @@ from p2pfl_torrent.config.peer_config import DEFAULTS_VARIABLE, dotted, keys_fro
 from p2pfl_torrent.config.site_settings import name_arguments
 from p2pfl_torrent.config.unknown_keys import similar_key
 from p2pfl_torrent.core.errors import ConfigError, quoted
+from p2pfl_torrent.core.user_input import is_sequence
 from p2pfl_torrent.learning.ranks.rank_group import count_ranks
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer.blocking_peer import Peer
@@ -129,7 +130,7 @@ def plan_peer(
             DEFAULTS,
             keys_from_environment(DEFAULTS_VARIABLE),
             defaults,
-            *(config if isinstance(config, (list, tuple)) else [config]),
+            *(config if is_sequence(config) else [config]),
             dotted(keys),
             {KEYS[name]: value for name, value in given.items() if value is not None},
         )
@@ -168,7 +169,7 @@ def _suggestion(name: str, function: str, arguments: Iterable[str]) -> str:
 
 
 def _is_configuration(address: object) -> bool:
-    if isinstance(address, (list, tuple)):
+    if is_sequence(address):
         return any(map(_is_configuration, address))
     if isinstance(address, str):
         return address.endswith((".yaml", ".yml"))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections import UserDict, UserList
 from pathlib import Path
 
 import pytest
@@ -21,6 +22,7 @@ from p2pfl_torrent import (
     join,
 )
 from p2pfl_torrent.cli import main
+from p2pfl_torrent.integrations.callback_arguments import CallbackArguments
 
 ADDRESS = "/ip4/127.0.0.1/tcp/44973/p2p/12D3KooWGQmdpzHXCqLno4mMxWXKNFQHASBeF99gTm2JR8Vu5Bdc"
 ALONE = {"bittorrent.enable": False, "federate.total_round_num": 1}
@@ -170,3 +172,18 @@ def test_a_key_of_another_user_gets_advice(monkeypatch):
     monkeypatch.setattr(Path, "stat", stat)  # modes would not stop root
     with pytest.raises(P2PFLError, match="chown"):
         join(nn.Linear(2, 2), config=ALONE, storage__state_dir="state").__enter__()
+
+
+def test_any_sequence_or_mapping_stands_for_a_list_or_a_dictionary():
+    model = nn.Linear(2, 2)
+    sources = UserList([UserDict(chunk=UserDict(exclude=UserList(["bias"])))])
+    addresses = UserList([ADDRESS])
+    for config in (
+        join(model, addresses, config=sources).config,
+        CallbackArguments(object, sources, {"address": addresses}).config,
+        CallbackArguments(object, addresses, {"config": sources}).config,
+    ):
+        assert config.chunk.exclude == ["bias"]
+        assert config.network.bootstrap == [ADDRESS]
+    with pytest.raises(ConfigError, match="pass a file or keys as config="):
+        join(model, sources)
