@@ -14,6 +14,7 @@ from torch import nn
 from p2pfl_torrent.learning.state import named_tensors, trainable_names
 from p2pfl_torrent.learning.tensor_bytes import (
     OffloadedTensors,
+    array_view,
     byte_parts,
     checksum,
     has_values,
@@ -85,7 +86,7 @@ def hash_tensors(model: nn.Module, names: Iterable[str], *, is_earlier_run: bool
         hasher.update(f"{name} {tensor.dtype} {list(tensor.shape)}".encode())
         if not tensor.is_meta and name not in idle:
             for part in byte_parts(whole_tensor(tensor)):
-                hasher.update(part.cpu().numpy().data)
+                hasher.update(array_view(part.cpu()).data)
     return hasher.hexdigest()[:HASH_DIGITS]
 
 

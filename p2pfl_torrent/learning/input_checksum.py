@@ -46,7 +46,8 @@ class InputChecksum:
         self._entries = {id(module)}
         with suppress(RuntimeError, TypeError):  # such as a sparse tensor
             for row in batch.detach().cpu().to(torch.promote_types(batch.dtype, torch.float32)):
-                digest = hashlib.sha256(row.numpy().tobytes()).digest()
+                # Without a copy, numpy() would make the program's tensor unresizable.
+                digest = hashlib.sha256(row.clone().numpy().tobytes()).digest()
                 self.value = (self.value + int.from_bytes(digest, "big")) % CHECKSUM_MODULUS
                 self.samples += 1
 

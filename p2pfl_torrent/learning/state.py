@@ -26,6 +26,7 @@ from p2pfl_torrent.core.model.tensors import (
     check_arrays,
 )
 from p2pfl_torrent.learning.norm_layers import RUNNING_STATISTICS, NormPolicy, local_tensors
+from p2pfl_torrent.learning.tensor_bytes import array_view
 from p2pfl_torrent.learning.wrappers import name_unwrapper
 
 Module = nn.Module
@@ -49,6 +50,11 @@ DTYPES: Mapping[torch.dtype, str] = {
 """torch dtype -> safetensors dtype name."""
 
 LOADED_AT_A_TIME = 4 << 20  # bytes; read-only arrays are copied in parts of this size
+
+FINAL_SHAPES = (
+    "Shapes cannot change during a run: run one forward pass before you join, or list buffers that "
+    "keep changing their shape in chunk.exclude."
+)
 
 EXTRA_STATE = "_extra_state"
 """Last part of the state_dict's name for what a module's ``get_extra_state`` returns."""
@@ -125,15 +131,23 @@ def explain_mismatch(model: nn.Module, spec: ModelSpec) -> str | None:
             return f"Tensor {expected.name!r} must be {wanted}, but it {_unsupported(tensor)}."
         found = f"{DTYPES[tensor.dtype]}{list(tensor.shape)}"
         if found != wanted:
-            return f"Tensor {expected.name!r} is {found} in this model, the swarm has {wanted}."
+            text = f"Tensor {expected.name!r} is {found} in this model, the swarm has {wanted}."
+            is_resized = expected.name in spec.buffers and tensor.shape != expected.shape
+            return f"{text} {FINAL_SHAPES}" if is_resized else text
     return _explain_ties(state, spec)
+
+
+def unused_observers(spec: ModelSpec) -> list[str]:
+    """Return the name of a buffer for each of torch's quantisation observers that has no shape."""
+    empty = (tensor.name for tensor in spec.tensors if tensor.shape == (0,))
+    return [name for name in empty if name.endswith(".min_val")]
 
 
 def to_arrays(model: nn.Module, spec: ModelSpec) -> dict[str, Array]:
     """Return the model's tensors as C-contiguous arrays.
 
     Contiguous CPU tensors are not copied: their arrays share the model's memory, change with it,
-    and must not be written. `snapshot` returns independent copies.
+    and must not be written, nor kept while the model runs. `snapshot` returns independent copies.
 
     Raises:
         ConfigError: the model does not fit the spec.
@@ -248,10 +262,8 @@ def _on_cpu(tensor: torch.Tensor) -> torch.Tensor:
 
 def _to_array(on_cpu: torch.Tensor) -> Array:
     if on_cpu.dtype == torch.bfloat16:
-        bits: Array = on_cpu.view(torch.int16).numpy().view(np.uint16)
-        return bits
-    array: Array = on_cpu.numpy()
-    return array
+        return array_view(on_cpu.view(torch.int16)).view(np.uint16)
+    return array_view(on_cpu)
 
 
 def _to_tensor(array: Array) -> torch.Tensor:

@@ -16,7 +16,8 @@ def is_tensor(value: object) -> bool:
 def tensor_to_array(tensor: torch.Tensor) -> npt.NDArray[Any]:
     """Return the values of a tensor of any device and layout; floats as float64."""
     values = tensor.detach().cpu().to_dense()
-    return (values.double() if values.is_floating_point() else values).numpy()
+    dtype = torch.float64 if values.is_floating_point() else values.dtype
+    return values.to(dtype, copy=True).numpy()  # numpy() makes its tensor unresizable
 
 
 def array_to_tensor(array: npt.NDArray[Any]) -> torch.Tensor:

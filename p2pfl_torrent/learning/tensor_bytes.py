@@ -11,12 +11,25 @@ from typing import Any
 import numpy as np
 import torch
 from torch import nn
+from torch.utils import dlpack
 
 from p2pfl_torrent.learning.wrappers import name_unwrapper
 
 ROW = 1021  # words of 8 bytes that give one sum; odd, so that flipping every sign changes the sum
 ROWS_AT_A_TIME = 8192  # on an accelerator, which needs 67 MB for their products
 DIGITS = 16
+
+
+def array_view(on_cpu: torch.Tensor) -> np.ndarray[Any, Any]:
+    """Return an array that shares a tensor's memory. It is invalid once the tensor is resized.
+
+    ``Tensor.numpy`` makes a storage unresizable for good, which breaks torch's quantisation. DLPack
+    gives a second storage for the same memory, so the program's tensor stays as it was.
+    """
+    if not on_cpu.untyped_storage().data_ptr():  # DLPack does not check that there is memory
+        return on_cpu.clone().numpy()
+    capsule = dlpack.to_dlpack(on_cpu)  # type: ignore[attr-defined]  # public, but not in __all__
+    return dlpack.from_dlpack(capsule).numpy()
 
 
 def is_sharded(tensor: torch.Tensor) -> bool:
@@ -70,13 +83,13 @@ def checksum(tensor: torch.Tensor) -> str:
         if end:
             body = part[:end].clone() if part.storage_offset() % 8 else part[:end]
             hasher.update(_row_sums(body.view(torch.int64).view(-1, ROW)))
-        hasher.update(part[end:].cpu().numpy().data)
+        hasher.update(array_view(part[end:].cpu()).data)
     return hasher.hexdigest()[:DIGITS]
 
 
 def _row_sums(rows: torch.Tensor) -> bytes:
     if rows.device.type == "cpu":  # without the products in memory
-        return bytes(np.einsum("ij,j->i", rows.numpy(), _factors()).data)
+        return bytes(np.einsum("ij,j->i", array_view(rows), _factors()).data)
     factors = torch.from_numpy(_factors()).to(rows.device)
     sums = [(some * factors).sum(1) for some in torch.split(rows, ROWS_AT_A_TIME)]
     return torch.cat(sums).cpu().numpy().tobytes()

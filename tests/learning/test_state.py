@@ -14,6 +14,7 @@ from torch import nn
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.model.tensors import NUMPY_DTYPES, ModelSpec, TensorSpec
 from p2pfl_torrent.learning.demo.models import build_model
+from p2pfl_torrent.learning.frozen_parameters import hash_tensors
 from p2pfl_torrent.learning.norm_layers import NormPolicy
 from p2pfl_torrent.learning.state import (
     DTYPES,
@@ -23,7 +24,9 @@ from p2pfl_torrent.learning.state import (
     load_arrays,
     snapshot,
     to_arrays,
+    weights_hash,
 )
+from p2pfl_torrent.learning.tensor_bytes import checksum
 
 
 class Tied(nn.Module):
@@ -508,3 +511,19 @@ def test_tensors_that_no_optimizer_changes_are_buffers() -> None:
         "1.num_batches_tracked",
         "mask",
     }
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.bool])
+@pytest.mark.parametrize("size", [0, 100_000])
+def test_a_buffer_that_was_read_can_still_grow(dtype: torch.dtype, size: int) -> None:
+    model = nn.Linear(2, 2)
+    buffer = torch.ones(size, dtype=dtype)
+    model.register_buffer("seen", buffer)
+    spec = describe(model)
+    assert not size or to_arrays(model, spec)["seen"].ctypes.data == buffer.data_ptr()
+    weights_hash(model, spec)
+    hash_tensors(model, ["seen"])
+    checksum(buffer)
+    buffer.resize_(size + 1)
+    with pytest.raises(ConfigError, match="run one forward pass before"):
+        to_arrays(model, spec)

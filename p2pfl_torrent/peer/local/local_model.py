@@ -32,6 +32,7 @@ from p2pfl_torrent.learning.moving_averages import outside_average
 from p2pfl_torrent.learning.norm_layers import RUNNING_STATISTICS, recalibrate, unset_ranges
 from p2pfl_torrent.learning.optimizers import Optimizers, reset_optimizers
 from p2pfl_torrent.learning.state import (
+    FINAL_SHAPES,
     Module,
     changing_names,
     describe,
@@ -39,6 +40,7 @@ from p2pfl_torrent.learning.state import (
     load_arrays,
     local_names,
     to_arrays,
+    unused_observers,
     weights_hash,
 )
 from p2pfl_torrent.learning.wrappers import OPACUS_PREFIX, name_unwrapper, without_opacus
@@ -136,6 +138,8 @@ class LocalModel:
             compared = self._unshared.watch() + meanings(same, class_labels(self._trained, spec))
             self.spec = msgspec.structs.replace(spec, compared=compared)
         self._check_left_out(config.chunk)
+        if empty := unused_observers(self.spec):
+            warn_user(f"Quantisation will resize {empty[0]} when the model runs. {FINAL_SHAPES}")
         if optimizer is not None:
             for warning in optimizer_warnings(config, optimizer, self._trained, self.spec):
                 warn_user(warning)
