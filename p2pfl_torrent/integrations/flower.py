@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Mapping
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -48,6 +49,7 @@ def run_client_app(
     tensors, evaluations = initial_arrays.to_torch_state_dict(), {}
     if not any(tensor.is_floating_point() for tensor in tensors.values()):
         tensors = {key: tensor.double() for key, tensor in tensors.items()}  # as FedAvg's result
+    warn_once = cache(warn_user)
     with join(as_module(tensors), **options) as peer:
         peer.schedule_link.set_advice(FOR_FLOWER)
         node_id = int.from_bytes(
@@ -73,7 +75,9 @@ def run_client_app(
                         f"Round {round} lacks this site's evaluation, which raised {error!r}."
                     )
                     count, metrics = 0, {}
-                evaluations[round] = weighted_means(peer, count, _only(metrics, int, float, list))
+                evaluations[round] = weighted_means(
+                    peer, count, _only(metrics, int, float, list), warn_once
+                )
             if saved:
                 saved.with_suffix(".part").write_bytes(context_to_bytes(context))
                 files.replace(saved.with_suffix(".part"), saved)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Callable
 from typing import Any
 
 import numpy as np
@@ -10,7 +11,6 @@ import numpy as np
 from p2pfl_torrent.core.errors import SumError
 from p2pfl_torrent.core.value_sums.messages import MAX_NAME
 from p2pfl_torrent.peer import DistributedPeer, Peer
-from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 
 COUNT = "num-examples"
 MAX_TERM = 1.9e25  # the most that a sum takes; a larger weighted value counts as infinite
@@ -20,7 +20,9 @@ FILTER_HASHES = 6  # among 100 metrics, 3 in 10,000 missing ones go unnoticed
 Metrics = dict[str, Any]
 
 
-def weighted_means(peer: Peer | DistributedPeer, count: int, metrics: Metrics) -> Metrics:
+def weighted_means(
+    peer: Peer | DistributedPeer, count: int, metrics: Metrics, warn: Callable[[str], None]
+) -> Metrics:
     """Average numbers and lists over all sites, weighted by their numbers of examples."""
     if peer.config.privacy.noise_multiplier:  # epsilon would not cover a sum
         return metrics
@@ -29,10 +31,10 @@ def weighted_means(peer: Peer | DistributedPeer, count: int, metrics: Metrics) -
         terms = {name: _finite_terms(metrics[name], count) for name in common}
         sums = dict(peer.sum({**terms, COUNT: count} if count else {}))
     except SumError as error:
-        warn_user(f"An evaluation is empty, because its metrics cannot be averaged. {error}")
+        warn(f"An evaluation is empty, because its metrics cannot be averaged. {error}")
         return {}
     if count and (others := sorted(metrics.keys() - common)):
-        warn_user(
+        warn(
             f"The evaluations leave out {', '.join(map(repr, others))}. To average a metric, "
             f"return it at every site, with one length and a name of up to {MAX_NAME} characters."
         )

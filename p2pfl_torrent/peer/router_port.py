@@ -39,11 +39,11 @@ async def open_router_port(
             address = tcp_address(await mapping.renew())
             on_address(address)
         except PortMappingError as error:
-            warnings.warn(
+            message = (
                 f"network.upnp: no port was opened, since {error}. Others may reach this peer only "
-                "through a relay, until UPnP works or a port is forwarded by hand.",
-                stacklevel=1,
+                "through a relay, until UPnP works or a port is forwarded by hand."
             )
+            warnings.warn_explicit(message, UserWarning, __name__, 0)  # also for a later peer
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_keep_renewing, mapping, address, on_address)
             yield address

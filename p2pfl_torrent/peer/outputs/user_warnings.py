@@ -19,8 +19,16 @@ _RESULT_TOPICS = (FINAL_MODEL, "moving average", "unfrozen", "changed ", "added"
 
 
 def warn_user(message: str) -> None:
-    """Issue a `P2PFLWarning`, attributed to the first caller in the user's program."""
-    warnings.warn(message, P2PFLWarning, stacklevel=_first_caller()[1])
+    """Issue a `P2PFLWarning`, attributed to the first caller in the user's program.
+
+    By default, Python shows a text once for each line, so a later peer of the same process would be
+    silent. This function deletes that record. Filters, such as ``once``, still apply.
+    """
+    frame, level = _first_caller()
+    if frame is not None:
+        shown = frame.f_globals.get("__warningregistry__", {})
+        shown.pop((message, P2PFLWarning, frame.f_lineno), None)
+    warnings.warn(message, P2PFLWarning, stacklevel=level)
 
 
 def _first_caller() -> tuple[FrameType | None, int]:

@@ -1,5 +1,6 @@
 """Warnings reach the user's program once, and only if something is wrong."""
 
+import warnings
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -94,3 +95,24 @@ def test_a_warning_from_another_thread_names_the_line_of_the_users_last_call():
     with pytest.warns(P2PFLWarning) as caught, ThreadPoolExecutor() as pool:
         pool.submit(collected.add, WarningIssued("a", "b"), is_urgent=True).result()
     assert [each.filename for each in caught] == [__file__]
+
+
+@pytest.mark.parametrize(
+    ("action", "count"), [("default", 3), ("once", 1), ("module", 1), ("ignore", 0)]
+)
+def test_each_peer_gives_its_warning_unless_a_filter_hides_it(action, count):
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.filterwarnings(action, category=P2PFLWarning, module=__name__)
+        for of_peer in [UserWarnings() for _ in range(3)]:
+            for _ in range(2):
+                of_peer.add(WarningIssued("topic", "message"))
+                of_peer.issue()
+    assert len(caught) == count
+
+
+def test_an_observer_that_has_seen_no_data_asks_for_a_forward_pass():
+    model = nn.Sequential(nn.Linear(2, 2), torch.ao.quantization.PerChannelMinMaxObserver())
+    with pytest.warns(P2PFLWarning, match="1.min_val .* forward pass"):
+        Peer(ALONE, model)
+    model(torch.ones(3, 2))
+    Peer(ALONE, model)
