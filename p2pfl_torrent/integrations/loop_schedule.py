@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable
 
 from p2pfl_torrent.core.advice import Advice
@@ -211,12 +210,12 @@ class LoopSchedule(ExchangeSchedule):
         self._unregister()
         self._link.leave()
 
-    def end(self) -> None:
-        """Leave in order, with a warning if rounds are left; at once during an exception."""
+    def end(self, error: BaseException | None) -> None:
+        """Leave in order, with a warning if rounds are left; at once if there is an error."""
         try:
             if self.has_peer and not self.is_over:
                 self._warn_of_early_end()
-                is_orderly = isinstance(sys.exc_info()[1], StopIteration | None)
+                is_orderly = isinstance(error, StopIteration | None)
                 if is_orderly and not self._has_missed_its_steps:
                     self._leave()
         finally:

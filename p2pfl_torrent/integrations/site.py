@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Mapping, Sequence
+from types import TracebackType
 from typing import Any
 
 from p2pfl_torrent.core.errors import ConfigError, PeerStoppedError, UpdateError, quoted
@@ -114,6 +116,10 @@ def attach(
 class Site:
     """A training loop's part in a swarm. `attach` creates it.
 
+    If the process outlives a failed training, as a service does, write
+    ``with attach(...) as site:``. The end of the block closes the site. An exception in the block
+    counts as a crash, so the others wait for this site to start again.
+
     Attributes:
         reports: the reports of all rounds so far.
     """
@@ -124,6 +130,23 @@ class Site:
         self._loss = RunningLoss()
         self._is_closed = False
         self.reports = schedule.reports
+
+    def __enter__(self) -> Site:
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        if self._is_closed:
+            return
+        self._is_closed = True
+        if error is None:
+            self._schedule.end(None)
+        else:
+            self._schedule.close(error)  # no warning: it would outlast a successful retry
 
     @property
     def steps_done(self) -> int:
@@ -221,7 +244,7 @@ class Site:
         """
         if not self._is_closed:
             self._is_closed = True
-            self._schedule.end()
+            self._schedule.end(sys.exc_info()[1])
 
 
 def _count(name: str, value: object, *, least: int) -> int:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import gc
 import threading
 import time
+import weakref
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
@@ -36,6 +38,8 @@ from p2pfl_torrent.peer.sum_result import SumArguments, SumResult
 from p2pfl_torrent.store import StoreError
 
 T = TypeVar("T")
+
+_ended_peers: weakref.WeakSet[Peer] = weakref.WeakSet()
 
 SIGNAL_LATENCY = 0.2  # seconds after which Ctrl-C is noticed at the latest
 PROGRESS_INTERVAL = 0.1  # seconds between two reports of training progress
@@ -106,6 +110,7 @@ class Peer:
         show_progress: bool = False,
         same: Mapping[str, Any] | None = None,
     ) -> None:
+        _free_ended_peers()
         self._token: trio.lowlevel.TrioToken | None = None
         self._parts = PeerParts(
             config,
@@ -152,6 +157,7 @@ class Peer:
         except BaseException as error:  # noqa: BLE001 - passed to the user's thread, which raises it
             self._error = error
         finally:
+            _ended_peers.add(self)
             self._ready.set()
             self._ended.set()
             self._has_left.set()
@@ -554,3 +560,13 @@ def _wait(event: _Flag) -> None:
     """
     while not event.wait(SIGNAL_LATENCY):
         pass
+
+
+def _free_ended_peers() -> None:
+    """Free the models and mapped checkpoints of ended peers that the program no longer refers to.
+
+    A peer's parts refer to each other, and Python seldom searches old objects for such cycles.
+    """
+    if _ended_peers:
+        _ended_peers.clear()
+        gc.collect()

@@ -13,7 +13,8 @@ from p2pfl_torrent.system.processes import after_fork_in_child
 
 LOCK_FILE = "lock"
 
-_held: set[int] = set()
+_held: dict[int, Path | None] = {}
+"""The descriptors of open lock files, each with its directory once it has the lock."""
 
 
 def _release() -> None:
@@ -22,7 +23,7 @@ def _release() -> None:
     A worker can outlive a parent that is killed, and would keep the directory locked.
     """
     while _held:
-        os.close(_held.pop())
+        os.close(_held.popitem()[0])
 
 
 after_fork_in_child(_release)
@@ -39,7 +40,7 @@ def locked(state_dir: Path) -> Iterator[None]:
         descriptor = open_descriptor(state_dir / LOCK_FILE, os.O_RDWR | os.O_CREAT, 0o644)
     except OSError as error:
         raise storage_error(state_dir, error) from error
-    _held.add(descriptor)
+    _held[descriptor] = None
     try:
         try:
             is_ours = try_lock(descriptor)
@@ -48,13 +49,20 @@ def locked(state_dir: Path) -> Iterator[None]:
                 f"{state_dir} is on a drive without file locks ({error.strerror}), such as some "
                 "network drives: set storage.state_dir to a directory on a local disk."
             ) from error
+        if not is_ours and state_dir.resolve() in _held.copy().values():
+            raise StoreError(
+                f"{state_dir} is in use by another peer of this process. If that is the site of an "
+                "earlier job, write `with attach(...) as site:`, which ends it after an error too. "
+                "Otherwise give each peer its own storage.state_dir."
+            )
         if not is_ours:
             raise StoreError(
                 f"{state_dir} is in use by another peer: stop it, or give this one its own "
                 "storage.state_dir."
             )
+        _held[descriptor] = state_dir.resolve()
         yield
     finally:
         if descriptor in _held:  # a forked child has closed it already
-            _held.remove(descriptor)
+            del _held[descriptor]
             os.close(descriptor)

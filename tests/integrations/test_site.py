@@ -17,6 +17,7 @@ from p2pfl_torrent import (
     attach,
     join,
 )
+from p2pfl_torrent.core.membership.statements import Farewell
 from tests.peer.swarms import TEST_TIMEOUT
 
 QUIET = {"show_progress": False, "on_address": None}
@@ -356,3 +357,48 @@ def test_a_loop_whose_new_length_is_ambiguous_is_warned(interrupted):
     model, options = interrupted
     with pytest.warns(P2PFLWarning, match="from 9 to 11, .* steps_done=6"):
         round_ends(alone(model, total_steps=11, steps_done=5, **options))
+
+
+@pytest.mark.parametrize(
+    ("error", "farewell"),
+    [
+        (OSError, Farewell.ERROR),
+        (StopIteration, Farewell.ERROR),
+        (KeyboardInterrupt, Farewell.STOPPED),
+    ],
+)
+def test_after_an_error_in_its_block_a_site_resumes_in_another_thread(error, farewell, tmp_path):
+    options = {"total_steps": 3, "storage__state_dir": str(tmp_path)}
+    site = alone(**options)
+    membership = site.peer._inner.member.life.membership
+    site.step()
+    with pytest.raises(error), site:
+        raise error
+    assert membership.farewell is farewell
+
+    def retry():
+        with alone(**options) as site:
+            return round_ends(site)
+
+    with ThreadPoolExecutor() as pool:
+        assert pool.submit(retry).result() == [2, 3]
+
+
+def test_a_block_that_ends_early_leaves_for_good_also_while_another_error_is_handled():
+    try:
+        raise OSError
+    except OSError:
+        with pytest.warns(P2PFLWarning, match="The loop has ended"), alone() as site:
+            membership = site.peer._inner.member.life.membership
+    assert membership.farewell is Farewell.ENDED
+
+
+def test_the_next_site_frees_the_previous_one():
+    with alone(rounds=1) as site:
+        previous = weakref.ref(site.peer)
+        gc.collect()  # which makes the peer old, as a long training does
+        site.step()
+    del site
+    with alone(rounds=1) as site:
+        assert previous() is None
+        site.step()

@@ -27,7 +27,7 @@ with locked(Path(sys.argv[1])):
 
 
 def test_a_second_peer_is_refused(tmp_path: Path) -> None:
-    with locked(tmp_path), pytest.raises(StoreError, match="in use by another peer"):
+    with locked(tmp_path), pytest.raises(StoreError, match="another peer of this process"):
         with locked(tmp_path):
             raise AssertionError("must not enter")
     with locked(tmp_path):
@@ -54,7 +54,7 @@ def test_a_worker_that_outlives_its_peer_does_not_keep_the_lock(tmp_path: Path) 
         assert peer.stdout is not None
         worker = int(peer.stdout.readline())
         try:
-            with pytest.raises(StoreError, match="in use"), locked(tmp_path):
+            with pytest.raises(StoreError, match="in use by another peer:"), locked(tmp_path):
                 raise AssertionError("must not enter")
             peer.kill()
             peer.wait()
