@@ -14,12 +14,13 @@ from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.peer.joining.swarm_setup import SwarmSetup
 from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
-from p2pfl_torrent.peer.site_key import existing_key
+from p2pfl_torrent.peer.site_key import KEY_FILE, existing_key
 from p2pfl_torrent.store import StoreError, load_genesis
 from p2pfl_torrent.store.checkpoints import checkpoint_files
 from p2pfl_torrent.store.previous_run import doubtful_round, inherit_records, previous_models
 from p2pfl_torrent.wording import some_of
 
+ACCOUNT_FILES = ("privacy.json", "account.pt")  # the second is that of the recipe for Opacus
 SENT_IN_CLEAR = (
     "This peer starts the swarm, so the others get its weights and buffers without masks or noise, "
     "with all that these have learned from your data. To send none, give every site the same "
@@ -53,13 +54,29 @@ def continue_previous_run(
     if changed or len(new) == len(ours):
         raise ConfigError(
             f"The model differs from that of the previous run in {some_of(changed or new)}, so it "
-            f"cannot start from {previous}: use the same model as in that run."
+            f"cannot start from {previous}. {_how_to_change_model(config)}"
         )
     if new:
         warn_user(
             f"The previous run has not exchanged {some_of(new)}, so the program's values are used."
         )
     return {name: arrays.get(name, array) for name, array in weights.items()}
+
+
+def _how_to_change_model(config: PeerConfig) -> str:
+    """Return the steps that begin a run with another model, and keep the key and epsilon."""
+    previous = Path(config.storage.previous_dir)
+    accounts = [name for name in ACCOUNT_FILES if (previous / name).exists()]
+    steps = (
+        "Use the same model as in that run. Or, to change it, do this at every site: copy "
+        f"{some_of([KEY_FILE, *accounts])} from {previous} into a new directory "
+        f"{config.storage.state_dir}, remove storage.previous_dir from the site's file, run "
+        f'`p2pfl-torrent export "{previous}" old.safetensors`, and let the program load the '
+        "old weights that still fit."
+    )
+    if accounts:
+        return f"{steps} Without {some_of(accounts)}, epsilon would wrongly start from 0."
+    return steps
 
 
 def link_previous_run(config: PeerConfig) -> PreviousRun | None:

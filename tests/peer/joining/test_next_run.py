@@ -2,12 +2,22 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 import pytest
 import trio
+from safetensors.torch import load_file
+from torch import nn
 
-from p2pfl_torrent import JoinError, P2PFLError, P2PFLWarning, WaitingForMembers
+from p2pfl_torrent import (
+    AsyncPeer,
+    ConfigError,
+    JoinError,
+    P2PFLError,
+    P2PFLWarning,
+    WaitingForMembers,
+)
 from p2pfl_torrent.cli import main
 from p2pfl_torrent.core.model.chunking import checkpoint_layout, write_tensors
 from p2pfl_torrent.core.model.server_optimizers import first_state
@@ -137,6 +147,42 @@ async def test_a_dropped_site_returns_and_every_record_has_all_runs(monkeypatch)
         earlier = verified_at(state_dir).earlier_runs
         assert ["".join(sorted(run.sites.values())) for run in earlier] == ["ab", "abc"]
         assert [run.is_link_checked for run in earlier] == [True, True]
+
+
+@pytest.mark.filterwarnings("ignore:Because of privacy.clip_norm, auto means")
+@pytest.mark.filterwarnings("ignore:This peer starts the swarm")
+async def test_the_steps_to_a_wider_model_keep_the_key_the_weights_and_epsilon():
+    noise = {"privacy.clip_norm": 1, "privacy.noise_multiplier": 1}
+    init("a", "b")
+    first = await finished("ab", noise)
+    assert main(["next", "swarm.yaml"]) == 0
+    reports = []
+
+    async def follow_the_advice(name):
+        model = nn.Sequential(nn.Linear(64, 128, bias=False), nn.ReLU(), nn.Linear(128, 70))
+        steps = (
+            f"copy identity.key and privacy.json from .*state-{name} into .*state-{name}-2, "
+            "remove storage.previous_dir .*p2pfl-torrent export"
+        )
+        with pytest.raises(ConfigError, match=steps):
+            AsyncPeer(config_of(name, noise, "-2"), model)
+        await trio.Path(f"state-{name}-2").mkdir(exist_ok=True)
+        for file in ("identity.key", "privacy.json"):
+            shutil.copy(f"state-{name}/{file}", f"state-{name}-2")
+        config = config_of(name, {**noise, "storage.previous_dir": ""}, "-2")
+        assert main(["export", f"state-{name}", f"{name}.safetensors"]) == 0
+        model[0].weight.data.copy_(load_file(f"{name}.safetensors")["0.weight"])
+        async with AsyncPeer(config, model) as peer:
+            assert model[0].weight.equal(first[0].model[0].weight)
+            async for _ in peer.rounds():
+                reports.append(await peer.exchange(1))
+
+    async with trio.open_nursery() as nursery:
+        for name in "ab":
+            nursery.start_soon(follow_the_advice, name)
+    assert reports[0].model_hash == reports[1].model_hash
+    assert [report.privacy.updates for report in reports] == [2, 2]
+    assert reports[0].privacy.epsilon > first[0].reports[0].privacy.epsilon
 
 
 @pytest.mark.parametrize(("option", "name"), [("--drop=d", "d"), ("--add=e", "e"), ("", None)])
