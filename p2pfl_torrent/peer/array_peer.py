@@ -302,8 +302,8 @@ class ArrayPeer:
                 f"All {self.total_rounds} rounds of this run are done, so there is nothing to "
                 "train, and the model holds the result. To train on, raise "
                 f"federate.total_round_num at every peer{self.feed.advice.lengthen_training}. To "
-                "start over, give every peer a new storage.state_dir, and copy its identity.key "
-                "into it."
+                "start over, give every peer a new swarm.name and a new storage.state_dir, and "
+                "copy its identity.key into that directory."
                 f"{stays if linger else ''}"
             )
             warn_user(SiteNames(self.config).in_text(message))

@@ -145,7 +145,14 @@ class SwarmMember:
             on_member_change=self._note_member_change,
         )
         exchange = self.connection.exchange
-        self.refusals = Refusals(config, genesis, setup.terms, self._present, local.feed.emit)
+        self.refusals = Refusals(
+            config,
+            genesis,
+            setup.terms,
+            self._present,
+            lambda: self.life.round > self.life.total,
+            local.feed.emit,
+        )
         self.connection.membership.on_join = self.refusals.join_received
         self.connection.membership.on_proposal = self._accept_later_model
         local.admission.on_refusal = self.refusals.not_admitted

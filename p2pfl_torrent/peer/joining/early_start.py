@@ -42,7 +42,7 @@ class EarlyStart:
         """Pause after a failed search; raise JoinError if a mistake is the more likely cause."""
         config = self._config
         if isinstance(error, OtherRunError):
-            if config.swarm.newcomer or config.storage.previous_dir:
+            if config.swarm.sites or config.swarm.newcomer or config.storage.previous_dir:
                 return await self.pause(f"{OTHER_RUN} {error}")
         elif config.swarm.sites and not is_given(config, "topology.max_connection_attempts"):
             return await self.pause(str(error))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from contextlib import suppress
 from dataclasses import replace
 
 import trio
@@ -23,6 +22,7 @@ ADAPTING_SECONDS = 3.0  # a peer that adopts the swarm's terms asks again within
 MAX_STRANGERS = 16  # peers without a name or a place on the list whose refusals are reported
 MAX_REPORTS = 8  # for one peer
 MAX_REASON = 600  # characters
+OTHER_NAME = "swarm.name is"  # begins ``other_swarm_reason``
 NO_MODEL = ""  # ``Terms.model`` of ``doctor``, which only asks for the terms
 
 
@@ -32,6 +32,7 @@ class Refusals:
     Args:
         terms: with the schedule that is configured now.
         present: returns the peers that are in the swarm now, this one included.
+        is_finished: returns whether this peer has done its last round.
     """
 
     def __init__(
@@ -40,9 +41,14 @@ class Refusals:
         genesis: Genesis,
         terms: Terms,
         present: Callable[[], Collection[str]],
+        is_finished: Callable[[], bool],
         emit: Callable[[PeerEvent], None],
     ) -> None:
-        self._genesis, self._terms, self._present, self._emit = genesis, terms, present, emit
+        self._genesis = genesis
+        self._terms = terms
+        self._present = present
+        self._is_finished = is_finished
+        self._emit = emit
         self._names = SiteNames(config)
         listed = dict.fromkeys([*config.swarm.sites.values(), *config.security.allow])
         self._expected = [PeerId(peer) for peer in listed]
@@ -65,7 +71,10 @@ class Refusals:
         strangers = (self._pending.keys() | self._reported.keys()).difference(self._expected)
         has_room = peer in self._expected or peer in strangers or len(strangers) < MAX_STRANGERS
         if has_room and len(self._reported.get(peer, ())) < MAX_REPORTS:
-            self._pending[peer] = trio.current_time() + ADAPTING_SECONDS, what
+            due = trio.current_time() + ADAPTING_SECONDS
+            if peer in self._pending and self._reason_for(what).startswith(OTHER_NAME):
+                due = self._pending[peer][0]  # a peer that waits for another run keeps asking
+            self._pending[peer] = due, what
             self._wake.set()
 
     async def run(self) -> None:
@@ -81,14 +90,18 @@ class Refusals:
                     self._report(peer, self._pending.pop(peer)[1])
 
     def _report(self, peer: PeerId, what: Join | str) -> None:
-        reason = what if isinstance(what, str) else ""
-        if isinstance(what, Join):
-            with suppress(RemoteProtocolError):
-                reason = self._reason(what)
-        reason = self._names.in_text(reason)[:MAX_REASON]
+        reason = self._names.in_text(self._reason_for(what))[:MAX_REASON]
+        if reason.startswith(OTHER_NAME) and self._is_finished():
+            return  # that peer has gone ahead to the next run
         if reason and peer not in self._present() and reason not in self._reported.get(peer, ()):
             self._reported.setdefault(peer, []).append(reason)
             self._emit(JoinRefused(peer, reason))
+
+    def _reason_for(self, what: Join | str) -> str:
+        try:
+            return what if isinstance(what, str) else self._reason(what)
+        except RemoteProtocolError:
+            return ""
 
     def _reason(self, join: Join) -> str:
         """Say why a request has failed; empty if it has not."""
@@ -138,7 +151,7 @@ class Refusals:
 def other_swarm_reason(ours: str, theirs: str) -> str:
     """Return the reason for refusing a peer that has asked for a swarm of another name."""
     return (
-        f"swarm.name is {ours!r} here and {shorten(theirs)!r} there. Both sites need the file of "
+        f"{OTHER_NAME} {ours!r} here and {shorten(theirs)!r} there. Both sites need the file of "
         "the same run."
     )
 

@@ -74,6 +74,7 @@ OLD_RULES_WARNING = (
     "ruin the model. Begin a new swarm, with another swarm.name and storage.state_dir at every "
     "peer."
 )
+RESUMES_ALONE = "This site resumes its stored run, although the sites that answer are in another."
 NEW_DIRECTORY = "set a new storage.state_dir, and copy identity.key into it to keep the PeerId"
 
 
@@ -133,6 +134,11 @@ class SwarmSearch:
                 find = partial(self._wait_for_swarm, local.host, early)
             try:
                 found = await find(self.setup.terms, proposed, is_restart=previous is not None)
+            except OtherRunError as error:
+                if not self._config.swarm.sites:
+                    raise JoinError(str(error)) from None
+                # A program of several runs passes through its stored ones after a restart.
+                local.feed.emit(WarningIssued("other run", f"{RESUMES_ALONE} {error}"))
             except GenesisMismatchError as error:
                 theirs = error.theirs
                 assert isinstance(theirs, Terms)
@@ -253,7 +259,7 @@ class SwarmSearch:
             raise StoreError(
                 f"{local.state_dir} holds the state of another swarm or an earlier run, which had "
                 f"other terms: {differences}. To continue that run, use its values. For a new run, "
-                f"{NEW_DIRECTORY}; `p2pfl-torrent next` writes such files."
+                f"choose a new swarm.name, {NEW_DIRECTORY}; `p2pfl-torrent next` writes such files."
             )
         if upgraded != self._stored:
             upgrade_directory(local.state_dir, self._stored, upgraded)
@@ -364,7 +370,7 @@ async def find_swarm_and_respond(
             if was_reached or (not addresses and isinstance(error, BootstrapUnreachableError)):
                 return new_swarm(responder.announced or proposed)
             if early is None:
-                raise JoinError(str(error)) from None
+                raise
             await early.pause_after(error)
     if responder.announced is None or is_restart:
         return found

@@ -1,15 +1,17 @@
 """Named sites start in any order, also if they cannot be dialled, or begin the next run."""
 
+import shutil
 from pathlib import Path
 
 import pytest
 import trio
 
-from p2pfl_torrent import JoinError, WaitingForMembers, WarningIssued
+from p2pfl_torrent import JoinError, JoinRefused, P2PFLWarning, WaitingForMembers, WarningIssued
 from p2pfl_torrent.cli import main
 from p2pfl_torrent.config import combine_sources
 from p2pfl_torrent.overlay.host import open_host
 from p2pfl_torrent.overlay.identity import Identity
+from p2pfl_torrent.peer.joining.refusals import ADAPTING_SECONDS
 from p2pfl_torrent.peer.peer_identity import identity_of
 from tests.peer.consortium import config_of, init, on_free_ports, running, site
 from tests.peer.swarms import Member, all_done, at_once, until
@@ -82,3 +84,53 @@ async def test_a_site_says_that_another_key_answers_for_its_partner(processor_cl
     listen = [each.replace("0.0.0.0", "127.0.0.1") for each in config_of("b").network.listen]
     async with open_host(stranger, listen), running(a := site("a")):
         await until(lambda: any("address of b" in e.message for e in a.events_of(WarningIssued)))
+
+
+def in_fold(name, fold):
+    """Create a site for one run of a cross-validation."""
+    state = Path(f"state-{name}-{fold}")
+    state.mkdir(exist_ok=True)
+    shutil.copy(f"state-{name}/identity.key", state)
+    run = {"swarm.name": f"fold-{fold}", "storage.state_dir": str(state)}
+    return site(name, run)
+
+
+@pytest.mark.thorough
+async def test_a_site_that_is_a_run_ahead_waits_and_is_not_reported(processor_clock):
+    init("a", "b")
+    slow = in_fold("a", 0)
+    ahead = in_fold("b", 1)
+
+    async def run_both_folds():
+        await in_fold("b", 0).take_part(at_once)
+        await ahead.take_part(at_once)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(run_both_folds)
+        async with slow.peer as peer:
+            async for _ in peer.rounds():
+                await peer.exchange(1)
+            await until(lambda: has_reported(ahead, "a refused: It runs the swarm 'fold-0'"))
+            await trio.sleep(2 * ADAPTING_SECONDS)  # on virtual time
+        await in_fold("a", 1).take_part(at_once)
+    assert len(ahead.reports[0].counted) == 2
+    assert not slow.events_of(JoinRefused)
+
+
+@pytest.mark.thorough
+async def test_a_restarted_site_passes_through_a_run_that_the_others_have_left(processor_clock):
+    init("a", "b")
+    first = [in_fold(name, 0) for name in "ab"]
+    async with running(*first):
+        await all_done(first)
+    async with running(ahead := in_fold("b", 1)):
+        await until(lambda: bool(ahead.events_of(WaitingForMembers)))
+        restarted = in_fold("a", 0)
+        with pytest.warns(P2PFLWarning) as caught:
+            await restarted.take_part(at_once)
+        await in_fold("a", 1).take_part(at_once)
+        await all_done([ahead])
+    assert "It runs the swarm 'fold-1'" in str(caught[0].message)
+    assert "start over, give every peer a new swarm.name" in str(caught[1].message)
+    assert restarted.model[0].weight.equal(first[1].model[0].weight)
+    assert len(ahead.reports[0].counted) == 2

@@ -74,9 +74,14 @@ async def test_other_start_weights_are_reported_on_both_sides(processor_clock):
 
 async def test_the_file_of_another_run_is_reported_on_both_sides(processor_clock):
     init("north", "east")
-    error, reported = await refused(site("north", {"swarm.name": "ward-2"}), site("east"))
-    assert error.startswith("north refused: It runs the swarm 'ward-2', not 'swarm'")
-    assert reported.startswith("east was refused: swarm.name is 'ward-2' here and 'swarm' there")
+    async with running(north := site("north", {"swarm.name": "ward-2"})):
+        await until(lambda: bool(north.events_of(WaitingForMembers)))
+        with pytest.raises(
+            JoinError, match="north refused: It runs the swarm 'ward-2', not 'swarm'"
+        ):
+            await site("east", {"federate.join_timeout": 10}).take_part(at_once)
+        reported = north.swarm_member.refusals.describe_absent()
+    assert "east was refused: swarm.name is 'ward-2' here and 'swarm' there" in reported
 
 
 def test_in_another_directory_nothing_is_created(tmp_path, monkeypatch):
