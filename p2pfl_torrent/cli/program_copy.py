@@ -5,14 +5,17 @@
 
 from __future__ import annotations
 
+import atexit
+import builtins
 import os
 import re
 import runpy
 import signal
 import sys
-import traceback
 from collections.abc import Callable, Mapping, Sequence
+from importlib.machinery import SourceFileLoader
 from pathlib import Path
+from types import CodeType, ModuleType
 from typing import Any
 
 from p2pfl_torrent.cli.exit_with_parent import exit_with_parent
@@ -26,9 +29,6 @@ NOT_JOINED = (
     "{} ended without joining the swarm: the program must call `p2pfl_torrent.attach`, train in a "
     "`with p2pfl_torrent.join(...)` block, or use one of the callbacks."
 )
-
-_program_variables: list[object] = []
-"""Keeps them until Python exits. As garbage, an open file could be closed before its buffer."""
 
 
 class ProgramError(P2PFLError):
@@ -117,9 +117,8 @@ def run_program(command: Sequence[str]) -> None:
     sys.argv[:] = command
     sys.path[0] = str(Path(command[0]).resolve().parent)
     try:
-        _program_variables.append(runpy.run_path(command[0], run_name="__main__"))
+        _run_as_main(command[0])
     except SystemExit as ending:
-        _program_variables.append(_global_variables(ending, command[0]))
         if ending.code:  # no warning at exit should follow the program's own last line
             sys.last_value = ending
         raise
@@ -131,10 +130,29 @@ def run_program(command: Sequence[str]) -> None:
         sys.exit(1)
 
 
-def _global_variables(ending: BaseException, program: str) -> object:
-    """Return the global variables of a program that has ended with this exception."""
-    frames = (frame for frame, _ in traceback.walk_tb(ending.__traceback__))
-    return next((frame.f_globals for frame in frames if frame.f_code.co_filename == program), None)
+class _ProgramLoader(SourceFileLoader):
+    """Loads a program without a cache of its bytecode."""
+
+    def get_code(self, fullname: str) -> CodeType:
+        return self.source_to_code(self.get_data(self.path), self.path)
+
+
+def _run_as_main(program: str) -> None:
+    """Run a program in a module that remains ``__main__`` until Python exits.
+
+    ``runpy`` leaves the program's variables to the garbage collector, which may close an open file
+    before it has written the file's buffer.
+    """
+    if program.endswith((".pyc", ".pyz", ".zip")):
+        runpy.run_path(program, run_name="__main__")
+        return
+    module = ModuleType("__main__")
+    vars(module).update(__file__=program, __builtins__=builtins)
+    sys.modules["__main__"] = module
+    try:
+        _ProgramLoader("__main__", program).exec_module(module)
+    finally:
+        atexit.register(sys.modules.update, __main__=module)  # a fork's `runpy` restores its own
 
 
 if __name__ == "__main__":

@@ -83,3 +83,10 @@ def test_a_copy_that_is_no_fork_keeps_a_file_that_it_has_opened_last(ending, cod
     program = "import sys\ndef train(): pass\nfile = open('plain', 'w')\nfile.write('row')\n"
     assert run(tmp_path, program + ending, "-m", COPY).returncode == code
     assert (tmp_path / "plain").read_text() == "row"
+
+
+@pytest.mark.parametrize("options", [("-m", COPY), ("-c", AS_FORK)], ids=["process", "fork"])
+def test_the_program_is_still_the_main_module_at_exit(options, tmp_path):
+    program = "import atexit, pickle\nclass Model: pass\natexit.register(pickle.dumps, Model())\n"
+    done = run(tmp_path, program, *options)
+    assert (done.returncode, done.stderr) == (0, "")
