@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, cast
 
+from p2pfl_torrent.overlay.bounded_swarm import path_of
 from p2pfl_torrent.overlay.connection.yamux import YamuxConn
 from p2pfl_torrent.overlay.host import Host
 from p2pfl_torrent.overlay.peer_ids import libp2p_id
@@ -42,6 +43,15 @@ class SilentConnections:
         conn = self._network.best_connection(libp2p_id(peer))
         silence = None if conn is None else self._silences.get(conn)
         return silence is not None and silence.checks >= SILENT_CHECKS
+
+    def has_direct_path(self, peer: str, allowed_checks: int) -> bool:
+        """Whether any direct connection to a peer was silent for no more than so many checks.
+
+        Dials that have crossed leave two connections, of which the newer one may be idle.
+        """
+        connections = self._network.open_connections(libp2p_id(peer))
+        silences = (self._silences.get(conn) for conn in connections if not path_of(conn).relay)
+        return any(silence is None or silence.checks <= allowed_checks for silence in silences)
 
     def check(self) -> None:
         """Count the silence of each connection, and close those that were replaced."""

@@ -386,9 +386,12 @@ class Peer:
         """Share the model's weights, and replace them in place by the swarm's aggregate.
 
         Blocks until the round is closed: when the updates of all live members have arrived, or at
-        the deadline. With ``federate.overlap``, it blocks until the previous round is closed and
-        returns that round's report. The model then holds that round's aggregate plus what this peer
-        has learned since. The last round is always waited for.
+        the deadline. An extension and the download of the others' result can follow a deadline; see
+        "When exchange returns" in docs/reference/failures.md.
+
+        With ``federate.overlap``, it blocks until the previous round is closed and returns that
+        round's report. The model then holds that round's aggregate plus what this peer has learned
+        since. The last round is always waited for.
 
         If this peer is too slow for a deadline, the call hands in its weights in the round that is
         open by then, and reports that round. After the last round, it only loads the final model,

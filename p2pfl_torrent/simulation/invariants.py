@@ -6,8 +6,6 @@ is also in ``tests/README.md``.
 
 from __future__ import annotations
 
-import math
-
 from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.round_clock import quorum
@@ -23,6 +21,7 @@ from p2pfl_torrent.simulation.layered_arithmetic import arithmetic_for
 from p2pfl_torrent.simulation.simulated_process import SimulatedProcess
 
 DETECTION_SECONDS = 20.0  # within which all members that can must know that one has died
+IDLE_OVERTIME = 10.5  # seconds without a piece, as a holder that has died still owes some
 MAX_QUEUED = 64  # waiting requests of one fetcher
 MAX_ROUNDS = 6  # whose updates a machine may know: the current round, the next, and four old ones
 
@@ -134,12 +133,14 @@ class Invariants:
     # --- during a round ------------------------------------------------------------------------
 
     def waits_no_longer(self, process: SimulatedProcess) -> None:
-        """No peer waits longer than its deadline with the extension, or than its overtime."""
+        """No peer waits longer than its deadline with the extension, except to download layers."""
         if process.thawed_at == self.network.now:
             return  # its own timers are among the events that have waited
         limit = self.exchange_limits.get(process.name)
-        is_in_overtime = process.now <= process.machine.state.overtime.until < math.inf
-        if limit is not None and process.now > limit and not is_in_overtime:
+        if limit is None or process.now <= limit:
+            return
+        idle = min(process.now - limit, self.network.now - process.receives_until)
+        if not self.network.layout.compression.is_layered or idle > IDLE_OVERTIME:
             raise self._violation(process, "a peer waits past its deadline and the extension")
 
     def opens_by_quorum(self, process: SimulatedProcess, event: DeadlineSet) -> None:

@@ -497,6 +497,8 @@ class SimulatedNetwork:
     def _upload(self, node: SimulatedNode, upload: Upload, data: bytes) -> None:
         stream = self._streams[upload.peer, node.name]
         free, arrives = self.links.carry(node.name, upload.peer, len(data), self.now)
+        fetcher = self.nodes[upload.peer]
+        fetcher.receives_until = max(fetcher.receives_until, arrives)
 
         def sent() -> None:
             if node.killed or not stream.is_open:

@@ -46,6 +46,7 @@ class SimulatedNode:
         start, start_hash: the weights that its round starts from; None if it has not begun one.
         rounds: does its jobs; None if it only exchanges.
         payload_bytes: received in pieces, with duplicates.
+        receives_until: when the last piece that was sent to it arrives, by the network's clock.
         state_bytes_sent: of weights that others have downloaded.
         ahead: seconds by which its clock is ahead of the network's.
         tick_at: when the machine is called next; negative if no call is planned.
@@ -71,6 +72,7 @@ class SimulatedNode:
     start_hash: bytes = bytes(HASH_BYTES)
     rounds: RoundRunner | None = None
     payload_bytes: int = 0
+    receives_until: float = 0.0
     state_bytes_sent: int = 0
     ahead: float = 0.0
     tick_at: float = -1.0

@@ -223,7 +223,12 @@ class SimulatedProcess(SimulatedNode):
         live = {peer: member.joined_round for peer, member in self.members.items()}
         machine = self.membership
         roster = ev.RosterUpdated(
-            live, machine.dead(), machine.left(), away=machine.away(), finished=machine.finished()
+            live,
+            machine.dead(),
+            machine.left(),
+            away=machine.away(),
+            finished=machine.finished(),
+            former=machine.former(),
         )
         self.network.feed(self.name, roster)
         if not self._is_redraw_planned:

@@ -9,6 +9,7 @@ from tests.simulation.exemptions import describe_exemptions
 from tests.virtual.cases import draw_case, with_holds
 from tests.virtual.checks import INVARIANTS
 from tests.virtual.deadline_cases import DEADLINE_INVARIANTS, draw_deadline_case
+from tests.virtual.healthy_cases import draw_healthy_case
 from tests.virtual.runner import open_runner
 
 
@@ -18,7 +19,9 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=0, help="the first seed (default: 0)")
     parser.add_argument("--seeds", type=int, default=1, help="how many to run (default: 1)")
     parser.add_argument("--log", action="store_true", help="print each case and all its events")
-    parser.add_argument("--deadlines", action="store_true", help="draw slow links and a deadline")
+    kinds = parser.add_mutually_exclusive_group()
+    kinds.add_argument("--deadlines", action="store_true", help="draw slow links and a deadline")
+    kinds.add_argument("--healthy", action="store_true", help="draw swarms in which nothing fails")
     parser.add_argument("--no-holds", action="store_true", help="hold no task back")
     options = parser.parse_args()
     if options.seeds < 1:
@@ -28,14 +31,20 @@ def main() -> int:
     draw = draw_deadline_case if options.deadlines else draw_case
     with open_runner() as run:
         for seed in range(options.seed, options.seed + options.seeds):
-            case = draw(seed) if options.no_holds else with_holds(draw(seed))
+            if options.healthy:
+                case = draw_healthy_case(seed)
+                summary = f"{len(case.sites)} sites"
+            else:
+                case = draw(seed) if options.no_holds else with_holds(draw(seed))
+                summary = f"{len(case.trainings)} sites, {case.program}"
+                drawn += len(case.faults)
             outcome = run(case)
             exemptions.append(outcome.exemptions)
             if options.log:
                 print(case, *outcome.log, sep="\n")
             print(
                 f"seed {seed}: {'FAILED' if outcome.problems else 'passed'}; "
-                f"{len(case.trainings)} sites, {case.program}, {outcome.seconds:.0f} s in "
+                f"{summary}, {outcome.seconds:.0f} s in "
                 f"{outcome.cpu_seconds:.1f} s, trace {outcome.trace}",
                 *outcome.problems,
                 *(f"not checked: {name} ({why})" for name, why in outcome.exemptions.items()),
@@ -43,14 +52,17 @@ def main() -> int:
                 sep="\n  ",
                 flush=True,
             )
-            drawn, missed = drawn + len(case.faults), missed + len(outcome.missed)
+            missed += len(outcome.missed)
             if outcome.problems:
                 failed.append(seed)
-    invariants = DEADLINE_INVARIANTS if options.deadlines else INVARIANTS
-    print(*describe_exemptions(invariants, exemptions), sep="\n")
-    print(f"{drawn - missed} of {drawn} faults were injected. Failed seeds: {failed or 'none'}")
+    if not options.healthy:
+        invariants = DEADLINE_INVARIANTS if options.deadlines else INVARIANTS
+        print(*describe_exemptions(invariants, exemptions), sep="\n")
+        print(f"{drawn - missed} of {drawn} faults were injected.")
+    print(f"Failed seeds: {failed or 'none'}")
     if failed and not options.log:
         kind = " --deadlines" if options.deadlines else ""
+        kind += " --healthy" if options.healthy else ""
         kind += " --no-holds" if options.no_holds else ""
         print(f"To see the events: {parser.prog}{kind} --seed {failed[0]} --log")
     return 1 if failed else 0

@@ -39,6 +39,7 @@ class Fault:
             "early end", or a site is killed and "gone".
         phase: the fault begins ``delay`` seconds after the site has begun its "training" in
             ``round``, is "waiting" in ``exchange``, or is there while nobody trains ("transfer").
+        has_new_key: whether the program starts again without its state directory and checkpoint.
     """
 
     kind: Kind
@@ -47,6 +48,7 @@ class Fault:
     phase: Phase
     delay: float
     seconds: float
+    has_new_key: bool = False
 
 
 @dataclass(frozen=True)
@@ -161,8 +163,8 @@ def draw_case(seed: int) -> Case:
     """Draw a case; most are small and have no deadline."""
     rng = random.Random(seed)
     count, rounds = rng.choice([2, 2, 2, 3, 3, 3, 3, 4]), rng.choice([2, 2, 3])
-    slowest = _spread(rng, 2, 15)
-    trainings = tuple(_spread(rng, slowest / 5, slowest) for _ in range(count))
+    slowest = draw_spread(rng, 2, 15)
+    trainings = tuple(draw_spread(rng, slowest / 5, slowest) for _ in range(count))
     settings = _draw_features(rng, count)
     uses_init = rng.random() < 0.6 or "federate.secure_sums" in settings
     if rng.random() < 0.15:
@@ -195,7 +197,23 @@ def draw_case(seed: int) -> Case:
     settings["federate.drift_correction"] = rng.choice(["auto", "off"])
     with_absence = _draw_absence(rng, case)
     needs_all = (count == 2 or (count == 3 and case.is_secure)) and case.is_patient
-    return _draw_stranding(rng, case) if needs_all and rng.random() < 0.3 else with_absence
+    if needs_all and rng.random() < 0.3:
+        return _draw_stranding(rng, case)
+    return draw_new_key(rng, case) if not uses_init and rng.random() < 0.3 else with_absence
+
+
+def draw_new_key(rng: random.Random, case: Case) -> Case:
+    """Let a site that has no state directory be stopped once, and started again soon."""
+    first = case.faults[0]
+    fault = replace(
+        first,
+        kind=rng.choice(["interrupt", "interrupt", "kill"]),
+        site=max(1, first.site),  # the others join through the first site's key
+        seconds=draw_spread(rng, 0.5, 10),
+        has_new_key=True,
+    )
+    # With two further rounds, the run is not over when the site is back.
+    return replace(case, faults=(fault,), rounds=fault.round + 2)
 
 
 def with_holds(case: Case) -> Case:
@@ -207,7 +225,7 @@ def _draw_stranding(rng: random.Random, case: Case) -> Case:
     """Keep a site that the others need away for longer than they wait."""
     return replace(
         case,
-        faults=(replace(case.faults[0], seconds=_spread(rng, 60, 120)),),
+        faults=(replace(case.faults[0], seconds=draw_spread(rng, 60, 120)),),
         uses_init=True,  # an open swarm waits for newcomers instead
         settings=case.settings | SHORT_PATIENCE,
         program=rng.choice(["attach", "own count", "trainer"]),
@@ -220,7 +238,7 @@ def _draw_absence(rng: random.Random, case: Case) -> Case:
     chance = rng.random()
     go_on_after = None
     if chance < 0.15:
-        last = replace(last, seconds=_spread(rng, 130, 900))
+        last = replace(last, seconds=draw_spread(rng, 130, 900))
         go_on_after = rng.choice([None, None, 100])
     elif chance < 0.35:
         last = replace(last, kind=rng.choice(FOR_GOOD), seconds=0)
@@ -253,9 +271,9 @@ def _draw_fault(rng: random.Random, trainings: tuple[float, ...], rounds: int) -
     phase = "training" if kind == "error" else rng.choice(["training", "waiting", "transfer"])
     longest = {"training": trainings[site], "waiting": max(trainings) - trainings[site]}
     delay = round(rng.uniform(0, longest.get(phase) or 0.3), 3)
-    return Fault(kind, site, rng.randint(1, rounds), phase, delay, _spread(rng, 2, 90))
+    return Fault(kind, site, rng.randint(1, rounds), phase, delay, draw_spread(rng, 2, 90))
 
 
-def _spread(rng: random.Random, low: float, high: float) -> float:
+def draw_spread(rng: random.Random, low: float, high: float) -> float:
     """Draw a number whose logarithm is uniform."""
     return round(low * (high / low) ** rng.random(), 1)

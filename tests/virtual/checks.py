@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import pairwise
 
 from p2pfl_torrent.core import user_events as events
-from tests.virtual.cases import FOR_GOOD, PAUSES, SHORT_PATIENCE, Case
+from tests.virtual.cases import FOR_GOOD, PAUSES, RETURN_SECONDS, SHORT_PATIENCE, Case
 from tests.virtual.ledger import TENSORS, Ledger
 from tests.virtual.sites import Site
 
@@ -28,6 +29,9 @@ def problems_of(case: Case, sites: Sequence[Site], ledger: Ledger) -> Iterator[s
     remaining = [site for site in sites if not site.is_gone]
     if unfinished := [site for site in remaining if site.final is None]:
         yield from (f"{s.name} has no model: {s.phase} in round {s.round}" for s in unfinished)
+    elif _has_new_key(sites):
+        yield from _one_model(sites)
+        yield from _goes_on_after_restart(case, sites)
     elif not _why_impatient(case, sites):
         yield from _one_model(sites)
         yield from _everybody_counts(case, sites, ledger)
@@ -39,12 +43,35 @@ def problems_of(case: Case, sites: Sequence[Site], ledger: Ledger) -> Iterator[s
 
 def exemptions_of(case: Case, sites: Sequence[Site]) -> dict[str, str]:
     """Return ``Outcome.exemptions``."""
+    if _has_new_key(sites):  # the old update may count beside the new one
+        return dict.fromkeys(("everybody_counts", "undisturbed_sites_count"), "new key")
     everybody = _why_impatient(case, sites)
     undisturbed = everybody and _why_dependent(case, sites)
     if not everybody and _spoilt_rounds(case, sites):
         everybody = undisturbed = "restart with secrets"
     reasons = {"everybody_counts": everybody, "undisturbed_sites_count": undisturbed}
     return {name: reason for name, reason in reasons.items() if reason}
+
+
+def _has_new_key(sites: Sequence[Site]) -> bool:
+    return any(fault.has_new_key for site in sites for fault, _ in site.suffered)
+
+
+def _goes_on_after_restart(case: Case, sites: Sequence[Site]) -> Iterator[str]:
+    """Check that no round stalls, and that no last line blames a site that has had no fault."""
+    limit = 2 * max(case.trainings) + case.faults[0].seconds + RETURN_SECONDS
+    healthy = {site.id for site in sites if not site.suffered}
+    for site in sites:
+        keys = {event.peer for _, event in site.history if isinstance(event, events.Joined)}
+        assert len(keys) == 1 + len(site.suffered)
+        ends = [when for when, event in site.history if isinstance(event, events.RoundFinished)]
+        longest = max((end - start for start, end in pairwise([0, *ends])), default=0)
+        if site.id in healthy and longest > limit:
+            yield f"a round of {site.name} has taken {longest:.0f} s"
+        for _, event in site.history:
+            if isinstance(event, events.Participation):
+                for blamed in healthy & {*event.cut_off, *event.silent, *event.from_other_model}:
+                    yield f"the last line of {site.name} blames {blamed}: {event}"
 
 
 def _why_impatient(case: Case, sites: Sequence[Site]) -> str:

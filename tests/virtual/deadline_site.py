@@ -52,7 +52,6 @@ class DeadlineSite:
     """
 
     peer: ArrayPeer
-    id: str
     final: Weights
 
     def __init__(self, number: int, case: Case, ledger: Ledger) -> None:
@@ -64,7 +63,9 @@ class DeadlineSite:
         self.is_lost = False
         self._case = case
         self._ledger = ledger
-        self._machine = network.add(Machine(f"198.18.{number}.1", case.rate, 0.02))
+        self.ip = f"198.18.{number}.1"
+        self.id = identity_of(Path(self.name))
+        self._machine = network.add(Machine(self.ip, case.rate, 0.02))
 
     async def run(self, bootstrap: list[str], task_status: trio.TaskStatus[str]) -> None:
         """Take part in the whole run. The task has started when the site's address is known."""
@@ -80,7 +81,6 @@ class DeadlineSite:
         }
         spec = ModelSpec(tuple(TensorSpec(name, "F32", (case.values,)) for name in TENSORS))
         zeros = {name: np.zeros(case.values, np.float32) for name in TENSORS}
-        self.id = identity_of(Path(self.name))
         self.peer = ArrayPeer(combine_sources(keys, case.settings), spec, zeros)
         self.peer.feed.subscribe().put = lambda event, t: self.history.append((timeline.now, event))
         task_status.started(f"/ip4/{self._machine.ip}/tcp/{PORT}/p2p/{self.id}")

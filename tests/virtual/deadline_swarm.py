@@ -23,9 +23,10 @@ from tests.virtual.deadline_cases import (
 )
 from tests.virtual.deadline_site import DeadlineSite, Exchange
 from tests.virtual.ledger import TENSORS, Ledger, Weights
+from tests.virtual.transfers import Transfers
 from tests.virtual.world import network, timeline
 
-GRACE = 3.0  # seconds after the deadline
+GRACE = 5.0  # seconds after the deadline in which no weights move
 LONGEST_RUN = 900.0  # seconds
 LEAST_SHARE = 1e-3  # of a training; any less is a codec's rounding
 
@@ -39,6 +40,7 @@ class DeadlineSwarm:
         self._ledger = Ledger(count, case.rounds, case.values, case.momentum)
         self._sites = [DeadlineSite(number, case, self._ledger) for number in range(count)]
         self._exemptions: dict[str, str] = {}
+        self._transfers = Transfers({site.ip: site.id for site in self._sites})
 
     async def run(self) -> Outcome:
         """Run until all sites have left."""
@@ -67,7 +69,7 @@ class DeadlineSwarm:
             for message in site.warnings(OTHER_RESULT):
                 yield f"{site.name} reports a fault: {message}"
             for call in site.exchanges:
-                for problem in (*_check_return(site, call), *self._check_counted(site, call)):
+                for problem in (*self._check_return(site, call), *self._check_counted(site, call)):
                     yield f"{site.name} in round {call.report.round}: {problem}"
 
     def _check_one_model(self) -> Iterator[str]:
@@ -105,6 +107,12 @@ class DeadlineSwarm:
                 holders[_to_bytes(site.final)].append(site.name)
         if len(holders) > 1:
             yield f"{FINAL_MODELS_DIFFER}: {' | '.join(map(' '.join, holders.values()))}"
+
+    def _check_return(self, site: DeadlineSite, call: Exchange) -> Iterator[str]:
+        """After its deadline, a call goes on only while weights move."""
+        due = max(call.began_at, site.deadline_of(call.report.round))
+        if (idle := sum(self._transfers.pauses(due, call.ended_at))) > GRACE:
+            yield f"exchange has idled for {idle:.1f} s after its deadline"
 
     def _check_counted(self, site: DeadlineSite, call: Exchange) -> Iterator[str]:
         """The model has all chunks that came in time, and those that the report lists."""
@@ -151,13 +159,6 @@ class DeadlineSwarm:
 
 def _to_bytes(model: Weights) -> bytes:
     return b"".join(model[name].tobytes() for name in TENSORS)
-
-
-def _check_return(site: DeadlineSite, call: Exchange) -> Iterator[str]:
-    """A call returns soon after its deadline, apart from the downloads that it reports."""
-    due = max(call.began_at, site.deadline_of(call.report.round))
-    if (overrun := call.ended_at - call.report.download_seconds - due) > GRACE:
-        yield f"exchange has returned {overrun:.1f} s after its deadline"
 
 
 def _timely_chunks(site: DeadlineSite, call: Exchange, owner: str, round: int) -> set[int]:

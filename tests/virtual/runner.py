@@ -17,23 +17,25 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
-from typing import NoReturn
+from typing import NoReturn, get_args
 
 import msgspec
 
 from tests.virtual.cases import Case, Outcome
+from tests.virtual.healthy_cases import HealthyCase
 from tests.virtual.learning_cases import LearningCase
 
 ROOT = Path(__file__).resolve().parents[2]
 ENVIRONMENT = {"PYTHONHASHSEED": "0", "P2PFL_TORRENT_KERNELS": "off", "OPENBLAS_NUM_THREADS": "1"}
 MEMORY_DISK = "/dev/shm"  # where SQLite need not wait for a disk
 CPU_LIMIT = 100  # seconds for a case; a peer may be in an endless loop
-LEARNING_CPU_LIMIT = 400
-KINDS = {kind.__name__: kind for kind in (Case, LearningCase)}
+LONG_CPU_LIMIT = 400
+AnyCase = Case | HealthyCase | LearningCase
+KINDS = {kind.__name__: kind for kind in get_args(AnyCase)}
 
 
 @contextmanager
-def open_runner() -> Iterator[Callable[[Case | LearningCase], Outcome]]:
+def open_runner() -> Iterator[Callable[[AnyCase], Outcome]]:
     """Yield a function that runs a case."""
     with subprocess.Popen(
         [sys.executable, "-m", "tests.virtual.runner"],
@@ -43,7 +45,7 @@ def open_runner() -> Iterator[Callable[[Case | LearningCase], Outcome]]:
         stdout=subprocess.PIPE,
     ) as server:
 
-        def run(case: Case | LearningCase) -> Outcome:
+        def run(case: AnyCase) -> Outcome:
             server.stdin.write(msgspec.json.encode((type(case).__name__, case)) + b"\n")
             server.stdin.flush()
             return msgspec.json.decode(server.stdout.readline(), type=Outcome)
@@ -99,11 +101,12 @@ def _in_new_folder() -> Iterator[None]:
         os.chdir(ROOT)
 
 
-def _run_and_exit(case: Case | LearningCase) -> NoReturn:
+def _run_and_exit(case: AnyCase) -> NoReturn:
     import trio
 
     from tests.virtual import world
     from tests.virtual.deadline_swarm import DeadlineSwarm
+    from tests.virtual.healthy_swarm import HealthySwarm
     from tests.virtual.learning_swarm import LearningSwarm
     from tests.virtual.swarm import Swarm
 
@@ -115,6 +118,8 @@ def _run_and_exit(case: Case | LearningCase) -> NoReturn:
             try:
                 if isinstance(case, LearningCase):
                     swarm = LearningSwarm(case)
+                elif isinstance(case, HealthyCase):
+                    swarm = HealthySwarm(case, nursery)
                 else:
                     swarm = DeadlineSwarm(case) if case.slow_links else Swarm(case, nursery)
                 _answer(await swarm.run())
@@ -124,7 +129,7 @@ def _run_and_exit(case: Case | LearningCase) -> NoReturn:
                 os._exit(1)
 
     try:
-        limit = LEARNING_CPU_LIMIT if isinstance(case, LearningCase) else CPU_LIMIT
+        limit = CPU_LIMIT if isinstance(case, Case) else LONG_CPU_LIMIT
         resource.setrlimit(resource.RLIMIT_CPU, (limit, limit))
         trio.run(run, clock=world.timeline)
     finally:

@@ -7,6 +7,7 @@ import shutil
 import traceback
 from collections.abc import Callable, Collection, Set
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Protocol
@@ -14,6 +15,7 @@ from typing import Protocol
 import trio
 
 from p2pfl_torrent import PeerConfig, PeerStoppedError
+from p2pfl_torrent.config import combine_sources
 from p2pfl_torrent.core import user_events as events
 from p2pfl_torrent.peer.array_peer import ArrayPeer
 from p2pfl_torrent.peer.peer_identity import identity_of
@@ -128,6 +130,9 @@ class Site:
         if isinstance(what, events.RoundFinished):
             self.ledger.has_layers |= what.report.is_exact is False and not self.case.is_secure
             self._waits.record_change()  # a schedule may begin the next exchange in the same call
+        elif isinstance(what, events.Joined) and what.peer != self.id:
+            self._waits.terminals[what.peer] = replace(self._waits.terminals[self.id])
+            self.id = what.peer
         elif isinstance(what, events.WarningIssued):
             self.printed.append(what.message)
         elif isinstance(what, WaitEvent) and (lines := _lines_of(what)):
@@ -189,8 +194,14 @@ class Site:
             if fault.kind in PAUSES:
                 timeline.thaw(self._process)
             else:
+                if fault.has_new_key:
+                    self._lose_state()
                 self.start(nursery)
                 await trio.lowlevel.checkpoint()
+
+    def _lose_state(self) -> None:
+        self.config = self.next_config = combine_sources(self.config, {"storage.state_dir": ""})
+        self.checkpoint = None
 
     async def _disturb_process(self, fault: Fault) -> None:
         if fault.kind == "freeze":

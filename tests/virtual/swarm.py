@@ -50,7 +50,7 @@ class Swarm:
 
     async def run(self) -> Outcome:
         """Run until every site has a final model, or a wait is wrong."""
-        self._configure(await self._nursery.start(_serve_node) if self._case.hidden else None)
+        self._configure(await self._nursery.start(serve_node) if self._case.hidden else None)
         for fault in self._due:
             self._nursery.start_soon(self._inject, fault)
         for site in self._sites:
@@ -141,7 +141,7 @@ class Swarm:
     def _log(self) -> list[str]:
         entries = [(when, site.name, what) for site in self._sites for when, what in site.history]
         return [
-            self._with_names(f"{when:8.3f} {name} {_describe(what)}")
+            self._with_names(f"{when:8.3f} {name} {describe_event(what)}")
             for when, name, what in sorted(entries, key=lambda entry: entry[0])
             if not isinstance(what, TrainingProgress)
         ]
@@ -167,14 +167,14 @@ def write_files(*options: str) -> None:
         assert cli.main(["init", "--yes", *options]) == 0, output.getvalue()
 
 
-async def _serve_node(task_status: trio.TaskStatus[str]) -> None:
+async def serve_node(task_status: trio.TaskStatus[str]) -> None:
     network.add(Machine(NODE_IP, rate=1e8, delay=0.005))
     PROCESS.set(Process(NODE_IP))
     listen = [f"/ip4/{NODE_IP}/tcp/{PORT}"]
     await serve_bootstrap(listen, None, lambda addresses: task_status.started(addresses[0]))
 
 
-def _describe(event: object) -> str:
+def describe_event(event: object) -> str:
     if not isinstance(event, RoundFinished):
         return str(event)
     report = event.report

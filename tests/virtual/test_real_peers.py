@@ -122,6 +122,19 @@ def test_a_stranded_loop_with_its_own_count_resumes(trainings, round, delay, set
     assert "lacks the training" not in log
 
 
+@pytest.mark.first_level
+@pytest.mark.parametrize(
+    ("trainings", "phase", "settings"),
+    [
+        pytest.param((20, 1), "waiting", {}, id="after publishing"),
+        pytest.param((1, 2, 1), "training", OVERLAP | {PATIENCE: 600}, id="overlap"),
+    ],
+)
+def test_nobody_stalls_if_a_site_returns_with_a_new_key(trainings, phase, settings, passes):
+    fault = Fault("interrupt", 1, 1, phase, 1, 0.5, has_new_key=True)
+    passes(Case(trainings, 3, (fault,), uses_init=False, settings=settings, values=4096))
+
+
 def test_long_rounds_wait_for_a_site_with_nothing_set(passes):
     case = Case((10, 20, 75), faults=(Fault("kill", 2, 2, "training", 30, 45),), uses_init=False)
     assert case.is_patient

@@ -204,15 +204,16 @@ class Absences:
         self._give_up_members(now, ahead)
         return True
 
-    def choose_predecessor(self, now: float, *, is_founder: bool) -> bool:
+    def choose_predecessor(self, now: float, *, is_settled: bool) -> bool:
         """Take the place of the member that was lost last; return whether this call has done so.
 
         Args:
-            is_founder: whether this peer has begun the run, and so replaces no member it has met.
+            is_settled: whether this peer has begun the run or has finished an exchange, and so
+                replaces no member that it has met.
         """
         absences = self._absences
         vacant = self.awaited(now) or [m for m in self._facts.away if absences[m].is_given_up]
-        vacant = [m for m in vacant if not (is_founder and absences[m].first_round)]
+        vacant = [m for m in vacant if not (is_settled and absences[m].first_round)]
         if self.predecessor is not None or not vacant or not self._is_open:
             return False
         self.predecessor = max(vacant, key=lambda member: (absences[member].lost_at, member))

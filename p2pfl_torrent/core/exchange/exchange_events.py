@@ -124,6 +124,7 @@ class RosterUpdated(msgspec.Struct, frozen=True):
         revoked: members whose access was revoked. They are among the dead, too.
         away: peers that are not live but may be again, even if they have left.
         finished: members that have left with the final model.
+        former: admitted peers that have been members, and are neither live nor dead.
     """
 
     live: Mapping[PeerId, int]
@@ -132,6 +133,7 @@ class RosterUpdated(msgspec.Struct, frozen=True):
     revoked: frozenset[PeerId] = frozenset()
     away: frozenset[PeerId] = frozenset()
     finished: frozenset[PeerId] = frozenset()
+    former: frozenset[PeerId] = frozenset()
 
 
 class RoundOpened(msgspec.Struct, frozen=True):

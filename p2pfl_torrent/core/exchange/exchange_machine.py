@@ -156,7 +156,9 @@ class ExchangeMachine:
             if not self.round_terms.has_deadline:
                 state.draw = state.draw.with_returned(state.terms, event.live)
             event = replace(event, live=state.draw.awaited_from(event.live))
-        state.live, state.dead = MappingProxyType(dict(event.live)), event.dead
+        state.live = MappingProxyType(dict(event.live))
+        state.dead = event.dead
+        state.former = event.former
         state.members.update(event.live, state.pace.absences.first_rounds())  # also restored ones
         drawn = None if state.draw is None else state.draw.drawn
         state.pace.set_members(self._roster, state.live, drawn, now)

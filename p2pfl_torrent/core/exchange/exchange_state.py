@@ -11,7 +11,7 @@ from typing import Literal
 
 from p2pfl_torrent.core.adaptation.choice_log import ChoiceLog
 from p2pfl_torrent.core.adaptation.observations import Observations
-from p2pfl_torrent.core.exchange.overtime import Overtime
+from p2pfl_torrent.core.exchange.overtime import Overtime, closes_at
 from p2pfl_torrent.core.exchange.pace import Pace
 from p2pfl_torrent.core.exchange.round_clock import RoundClock
 from p2pfl_torrent.core.exchange.round_closing import DeadlineWindow
@@ -74,6 +74,7 @@ class ExchangeState:
         live: as ``joined``, but a member that is not drawn takes part from the next round on.
         dead: the members that were declared dead, or whose access was revoked.
         members: the current and former members; the updates of former ones remain.
+        former: as in ``RosterUpdated``. This peer may never have seen them alive.
         registry: the known updates, which of their chunks are here, and when they were merged.
         downloader: requests manifests and blocks from holders, and verifies what arrives.
         picker: chooses which block to request from which holder.
@@ -117,6 +118,7 @@ class ExchangeState:
         self.draw: Draw | None = None
         self.dead: frozenset[PeerId] = frozenset()
         self.members: set[PeerId] = {local}
+        self.former: frozenset[PeerId] = frozenset()
         self.registry = UpdateRegistry(self.num_files, self.round_terms.critical_share)
         self.picker = Picker(layout=layout, policy=policy.picker, rng=rng)
         self.reputation = Reputation()
@@ -164,10 +166,26 @@ class ExchangeState:
         is_running = self.clock is not None and self.clock.opened_at < math.inf
         return is_running and self.phase == "exchanging" and self.has_tight_links
 
-    def poll_overtime(self, now: float) -> bool:
-        """As ``Overtime.poll``."""
+    def poll_overtime(self, now: float, due_at: float = math.inf) -> bool:
+        """As ``Overtime.poll``. By default, the result is due at the extended deadline."""
         assert self.clock is not None
-        return self.overtime.poll(self.clock, now)
+        is_piece_requested = not self.picker.owing_holders().isdisjoint(self.live)
+        due_at = min(due_at, self.clock.latest_end())
+        return self.overtime.poll(self.clock, now, due_at, is_piece_requested)
+
+    def latest_close(self, resumes_at: float = math.inf) -> float:
+        """Return until when the round may wait, apart from downloads in overtime.
+
+        Args:
+            resumes_at: as for ``RoundClock.latest_end``.
+        """
+        assert self.clock is not None
+        end = self.clock.latest_end(resumes_at)
+        return closes_at(end) if self.allows_overtime else end
+
+    def may_own_updates(self, peer: PeerId) -> bool:
+        """Whether a peer is a member, or has been one."""
+        return peer in self.members or peer in self.dead or peer in self.former
 
     def training(self, members: Set[PeerId]) -> Set[PeerId]:
         """Those of these members that train in this round."""

@@ -143,6 +143,8 @@ class Inbox:
 
     def _piece(self, peer: PeerId, piece: m.Piece, now: float) -> list[TransferEffect]:
         effects, completed = self.downloader.handle_piece(peer, piece, now)
+        if peer in self.state.live:  # even a cancelled piece has taken the link
+            self.state.overtime.piece_at = now
         # Pieces of the next round's updates arrive all the time. They do not delay this round.
         stored = (effect.update for effect in effects if isinstance(effect, ev.StoreBlocks))
         if any(map(self._is_due, stored)):
@@ -276,7 +278,7 @@ class Inbox:
             self.downloader.seek_manifest(manifest.update, manifest.round, [via])
             self.downloader.defer_manifest(manifest.update, manifest.round, state.oldest_round())
             return []
-        if manifest.owner not in state.members and manifest.owner not in state.dead:
+        if not state.may_own_updates(manifest.owner):
             if len(self._parked) < MAX_PARKED_MANIFESTS:
                 self._parked[data] = via
             return []

@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Mapping, Set
+from typing import NamedTuple
 
 from p2pfl_torrent.core.exchange.delivery_times import DeliveryTimes
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
@@ -34,6 +35,32 @@ WAIT_SECONDS = 2.0  # after the deadline, for the announcement of the first peer
 FIRST_SHARE = 0.5  # of that time, in which the first peer gets what has reached others in time
 
 
+class Evidence(NamedTuple):
+    """What a peer knows of a neighbour's merge that lacks a part of the round.
+
+    Attributes:
+        arrived: the number of chunks that are here, of updates of neither of the two.
+        merged: the number of those chunks that the merge has.
+        is_over: whether the deadline has ended the round here, too.
+        is_confirmed: whether another member has closed the round, and may have cut it.
+        has_choice: whether this peer has another neighbour. If not, all updates come through the
+            only one, which could withhold them in any case.
+    """
+
+    arrived: int
+    merged: int
+    is_over: bool
+    is_confirmed: bool
+    has_choice: bool
+
+
+def is_credible(evidence: Evidence) -> bool:
+    """Whether a peer may follow such a merge. One member must not choose what others merge."""
+    if 2 * evidence.merged < evidence.arrived:
+        return False
+    return evidence.is_over or evidence.is_confirmed or not evidence.has_choice
+
+
 class NeighbourMerge:
     """What one neighbour has announced as merged in the current round.
 
@@ -43,14 +70,15 @@ class NeighbourMerge:
 
     def __init__(self, exchange: ExchangeState, neighbour: PeerId) -> None:
         self._exchange = exchange
-        self._neighbour = neighbour
+        self.neighbour = neighbour
         self.updates: Set[UpdateId] = exchange.downloader.merged_at(neighbour, exchange.round)
 
     @property
     def is_common(self) -> bool:
-        """Whether it has as many updates as half of the owners, and so is worth following."""
+        """Whether it has chunks of half of the owners, and so is worth following."""
         owners = self._exchange.registry.publishers(self._exchange.round)
-        return len(self.updates) >= max(LEAST_MERGED, len(owners) / 2)
+        num_merged = sum(bool(self._chunks(update)) for update in self.updates)
+        return num_merged >= max(LEAST_MERGED, len(owners) / 2)
 
     @property
     def is_here(self) -> bool:
@@ -68,11 +96,16 @@ class NeighbourMerge:
         is_left_out = bool(self.updates) and update not in self.updates
         return not is_left_out and chunks <= self._chunks(update)
 
+    def count_merged(self, known: KnownUpdate) -> int:
+        """Return how many of an update's chunks that are here the neighbour has merged."""
+        update = known.manifest.update
+        return len(self._chunks(update).intersection(known.held)) if update in self.updates else 0
+
     def _chunks(self, update: UpdateId) -> set[int]:
         downloader = self._exchange.downloader
         if update in self.updates:
-            return set(downloader.merged_chunks(self._neighbour, update))
-        return set(downloader.announced_by(self._neighbour, update) or ())
+            return set(downloader.merged_chunks(self.neighbour, update))
+        return set(downloader.announced_by(self.neighbour, update) or ())
 
     def as_registry(self) -> UpdateRegistry:
         """Return the updates that are here as the neighbour had them when it closed the round.
@@ -184,8 +217,7 @@ class MergeAgreement:
         return exchange.registry.mergeable(exchange.round, exchange.round_terms.max_staleness)
 
     def _has_everything(self, merge: NeighbourMerge) -> bool:
-        updates = self._mergeable()
-        return all(merge.includes(each.manifest.update, set(each.wanted)) for each in updates)
+        return _has_all(merge, self._mergeable())
 
     # --- with a slow downlink ----------------------------------------------------------------
 
@@ -215,16 +247,60 @@ class MergeAgreement:
     def _follow_faster(
         self, merges: list[NeighbourMerge], alone: str | None, now: float
     ) -> str | None:
-        # This peer waits even if a neighbour has all updates, which may have come too late there.
-        common = [merge for merge in merges if merge.is_common]
-        self.followed = next((merge for merge in common if merge.is_here), None)
+        exchange = self._exchange
+        ready = [merge for merge in merges if merge.is_common and merge.is_here]
+        self.followed = next((merge for merge in ready if self._accepts(merge, alone, now)), None)
         if self.followed is not None:
             if alone == "complete" and self._has_everything(self.followed):
                 return "complete"
             return "deadline" if alone in (None, "complete", "extend") else alone
-        if _may_follow(merges) and self._exchange.poll_overtime(now):
+        if alone == "extend" and exchange.overtime.has_begun:
+            alone = "deadline"
+        if alone in (None, "extend"):
+            exchange.overtime.cancel_wait()
+            return alone
+        # This peer waits even if a neighbour has all updates, which may have come too late there.
+        if _may_follow(merges) and exchange.poll_overtime(now, self._due_at(merges, alone, now)):
             return None
-        return "deadline" if alone == "extend" and self._exchange.overtime.has_begun else alone
+        return alone
+
+    def _due_at(self, merges: list[NeighbourMerge], alone: str | None, now: float) -> float:
+        """Return when the neighbours should have closed the round."""
+        clock = self._exchange.clock
+        assert clock is not None
+        live = [each for each in self._mergeable() if each.manifest.owner in self._exchange.live]
+        if any(not merge.updates and not _has_all(merge, live) for merge in merges):
+            return clock.latest_end()  # a neighbour that still downloads may extend its deadline
+        return clock.next_wakeup() if alone == "deadline" else now
+
+    def _accepts(self, merge: NeighbourMerge, alone: str | None, now: float) -> bool:
+        exchange = self._exchange
+        assert exchange.clock is not None
+        if alone in ("complete", "settled") and self._has_what_is_here(merge):
+            return True
+        pair = {exchange.local, merge.neighbour}
+        updates = [
+            each
+            for each in self._mergeable()
+            if each.manifest.round == exchange.round and not each.arrived_late
+            if each.manifest.owner not in pair
+        ]
+        others = self._merges(peer for peer in self._neighbours() if peer not in pair)
+        closed = {each.neighbour for each in others if each.updates}
+        closed.update(exchange.registry.publishers(exchange.round + 1))
+        if alone == "complete":
+            closed -= {each.neighbour for each in others if self._has_everything(each)}
+        evidence = Evidence(
+            arrived=sum(each.held.count for each in updates),
+            merged=sum(map(merge.count_merged, updates)),
+            is_over=alone == "deadline" or exchange.clock.is_over(now),
+            is_confirmed=bool(closed - pair),
+            has_choice=bool(others),
+        )
+        return is_credible(evidence)
+
+    def _has_what_is_here(self, merge: NeighbourMerge) -> bool:
+        return all(merge.count_merged(each) == each.held.count for each in self._mergeable())
 
     # --- otherwise ---------------------------------------------------------------------------
 
@@ -286,6 +362,10 @@ def copy_registry(
         for chunk in chunks_of(known):
             registry.add_chunk(manifest.update, chunk)
     return registry
+
+
+def _has_all(merge: NeighbourMerge, updates: Iterable[KnownUpdate]) -> bool:
+    return all(merge.includes(each.manifest.update, set(each.wanted)) for each in updates)
 
 
 def _may_follow(merges: Iterable[NeighbourMerge]) -> bool:

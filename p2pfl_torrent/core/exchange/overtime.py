@@ -3,6 +3,9 @@
 A peer that merged less than the others would get a model of its own. Layers are so much smaller
 than a model that a link may carry them in every round, and yet never bring the common model. The
 peer would then keep its own model for good, and its updates would teach the others next to nothing.
+
+Overtime is for downloading, not for waiting. A peer only estimates that others are faster, so a
+wrong estimate must cost no more than a few seconds.
 """
 
 from __future__ import annotations
@@ -10,37 +13,79 @@ from __future__ import annotations
 import math
 
 from p2pfl_torrent.core.exchange.round_clock import RoundClock
+from p2pfl_torrent.core.exchange.waiting import MAX_BLOCK_SECONDS
 
 MOST_ROUNDS = 2  # the others keep the files of a round for so many further ones by default
+IDLE_SECONDS = 4.0  # for a neighbour to close the round, and to announce what it has merged
+LEAST_ANSWER_SECONDS = 10.0  # for a requested piece, which shares a slow link with others
+
+
+def closes_at(
+    due_at: float,
+    *,
+    piece_at: float = -math.inf,
+    is_piece_requested: bool = False,
+    extension: float = 0.0,
+    limit: float = math.inf,
+) -> float:
+    """Return when a peer merges without the others' result, unless a further piece arrives.
+
+    Args:
+        due_at: from when on that result should exist.
+        piece_at: when the last piece arrived.
+        is_piece_requested: whether a member has yet to answer a request.
+        extension: the seconds by which a deadline can be extended. Longer deadlines are set for
+            larger models, whose pieces take longer.
+        limit: which holds even if pieces keep arriving.
+    """
+    patience = IDLE_SECONDS
+    if is_piece_requested:
+        patience = min(MAX_BLOCK_SECONDS, max(LEAST_ANSWER_SECONDS, extension))
+    return min(limit, max(due_at, piece_at) + patience)
 
 
 class Overtime:
-    """The time for which one round stays open at this peer after its deadline.
+    """Collects the facts for ``closes_at`` in one round.
 
     Attributes:
-        until: when it ends at the latest; infinite until it has begun.
+        until: what that function has last returned.
+        piece_at: as there.
     """
 
     def __init__(self) -> None:
         self.until = math.inf
+        self.piece_at = -math.inf
+        self._due_at = math.inf
         self._began_at = math.inf
 
     @property
     def has_begun(self) -> bool:
         """Whether the round has stayed open after its deadline. It is not extended after that."""
-        return self.until < math.inf
+        return self._began_at < math.inf
 
-    def poll(self, clock: RoundClock, now: float) -> bool:
-        """Return whether a round that lacks a part of the others' result may stay open.
+    def poll(self, clock: RoundClock, now: float, due_at: float, is_piece_requested: bool) -> bool:
+        """Return whether a round that this peer could close stays open for the others' result.
 
-        The first call after the deadline begins the overtime. It lasts ``MOST_ROUNDS`` times as
-        long as the round has so far, so a holder that never sends cannot stall this peer.
+        The first call after the deadline begins the overtime. It lasts at most ``MOST_ROUNDS``
+        times as long as the round has so far, so a holder that trickles cannot stall this peer.
         """
         if clock.is_over(now) and not self.has_begun:
             self._began_at = now
-            self.until = now + MOST_ROUNDS * (now - clock.began_at)
+        if now < self._due_at:  # a wait that has begun is not put off
+            self._due_at = max(now, due_at)
+        self.until = closes_at(
+            self._due_at,
+            piece_at=self.piece_at,
+            is_piece_requested=is_piece_requested,
+            extension=clock.extension(),
+            limit=self._began_at + MOST_ROUNDS * (self._began_at - clock.began_at),
+        )
         return now < self.until
 
+    def cancel_wait(self) -> None:
+        """Record that the round stays open in any case."""
+        self._due_at = math.inf
+
     def seconds(self, now: float) -> float:
-        """Return how long it has lasted."""
-        return max(0.0, now - self._began_at)
+        """Return for how long after the deadline pieces have arrived."""
+        return max(0.0, min(now, self.piece_at) - self._began_at)

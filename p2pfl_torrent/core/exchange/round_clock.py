@@ -181,10 +181,19 @@ class RoundClock:
         """Whether the exchange deadline has passed."""
         return self.deadline is not None and now >= self.deadline
 
-    def latest_end(self) -> float:
-        """When the exchange ends at the latest, unless the clock stops; infinite while it does."""
-        window = self._terms.exchange_timeout if self.opened_at == math.inf else 0.0
-        return self.next_wakeup() + window + (0.0 if self.extended else self.extension())
+    def latest_end(self, resumes_at: float = math.inf) -> float:
+        """Return when the deadline passes at the latest, with its extension, if the clock runs.
+
+        Args:
+            resumes_at: when a clock that stands still goes on.
+        """
+        is_open = self.opened_at < math.inf
+        end = self.next_wakeup()
+        if end == math.inf:
+            end = resumes_at + (self._window[1] if is_open else self._terms.train_timeout)
+        if not is_open:
+            end += self._terms.exchange_timeout
+        return end if self.extended else end + self.extension()
 
     def next_wakeup(self) -> float:
         """When to call ``advance`` and ``is_over`` again, because a deadline passes."""

@@ -546,7 +546,8 @@ class Lifecycle:
         clock = self.machine.state.clock
         assert clock is not None  # the round has begun
         key = "bittorrent.timeout" if clock.opened_at < math.inf else "federate.train_timeout"
-        return Pending(self.machine.route.progress().waiting_for, clock.latest_end(), key)
+        until = self.machine.state.latest_close()
+        return Pending(self.machine.route.progress().waiting_for, until, key)
 
     def finish(self, derivation: Derivation) -> None:
         """Begin the next round with the weights that this peer has computed and stored."""

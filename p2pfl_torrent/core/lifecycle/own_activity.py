@@ -89,6 +89,7 @@ class OwnActivity:
         self._long_after = LONG_ROUND if is_set else min(LONG_ROUND, collecting / 6)
         self._task = Task.TRAINING
         self._has_ended = False
+        self._has_taken_place = False
         self._waits = 0  # with overlap, an exchange also waits while the program trains
         self._announced: Activity | None = None
         self._announced_downlink = 0
@@ -307,13 +308,18 @@ class OwnActivity:
 
     def _take_vacant_place(self, now: float) -> None:
         """As a newcomer, stand in for a member that is away: it may have been this site."""
-        state, absences = self._state, self._pace.absences
-        if self.has_temporary_key and not self._recent:
-            is_awaited, is_founder = absences.awaited(now), state.joined.get(state.local) == 1
-            is_chosen = absences.choose_predecessor(now, is_founder=is_founder)
-            has_update = state.phase == "training" or state.registry.find(state.local, state.round)
-            if is_chosen and is_awaited and has_update:
-                self._readiness.report(Ready(state.round))
+        state = self._state
+        absences = self._pace.absences
+        if not self.has_temporary_key or (self._recent and self._has_taken_place):
+            return
+        is_awaited = absences.awaited(now)
+        # A quick first exchange, as with overlap, can be over before the others name the member.
+        is_settled = state.joined.get(state.local) == 1 or bool(self._recent)
+        is_chosen = absences.choose_predecessor(now, is_settled=is_settled)
+        self._has_taken_place |= is_chosen
+        has_update = state.phase == "training" or state.registry.find(state.local, state.round)
+        if is_chosen and is_awaited and has_update:
+            self._readiness.report(Ready(state.round))
 
     @property
     def _goal(self) -> Goal | None:

@@ -126,8 +126,8 @@ class WaitReports:
             key = "bittorrent.linger" if goal is Goal.LEAVE else key
             until = max(wait.until for wait in waits if wait.member in members)
             seconds = min(until - now, state.pace.longest_wait(Reason.TRAINING))
-            if goal is Goal.CLOSE and state.clock is not None and state.clock.deadline is not None:
-                seconds = max(0.0, state.clock.deadline - now)
+            if goal is Goal.CLOSE and state.clock is not None and state.round_terms.has_deadline:
+                seconds = max(0.0, state.latest_close(now + seconds) - now)
             self._runtime.emit(WaitingForWork(self._round, usual, key, round(seconds), file))
         return bool(members)
 

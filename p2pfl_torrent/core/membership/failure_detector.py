@@ -243,6 +243,10 @@ class FailureDetector:
         is_edge_proof = watched.edge_lost and self.health.multiplier < OVERLOADED
         return is_edge_proof or self.silence(peer, now) >= allowed
 
+    def silence_before_probe(self, peer: PeerId) -> float:
+        """Return how long a neighbour may be silent if its connection has worked so far."""
+        return self._allowed_silence(self._policy.probe_after, peer, _Watched(0.0, was_seen=True))
+
     def _allowed_silence(self, usual: float, peer: PeerId, watched: _Watched) -> float:
         """Return how long a peer may be silent, where ``usual`` seconds are allowed to others."""
         # A neighbour that is alive can be silent for almost two intervals.

@@ -199,6 +199,12 @@ class Membership:
         found = (stopped | self.dead() | self.joining()) - {self.local}
         return frozenset(filter(self._is_allowed, found))
 
+    def former(self) -> frozenset[PeerId]:
+        """Admitted peers that have been members, and have left, are stuck or are starting again."""
+        peers = filter(self._is_allowed, self.left() | self._roster.with_status("joining"))
+        records = filter(None, map(self.member_table.get, peers))
+        return frozenset(PeerId(record.peer) for record in records if record.joined_round)
+
     def _is_allowed(self, peer: PeerId) -> bool:
         return self._admission is None or self._admission.is_allowed(peer)
 
@@ -206,6 +212,10 @@ class Membership:
     def health_multiplier(self) -> float:
         """This peer's local health multiplier: 1 if it keeps up, more if it is slow."""
         return self._failure_detector.health.multiplier
+
+    def allowed_silence(self, peer: PeerId) -> float:
+        """The seconds for which a neighbour may be silent before it is probed."""
+        return self._failure_detector.silence_before_probe(peer)
 
     def joining(self) -> frozenset[PeerId]:
         """Peers that have joined but are not ready yet."""

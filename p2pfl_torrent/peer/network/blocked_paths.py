@@ -109,8 +109,8 @@ class BlockedPaths:
         return record.status != LEFT and not is_hidden(record.multiaddrs) and not is_banned
 
     def _has_direct_path(self, member: PeerId) -> bool:
-        path = self._host.path_to(member)
-        return path is not None and not path.relay and not self._connections.is_silent(member)
+        allowed_checks = int(self._membership.allowed_silence(member) / CHECK_INTERVAL)
+        return self._connections.has_direct_path(member, allowed_checks)
 
     async def _keep_detour(self, member: PeerId, scope: trio.CancelScope) -> None:
         """Keep a circuit to a neighbour open, and try the direct path now and then."""

@@ -185,6 +185,7 @@ class SwarmConnection:
                 machine.revoked(),
                 machine.away(),
                 machine.finished(),
+                machine.former(),
             )
         )
 

@@ -99,6 +99,11 @@ def _cut_off(record: Record, round: int) -> set[PeerId]:
             signers.add(signer)
             if owners - {signer} or not signed.entry.start_hash:
                 connected |= {signer, *owners}
+    # With groups, an entry lists only the owners of its signer's group, who may be alone in it.
+    for signed in record.entries(round):
+        holders = record.signers(round, signed.entry.model_hash)
+        if signed.entry.counted and holders & connected:
+            connected |= holders
     # If nobody has averaged anything, the cause may be another, such as a round without data.
     return signers - connected if connected else set()
 

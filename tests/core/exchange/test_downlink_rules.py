@@ -1,4 +1,4 @@
-"""Which downlink a member reports, which reports count, and how long overtime lasts."""
+"""Which downlink a member reports, and which reports count."""
 
 import math
 
@@ -6,7 +6,6 @@ import pytest
 
 from p2pfl_torrent.core.adaptation.observations import Observations
 from p2pfl_torrent.core.adaptation.rules import choose_downlink, slowest_downlink
-from p2pfl_torrent.core.exchange.overtime import Overtime
 from p2pfl_torrent.core.membership.statements import read_downlink
 
 LEAST = 100
@@ -39,18 +38,3 @@ def test_only_live_members_count_whose_links_are_slow_but_not_hopeless():
 def test_a_malformed_downlink_counts_as_none(entry, rate):
     addrs = ["/result/activity/1/training/0/", f"/result/downlink/{entry}", "/ip4/127.0.0.1/tcp/1"]
     assert read_downlink(addrs) == rate
-
-
-class Clock:
-    began_at = 100.0
-
-    def is_over(self, now):
-        return now >= 130
-
-
-def test_overtime_ends_after_twice_the_round_whatever_a_holder_does():
-    overtime = Overtime()
-    assert overtime.poll(Clock(), 120)
-    assert overtime.seconds(125) == 0
-    assert [overtime.poll(Clock(), now) for now in (130, 189, 190)] == [True, True, False]
-    assert overtime.seconds(190) == 60

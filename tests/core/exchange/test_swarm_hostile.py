@@ -286,6 +286,19 @@ def test_announcements_that_are_withdrawn_do_not_accumulate() -> None:
     assert kept < 1 << 18
 
 
+@pytest.mark.parametrize("is_former", [True, False])
+def test_the_update_of_a_peer_that_has_left_counts_only_if_it_was_a_member(is_former) -> None:
+    world = exchanging()
+    machine = world["a"].machine
+    world.add("z")
+    manifest = world.update("z", 1)
+    machine.handle(ev.ManifestGossip(B, manifest.encode()), world.now)
+    left = frozenset("z")
+    former = left if is_former else frozenset()
+    machine.handle(ev.RosterUpdated(machine.live, frozenset(), left, former=former), world.now)
+    assert (manifest.update in machine.registry) == is_former
+
+
 def test_strangers_manifests_do_not_add_up() -> None:
     world = exchanging()
     machine = world["a"].machine

@@ -24,6 +24,7 @@ from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.membership.statements import (
     ACTIVE,
     JOINING,
+    LEFT,
     VERSION,
     SignedStatement,
     Suspicion,
@@ -472,6 +473,17 @@ def test_a_member_with_an_expired_invitation_is_dead_until_it_is_renewed() -> No
     effects = member.receive_statements(admitted("b", invited("b", 800), 2), C, 0.0)
     assert ReportMemberChange(MemberChanged(B, "returned")) in effects
     assert not member.dead()
+
+
+def test_a_peer_that_has_left_is_a_former_member_only_while_it_has_access() -> None:
+    member, admission = closed()
+    for peer, joined_round in ((B, 1), (C, 0)):
+        left = sign_record(peer, SWARM, 1, LEFT, joined_round, [], sign_as(peer), invited(peer, 60))
+        member.receive_statements(encode_batch([left]), D, 0.0)
+    assert member.former() == {B}
+    admission.tick(61 + CLOCK_TOLERANCE)
+    assert RosterChanged() in member.admission_changed(B)
+    assert not member.former()
 
 
 def test_a_member_publishes_its_renewed_invitation() -> None:

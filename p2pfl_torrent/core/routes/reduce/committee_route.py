@@ -528,9 +528,9 @@ class CommitteeRoute(Route):
             return "extend"
         is_underway = self._result.is_downloading and self.exchange.picker.useful_holders()
         may_arrive = is_underway or self._has_backlog()
-        if may_arrive and self.exchange.allows_overtime and self.exchange.poll_overtime(now):
-            return None
-        return "deadline"
+        if not (may_arrive and self.exchange.allows_overtime):
+            return "deadline"
+        return None if self.exchange.poll_overtime(now, due_at=now) else "deadline"
 
     def _has_backlog(self) -> bool:
         """Whether a member with a far faster uplink has yet to answer this peer's requests.

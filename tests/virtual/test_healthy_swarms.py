@@ -1,0 +1,55 @@
+"""A swarm in which nothing fails neither idles nor warns; ``healthy_swarm.py`` has the checks."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.virtual.healthy_cases import HealthyCase, HealthySite, draw_healthy_case
+from tests.virtual.runner import open_runner
+
+pytestmark = pytest.mark.slow
+MBIT = 125_000  # bytes per second
+RING = {"topology.type": "ring"}
+
+
+@pytest.fixture(scope="module")
+def problems_of():
+    with open_runner() as run:
+
+        def problems_of(case):
+            outcome = run(case)
+            print(case, *outcome.log, sep="\n")
+            return outcome.problems
+
+        yield problems_of
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_seed_passes(seed, problems_of):
+    assert not problems_of(draw_healthy_case(seed))
+
+
+@pytest.mark.first_level
+@pytest.mark.parametrize("mode", ["reduce", "swarm", "neighbour", "fragment"])
+def test_the_checks_notice_an_idle_wait(mode, problems_of):
+    settings = {"federate.mode": mode, "topology.type": "full"}
+    case = HealthyCase((HealthySite(1, (MBIT,)),) * 2, settings, 20_000, planted_wait=11)
+    assert any("has idled" in problem for problem in problems_of(case))
+
+
+@pytest.mark.first_level
+def test_sites_whose_links_all_get_slower_do_not_wait_for_each_other(problems_of):
+    site = HealthySite(10, (3 * MBIT, 3 * MBIT, MBIT, MBIT))
+    assert not problems_of(HealthyCase((site,) * 4, RING | {"bittorrent.timeout": 30}, 1_200_000))
+
+
+@pytest.mark.first_level
+def test_a_deadline_holds_although_the_site_with_the_best_link_still_trains(problems_of):
+    sites = (*[HealthySite(20, (2 * MBIT,) * 3)] * 3, HealthySite(100, (20 * MBIT,) * 3))
+    assert not problems_of(HealthyCase(sites, RING | {"bittorrent.timeout": 10}, 1_200_000))
+
+
+@pytest.mark.first_level
+def test_distant_sites_whose_dials_cross_use_no_relay(problems_of):
+    sites = tuple(HealthySite(64 + 4 * n, (100 * MBIT,), delay=0.075) for n in range(6))
+    assert not problems_of(HealthyCase(sites, model_bytes=4000))
