@@ -704,7 +704,8 @@ class ChunkSection:
 
     num_chunks: int = shared_key(
         20,
-        "number of chunks to aim for; small models get fewer. In the mode `reduce`, the default "
+        "number of chunks to aim for; small models get fewer, above all with layers and the "
+        "default. In the mode `reduce`, the default "
         "stands for one to eight for each member, by the model's size",
         "enough to rank and replace them; more cost more messages",
         Bounds(1, MAX_CHUNKS),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import secrets
 from collections.abc import Iterator, Mapping
@@ -38,7 +39,7 @@ from p2pfl_torrent.config.yaml_file import read_yaml
 from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import ConfigError, quoted
 from p2pfl_torrent.core.extras import install_command
-from p2pfl_torrent.core.genesis import EVEN_CUT, RoundTerms, Terms
+from p2pfl_torrent.core.genesis import COARSE_CUT, EVEN_CUT, RoundTerms, Terms
 from p2pfl_torrent.core.membership.credentials import AdmissionTerms, merkle_root
 from p2pfl_torrent.core.membership.overlay_topology import (
     first_disconnected_round,
@@ -50,6 +51,7 @@ from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunking import (
     MAX_CHUNKS,
     MIN_CHUNK_BYTES,
+    MIN_SENT_BYTES,
     Layout,
     cut_evenly,
     cut_model,
@@ -65,6 +67,7 @@ from p2pfl_torrent.core.routes import MODES
 from p2pfl_torrent.core.routes.reduce.committees import (
     ENOUGH_CHUNKS,
     chunks_to_share_out,
+    least_chunks,
     most_chunks,
 )
 
@@ -170,6 +173,7 @@ class PeerConfig(Sections):
         *,
         has_limit: bool = True,
         is_even: bool = True,
+        may_be_coarse: bool = True,
     ) -> Layout:
         """Split a model into chunks as the section ``chunk`` says; a tiny model gets fewer chunks.
 
@@ -177,33 +181,61 @@ class PeerConfig(Sections):
             architecture: the model's layers; without it, all chunks get about the same size.
             has_limit: False for a swarm that was started before uniform chunks had a largest size.
             is_even: False for a swarm in the mode ``reduce`` whose terms lack ``EVEN_CUT``.
+            may_be_coarse: False for a swarm whose terms lack ``COARSE_CUT``.
         """
         spec = update_spec(self, spec)
+        most = spec.nbytes // MIN_CHUNK_BYTES
+        cut = self._cut(spec, architecture, most, has_limit, is_even)
+        if may_be_coarse and (fewer := self._most_layered_chunks(spec)) < len(cut.chunks):
+            coarse = self._cut(spec, architecture, min(most, fewer), has_limit, is_even)
+            if len(coarse.chunks) < len(cut.chunks):
+                cut = replace(coarse, is_coarse=True)
+        return self.with_stages(cut)
+
+    def _most_layered_chunks(self, spec: ModelSpec) -> int:
+        """Return how many chunks the bytes that are sent of a model are worth.
+
+        There is no such limit where chunks also divide the model among delegates or fetchers.
+        """
+        route = MODES[self.federate.mode]
+        is_divided = self.topology.type == "groups" or not route.fetches_whole_updates
+        is_chosen = self.chunk.num_chunks != ChunkSection().num_chunks
+        if is_divided or is_chosen or not self._compression().is_layered:
+            return MAX_CHUNKS
+        share = max(self.chunk.progressive_share, CODECS[self.chunk.compression].usual_share())
+        least = least_chunks(self.federate.client_num) if route.has_committees else 1
+        return max(least, math.ceil(share * spec.nbytes / MIN_SENT_BYTES))
+
+    def _cut(
+        self,
+        spec: ModelSpec,
+        architecture: Architecture | None,
+        most: int,
+        has_limit: bool,
+        is_even: bool,
+    ) -> Layout:
+        """Cut a model, aiming for no more than ``most`` chunks."""
         for_members = 0
         if MODES[self.federate.mode].has_committees:
             # Exact averages in groups need many chunks, to pass through the levels in a stream.
             is_small = CODECS[self.chunk.compression].usual_share() < 1
             if is_even and (is_small or self.topology.type != "groups"):
-                return self.with_stages(self._cut_into_shares(spec))
+                return self._cut_into_shares(spec, most)
             for_members = most_chunks(self.federate.client_num)
         wanted = max(self.chunk.num_chunks, for_members)
-        num_chunks = max(1, min(wanted, spec.nbytes // MIN_CHUNK_BYTES))
+        num_chunks = max(1, min(wanted, most))
         block_size = self.chunk.block_size
         chosen = "uniform" if for_members else self.chunk.architecture
         if architecture is None or chosen == "uniform":
             # In the mode swarm, peers of earlier versions must arrive at the same cut.
             is_limited = has_limit and self.federate.mode not in ("swarm", "distributed")
             cut = cut_with_limit if is_limited else cut_model
-            plain = cut(spec, num_chunks=num_chunks, block_size=block_size)
-        else:
-            if chosen != "auto":
-                architecture = replace(architecture, family=chosen)
-            plain = cut_by_architecture(
-                spec, architecture, num_chunks=num_chunks, block_size=block_size
-            )
-        return self.with_stages(plain)
+            return cut(spec, num_chunks=num_chunks, block_size=block_size)
+        if chosen != "auto":
+            architecture = replace(architecture, family=chosen)
+        return cut_by_architecture(spec, architecture, num_chunks=num_chunks, block_size=block_size)
 
-    def _cut_into_shares(self, spec: ModelSpec) -> Layout:
+    def _cut_into_shares(self, spec: ModelSpec, most: int) -> Layout:
         """Cut a model so that all members can lead equal shares of it."""
         members = self.federate.client_num
         sent = round(CODECS[self.chunk.compression].usual_share() * spec.nbytes)
@@ -215,7 +247,7 @@ class PeerConfig(Sections):
             )
         if self.chunk.num_chunks != ChunkSection().num_chunks:
             wanted = max(self.chunk.num_chunks, chunks_to_share_out(members, 0))
-        num_chunks = max(1, min(wanted, spec.nbytes // MIN_CHUNK_BYTES))
+        num_chunks = max(1, min(wanted, most))
         return cut_evenly(
             spec, num_chunks=num_chunks, block_size=self.chunk.block_size, multiple=members
         )
@@ -291,7 +323,9 @@ class PeerConfig(Sections):
                 sample=0.0 if federate.sample == 1 else federate.sample,
                 written=timings_set_to_defaults(self),
             ),
-            compression=layout.compression.name + CODECS[layout.compression.codec].genesis_suffix,
+            compression=layout.compression.name
+            + CODECS[layout.compression.codec].genesis_suffix
+            + (COARSE_CUT if layout.is_coarse else ""),
             fragment_share=1.0
             if MODES[federate.mode].fetches_whole_updates
             else federate.fragment_share,

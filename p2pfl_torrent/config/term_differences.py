@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from p2pfl_torrent.config.open_keys import TIMING_KEYS
 from p2pfl_torrent.core.decoding import MALFORMED, prepared
 from p2pfl_torrent.core.errors import shorten
-from p2pfl_torrent.core.genesis import EVEN_CUT, RoundTerms, Terms, differences
+from p2pfl_torrent.core.genesis import COARSE_CUT, EVEN_CUT, RoundTerms, Terms, differences
 from p2pfl_torrent.core.meanings import adopt_meanings, is_meaning
 from p2pfl_torrent.core.membership.registered_topologies import is_registered
 from p2pfl_torrent.core.model.codecs import CODECS
@@ -22,6 +22,7 @@ MAX_OUTLINE = 4096
 """Most bytes for the list of tensors in a genesis: about 100 tensors, which is enough to find the
 first difference between two models. A large model's full list would not fit."""
 
+OTHER_CUT = "chunk.num_chunks differs, or one of the two sites must upgrade p2pfl-torrent"
 OTHER_VERSION = "the swarm there was started by another version of p2pfl-torrent"
 _LABELS = {*CODECS, "delta", "zstd"}  # other parts of a label tell versions apart
 _CHOSEN_CODECS = {"progressive", "none"}  # by ``federate.mode: auto``
@@ -141,6 +142,8 @@ def explain_differences(ours: Terms, theirs: Terms) -> str:
     found += _frozen_differences(dict(ours.compared), dict(theirs.compared))
     if ours.model != theirs.model:
         found.append(_model_difference(ours.model, theirs.model))
+    elif ours.compression.endswith(COARSE_CUT) != theirs.compression.endswith(COARSE_CUT):
+        found = found or [OTHER_CUT]
     elif ours.layout != theirs.layout and ours.architecture == theirs.architecture:
         found.append(_layout_difference(ours.architecture))
     elif is_even and replace(ours, compression=theirs.compression) != theirs and not found:
@@ -291,7 +294,9 @@ def compare_versions(ours: Terms, theirs: Terms) -> int:
 
     Versions differ in terms that no key sets: the details of a codec's label, and the cut.
     """
-    here, there = ours.compression, theirs.compression
+    # The model and ``chunk.num_chunks`` decide whether a cut is coarse.
+    here = ours.compression.removesuffix(COARSE_CUT)
+    there = theirs.compression.removesuffix(COARSE_CUT)
     if here != there and _as_configured(here) == _as_configured(there):
         return 1 if (len(here), here) > (len(there), there) else -1
     if ours.mode != theirs.mode or ours.topology.type != theirs.topology.type:

@@ -40,6 +40,7 @@ _T = TypeVar("_T")
 _S = TypeVar("_S", bound=msgspec.Struct)
 
 EVEN_CUT = "even (version 2 of the mode reduce)"  # versions without it show this to their users
+COARSE_CUT = "+cut 3"  # ends a codec's label, so that versions without it advise an upgrade
 
 
 Count = Annotated[int, msgspec.Meta(ge=1, le=1 << 31)]
@@ -153,7 +154,8 @@ class Terms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
         model: fingerprint of the model's tensors. The core does not interpret it.
         layout: digest of the chunk layout.
         compression: ``Compression.name`` of the chunk files; ``none`` is not encoded.
-            ``Codec.genesis_suffix`` keeps out versions that cannot read today's files.
+            ``Codec.genesis_suffix`` keeps out versions that cannot read today's files, and
+            ``COARSE_CUT`` stands for ``Layout.is_coarse``.
         aggregation: the aggregator's settings; the defaults are not encoded.
         architecture: the structure along which the model is divided into chunks; ``auto`` is not
             encoded. ``EVEN_CUT`` stands for ``Layout.is_even``.

@@ -148,6 +148,7 @@ class Edge:
         upload: the neighbour's stream, on which that requests chunks.
         down, up: bytes received and sent on both streams.
         seen_at: when the last bytes arrived.
+        is_pinged: whether the last message to the neighbour was a Pong. It will ping again then.
         round_trip: smoothed, in seconds, from the pings on this peer's stream; None at first.
         round: the neighbour's round when it connected.
         flood_score, flood_updated_at: messages of a non-member above the allowed rate, and as of
@@ -161,6 +162,7 @@ class Edge:
     down: Traffic = field(default_factory=Traffic)
     up: Traffic = field(default_factory=Traffic)
     seen_at: float = -1e9
+    is_pinged: bool = False
     round_trip: float | None = None
     round: int = 0
     flood_score: float = 0.0

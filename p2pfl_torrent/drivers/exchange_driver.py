@@ -347,6 +347,7 @@ class ExchangeDriver:
         now = trio.current_time()
         for message, size in zip(messages, sizes, strict=True):
             edge.up.add(message, size, now)
+        edge.is_pinged = isinstance(messages[-1], Pong)
 
     async def _ping(self, edge: Edge, stream: RequestStream, pings: dict[int, float]) -> None:
         number = begun = 0
@@ -357,8 +358,11 @@ class ExchangeDriver:
             if stream.channel.partial_bytes != begun:  # part of a large message arrived
                 begun = stream.channel.partial_bytes
                 self._mark_seen(edge, now)
+            # The neighbour's Pings are signs of life too, so one of the two ends is enough.
+            is_second = edge.is_pinged and self.machine.local > edge.peer
+            is_silent = now - edge.seen_at >= (2 * interval if is_second else interval)
             # Send no second Ping while one is unanswered, and none while other bytes arrive.
-            if not pings and (now - edge.seen_at >= interval or edge.round_trip is None):
+            if not pings and (is_silent or edge.round_trip is None):
                 number = (number + 1) & 0xFFFFFFFF
                 pings[number] = now
                 stream.queue.put(Ping(number))

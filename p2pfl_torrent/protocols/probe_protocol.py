@@ -7,7 +7,7 @@ them, because much of what was written may still wait in a buffer.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 import trio
@@ -27,10 +27,17 @@ PATIENCE = 2.0  # seconds for the first block, and for the answer, beyond ``MAX_
 FAST_SECONDS = 0.5  # uplinks that send a probe within this time count as equally fast
 
 
-async def measure_uplink(streams: Sequence[ByteStream], size: int) -> int:
+async def measure_uplink(
+    streams: Sequence[ByteStream],
+    size: int,
+    on_answer: Callable[[float], object] = lambda seconds: None,
+) -> int:
     """Send ``size`` bytes over all streams together, and return the bytes that arrived a second.
 
     A faster receiver gets more of them. The streams are reset.
+
+    Args:
+        on_answer: called with the seconds that each receiver has taken.
     """
     left, arrived, began = size, 0, trio.current_time()
 
@@ -53,6 +60,7 @@ async def measure_uplink(streams: Sequence[ByteStream], size: int) -> int:
                 with suppress(EdgeClosedError):
                     (count,) = LENGTH.unpack(await stream.read_exactly(LENGTH.size))
                     arrived += min(count, written[0])
+                    on_answer(trio.current_time() - began)
                 nursery.cancel_scope.cancel()
         finally:
             with trio.CancelScope(shield=True):

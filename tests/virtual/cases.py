@@ -146,7 +146,7 @@ class Outcome:
         seconds: of virtual time.
         trace: a hash of all traffic.
         exemptions: for each check that was switched off, also for a part of the run, the reason.
-        figures: what a ``LearningCase`` has measured, by name.
+        figures: what a ``LearningCase`` or ``HealthyCase`` has measured, by name.
     """
 
     problems: list[str]

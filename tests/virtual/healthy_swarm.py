@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import time
 import zlib
+from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -56,6 +57,7 @@ class Program:
     Attributes:
         history: the peer's events, with their times.
         final: the weights with which it has left.
+        traffic: the bytes and writes of its sockets, by phase.
     """
 
     def __init__(self, number: int, case: HealthyCase) -> None:
@@ -64,6 +66,7 @@ class Program:
         self.history: list[tuple[float, object]] = []
         self.calls: list[Call] = []
         self.final = b""
+        self.traffic: dict[str, np.ndarray] = {}
         self._case = case
         self._site = site = case.sites[number]
         self._rng = np.random.default_rng([case.seed, number])
@@ -89,8 +92,14 @@ class Program:
         peer = ArrayPeer(combine_sources(keys, case.settings), spec, {"w": values})
         peer.feed.subscribe().put = lambda event, t: self.history.append((timeline.now, event))
         async with run_peer(peer):
+            self._end_phase("joining")
             await self._train(peer)
+        self._end_phase("leaving")
         self.final = peer.final_weights.weights["w"].tobytes()
+
+    def _end_phase(self, name: str) -> None:
+        totals = np.array([self.machine.bytes_written, self.machine.writes])
+        self.traffic[name] = totals - sum(self.traffic.values())
 
     async def _train(self, peer: ArrayPeer) -> None:
         weights = peer.start_weights()
@@ -105,6 +114,7 @@ class Program:
             weights = result.weights or weights
             model = zlib.crc32(weights["w"].tobytes())
             self.calls.append(Call(result.report.round, model, began_at, timeline.now))
+            self._end_phase(f"round {round}")
 
 
 class HealthySwarm:
@@ -140,7 +150,16 @@ class HealthySwarm:
             seconds=timeline.now,
             cpu_seconds=time.process_time(),
             trace=network.trace.hexdigest()[:16],
+            figures=self._mean_traffic(),
         )
+
+    def _mean_traffic(self) -> dict[str, float]:
+        means: Counter[str] = Counter()
+        for program in self._programs:
+            for phase, (size, writes) in program.traffic.items():
+                means[f"{phase} bytes"] += int(size) / len(self._programs)
+                means[f"{phase} writes"] += int(writes) / len(self._programs)
+        return dict(means)
 
     def _with_names(self, text: str) -> str:
         for program in self._programs:

@@ -44,6 +44,7 @@ class Machine:
         blocked: the addresses to and from which a firewall drops all packets.
         downlink_factor: how many times as fast as the uplink its downlink is.
         segment: the most bytes that take its link at a time.
+        writes, bytes_written: of all its sockets so far.
     """
 
     ip: str
@@ -54,6 +55,8 @@ class Machine:
     blocked: set[str] = field(default_factory=set)
     downlink_factor: float = 1.0
     segment: int = SEGMENT
+    writes: int = 0
+    bytes_written: int = 0
     uplink_free_at: float = 0.0
     downlink_free_at: float = 0.0
     listeners: dict[int, Socket] = field(default_factory=dict)
@@ -227,6 +230,8 @@ class Socket(trio.socket.SocketType):
         if not (room := SEND_BUFFER - len(self._unsent)):
             raise BlockingIOError
         self._unsent += data[:room]
+        self._machine.writes += 1
+        self._machine.bytes_written += min(len(data), room)
         self._resume()
         return min(len(data), room)
 

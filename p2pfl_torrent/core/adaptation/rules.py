@@ -117,14 +117,20 @@ def slowest_downlink(seen: Observations, members: Iterable[PeerId], least: float
 # --- the uplink that a member reports ------------------------------------------------------------
 
 FAST_MODEL_SECONDS = 2.0  # uplinks that send the model within this time count as equally fast
+FAST_LEAD_SECONDS = 0.25  # the same with a coarse cut, whose few leads each send several models
 LEAST_CHANGE = 1.25  # times the reported rate; a smaller change may be noise
 OUTLIER_SHARE = 1 / 3  # of the bytes may go to slow receivers, at less than this share of the rate
 DISTRUST_ROUNDS = 10  # after lowering a rate; a link may be fast only for its first megabytes
 LEAST_TIMED_BYTES = 48 << 10  # fewer arrive in a few packets each, which show no rate
 
 
+def fastest_uplink(layout: Layout) -> int:
+    """Return the highest rate that a member reports."""
+    return int(layout.spec.nbytes / (FAST_LEAD_SECONDS if layout.is_coarse else FAST_MODEL_SECONDS))
+
+
 def is_fast(layout: Layout, uplink: float) -> bool:
-    """Whether a reported uplink is the fastest that counts, so that the link may be far faster."""
+    """Whether a reported uplink is too fast to be measured well, so the link may be far faster."""
     return LEAST_CHANGE * uplink * FAST_MODEL_SECONDS >= layout.spec.nbytes
 
 
@@ -162,7 +168,7 @@ def choose_uplink(
     """
     if not seen.uplink:
         return None
-    rate = min(seen.uplink, int(layout.spec.nbytes / FAST_MODEL_SECONDS))
+    rate = min(seen.uplink, fastest_uplink(layout))
     timed = sum(burst.size for each in seen.bursts.values() for burst in each)
     seconds = timed / seen.uplink
     is_credible = timed >= LEAST_TIMED_BYTES or seen.exchange_seconds <= LATENCY

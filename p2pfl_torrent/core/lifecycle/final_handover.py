@@ -61,7 +61,8 @@ class FinalHandover:
         taken: TakenState | None = None
         pause = FIRST_PAUSE
         linger = self._life.pace.longest_wait(Reason.FINAL_MODEL)
-        if distant := sorted(self._not_asked()):  # neighbours may share a model that few have
+        distant = sorted(self._not_asked())
+        if distant and self._is_shared:  # neighbours may share a model that few have
             self._sample = set(await self._runtime.ask_claims(distant, ASK_PATIENCE))
         began_at = progress_at = self._runtime.now()
         while True:

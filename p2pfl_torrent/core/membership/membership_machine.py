@@ -657,10 +657,13 @@ class Membership:
     # --- dissemination -------------------------------------------------------------------------
 
     def _send_to_random(self, statements: bytes, exclude: Iterable[PeerId] = ()) -> None:
-        """Send statements directly to a few random members."""
+        """Send statements directly to a few random members; to neighbours if there are enough."""
         excluded = {self.local, *exclude}
         others = [member.peer for member in self.roster() if member.peer not in excluded]
-        for peer in self._sync_scheduler.sample(others, NUM_DIRECT):
+        near = list(filter(self._failure_detector.is_watched, others))
+        for peer in self._sync_scheduler.sample(
+            near if len(near) > NUM_DIRECT else others, NUM_DIRECT
+        ):
             self._sync(peer, statements)
 
     def _sync(self, peer: PeerId, statements: bytes = b"") -> None:

@@ -32,6 +32,7 @@ from p2pfl_torrent.core.model.tensors import (
 
 MAX_CHUNKS = 1 << 16  # a chunk's index is 16 bits on the wire
 MIN_CHUNK_BYTES = 8 << 10  # smaller chunks do not pay: requesting and sending one takes 2 ms of CPU
+MIN_SENT_BYTES = 4 << 10  # of a chunk's layers; with fewer, their hashes and messages outweigh them
 MAX_CHUNK_BYTES = 16 << 20  # of a uniform cut, in new swarms; averaging holds chunks in memory
 MAX_HEADER_PER_SLICE = 2 << 10  # JSON of one entry, with a name of up to 256 escaped characters
 MAX_HEADER_FIXED = 1 << 10  # braces, metadata and padding
@@ -109,6 +110,7 @@ class Layout:
         has_wide_means: whether means of half-precision parameters are float32, because a server
             optimizer takes its step from them, or the state keeps what rounding loses.
         is_even: whether the chunks are those of ``cut_evenly``.
+        is_coarse: whether it has fewer chunks than it would have without layers.
         num_layers: how many layers of each chunk an update can have as files of their own, beside
             the exact file; 0 if a chunk is always one file.
     """
@@ -121,6 +123,7 @@ class Layout:
     has_wide_means: bool = False
     is_even: bool = False
     num_layers: int = 0
+    is_coarse: bool = False
 
     @property
     def num_files(self) -> int:

@@ -12,6 +12,7 @@ from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.core.exchange.exchange_events import CloseRound
 from p2pfl_torrent.core.exchange.state_votes import MAX_ASKED
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
+from p2pfl_torrent.core.membership.member_table import MAX_MEMBERS
 from p2pfl_torrent.core.model.tensors import model_hash
 from p2pfl_torrent.core.peers import PeerId, Verify
 from p2pfl_torrent.core.record.entries import (
@@ -27,12 +28,15 @@ from p2pfl_torrent.core.requests import Requests
 from p2pfl_torrent.core.round.context import Context
 from p2pfl_torrent.core.round.round_merger import MergedRound
 from p2pfl_torrent.core.round_report import RoundReport
+from p2pfl_torrent.core.routes.reduce.forwarding import followers
 from p2pfl_torrent.core.shared_metrics import read_standing
 
 FIRST_PAUSE, MAX_PAUSE = 10.0, 120.0  # seconds between two merges; it doubles while nothing is new
 REQUEST_SECONDS = 60.0  # for one response, which shares a slow link with chunks
 LEAST_CLOSING = 3.0  # seconds that a leaving peer may wait for signatures, whatever its linger
 MAX_STEPS = 32  # requests in one merge; dividing the spans of a million rounds takes three
+FIRST_WAVE = 2  # members that a leaving peer asks at once; each would send the same signatures
+NEIGHBOUR_PAUSE = 1.0  # seconds in which a leaving peer's neighbours get further signatures
 SPARE_WAVES = 2  # in which a leaving peer asks other members for the signatures of absent ones
 
 
@@ -174,21 +178,47 @@ class RecordKeeper:
             return
         await self.confirm()
         until = now() + max(LEAST_CLOSING, life.patience.linger)
+        await self._collect_from_neighbours(until)
         asked: set[PeerId] = set()
         spare_waves = SPARE_WAVES
         while now() < until and (others := [p for p in life.runtime.others() if p not in asked]):
-            signers = self.record.signers(life.round - 1, life.base_hash)
+            signers = self._last_signers()
             wave = [peer for peer in others if peer not in signers][:MAX_ASKED]
             if not wave:
-                if not spare_waves or (asked and signers.issuperset(life.last_members)):
+                if not spare_waves or signers.issuperset(life.last_members):
                     break
                 wave, spare_waves = others[:MAX_ASKED], spare_waves - 1
             asked.update(wave)
             await self._merge_with(wave, until)
         silent, size = asked - self._merged_at.keys(), self.record.size
-        others = [peer for peer in life.runtime.others() if peer not in silent]
+        others = [p for p in life.runtime.neighbours() or life.runtime.others() if p not in silent]
         behind = [peer for peer in others if self._merged_at.get(peer, 0) < size]
         await self._merge_with(behind[:MAX_ASKED], now() + LEAST_CLOSING)
+
+    def _last_signers(self) -> set[PeerId]:
+        life = self._life
+        is_shared = life.machine.route.has_common_model
+        return self.record.signers(life.round - 1, life.base_hash if is_shared else None)
+
+    async def _collect_from_neighbours(self, until: float) -> None:
+        """Merge with a few neighbours at a time, for as long as that brings last signatures.
+
+        All members do so at once, so the signatures spread without any new connection.
+        """
+        runtime = self._life.runtime
+        if len(runtime.others()) <= MAX_ASKED:
+            return  # to ask them all at once is quicker
+        before: set[PeerId] = set()
+        while (signers := self._last_signers()) != before and self._requests.now() < until:
+            if signers.issuperset(runtime.others()):
+                return
+            before = signers
+            neighbours = followers(self._context.local, runtime.neighbours(), MAX_MEMBERS)
+            neighbours.sort(key=lambda peer: (peer in signers, self._merged_at.get(peer, 0)))
+            if signers.issuperset(neighbours):
+                await runtime.sleep(NEIGHBOUR_PAUSE)
+            wave = [peer for peer in neighbours if peer not in self._underway][:FIRST_WAVE]
+            await self._merge_with(wave, min(until, self._requests.now() + NEIGHBOUR_PAUSE))
 
     async def _merge_with(self, members: Collection[PeerId], until: float) -> None:
         for member in members:

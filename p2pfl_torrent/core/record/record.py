@@ -14,11 +14,13 @@ from p2pfl_torrent.core.record.entries import Entry, Signature, SignedEntry, sig
 MAX_ENTRIES = 4  # of one signer in a round: it may have taken over another model at the end
 MAX_STRANGERS = 64  # peers in the record that are not known as members, such as those of years ago
 DIGEST_BYTES = 16
+MARK_BYTES = 4
 
 
 @dataclass(slots=True)
 class _Round:
     entries: dict[bytes, tuple[Entry, dict[PeerId, Signature]]] = field(default_factory=dict)
+    marks: dict[tuple[bytes, PeerId], bytes] = field(default_factory=dict)
     digest: int = 0
 
 
@@ -39,18 +41,34 @@ class Record:
         for round in sorted(self._rounds):
             yield from self.entries(round)
 
-    def entries(self, round: int) -> list[SignedEntry]:
-        """Return the entries of a round, in an order that is the same at all members."""
-        entries = self._rounds.get(round, _Round()).entries
-        return [
-            SignedEntry(entry, tuple(signatures[signer] for signer in sorted(signatures)))
-            for entry, signatures in map(entries.__getitem__, sorted(entries))
-        ]
+    def entries(self, round: int, without: Container[bytes] = ()) -> list[SignedEntry]:
+        """Return the entries of a round, in an order that is the same at all members.
 
-    def signers(self, round: int, model_hash: bytes) -> set[PeerId]:
-        """Return the members that confirm a model as the result of a round."""
+        Args:
+            without: the ``marks`` of signatures to leave out.
+        """
+        known = self._rounds.get(round, _Round())
+        found = []
+        for digest in sorted(known.entries):
+            entry, signatures = known.entries[digest]
+            signers = [p for p in sorted(signatures) if known.marks[digest, p] not in without]
+            if signers:
+                found.append(SignedEntry(entry, tuple(signatures[peer] for peer in signers)))
+        return found
+
+    def marks(self, round: int) -> set[bytes]:
+        """Return a short hash of each signature of a round. Two signatures may have the same."""
+        return set(self._rounds.get(round, _Round()).marks.values())
+
+    def signers(self, round: int, model_hash: bytes | None) -> set[PeerId]:
+        """Return the members that confirm a model as the result of a round; with None, any."""
         entries = self._rounds.get(round, _Round()).entries.values()
-        return {peer for each, peers in entries if each.model_hash == model_hash for peer in peers}
+        return {
+            peer
+            for entry, peers in entries
+            if model_hash in (None, entry.model_hash)
+            for peer in peers
+        }
 
     def digests(self) -> dict[int, int]:
         """Return for each round with entries a number that differs if their signatures do."""
@@ -65,6 +83,7 @@ class Record:
             if signature.signer not in signatures:
                 signatures[signature.signer] = signature
                 mark = hashlib.sha256(digest + signature.signer.encode()).digest()[:DIGEST_BYTES]
+                round.marks[digest, signature.signer] = mark[:MARK_BYTES]
                 round.digest ^= int.from_bytes(mark, "big")
                 self._named.add(signature.signer)
                 self.size += 1

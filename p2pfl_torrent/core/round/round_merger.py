@@ -13,7 +13,7 @@ from blake3 import blake3
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.chunk_sources import plan_merge
-from p2pfl_torrent.core.exchange.round_closing import common_start
+from p2pfl_torrent.core.exchange.round_closing import common_start, credible_votes
 from p2pfl_torrent.core.lifecycle.model_check import CommonStart
 from p2pfl_torrent.core.model.aggregation import AggregateResult, AggregationPlan
 from p2pfl_torrent.core.model.chunk_files import files_of
@@ -184,7 +184,10 @@ class RoundMerger:
         averages = close.averages or {}
         needs_base = self._layout.averages.compression.needs_base
         if averages and (needs_base or self._plan.totals_choose_start):
-            return self._manifests(update for _, update, _ in averages.values())
+            votes = self._manifests(update for _, update, _ in averages.values())
+            # With groups, a peer knows the updates of only its own group.
+            has_groups = any(each.level is Level.TOTAL for each in votes)
+            return votes if has_groups else credible_votes(votes, self._updates_of(close.round))
         if self._layout.is_masked and len(averages) < len(self._layout.chunks):
             # Only updates of equal weights can be summed. If members kept their different weights,
             # too few might ever agree again.

@@ -19,8 +19,9 @@ from p2pfl_torrent.core.transfer.manifest import HASH_BYTES, MAX_ROUND, Hash
 from p2pfl_torrent.core.transfer.update_aliases import ALIAS_BYTES, UpdateAliases
 
 PROTOCOL_ID = "/p2pfl-torrent/chunk/2.0.0"
-# Sent in a Hello; 1 adds StandingRequest and Delivery, 2 UplinkReport, 4 Received, 5 stances.
-REVISION = 7
+# Sent in a Hello; 1 adds StandingRequest and Delivery, 2 UplinkReport, 4 Received, 5 stances,
+# 8 the marks of signatures in the record.
+REVISION = 8
 # The first whose members announce their downlinks and their merges, and accept a second probe.
 SLOW_LINK_REVISION = 7
 PACE_REVISION = 3  # the first whose members announce their activity

@@ -296,6 +296,7 @@ class _BoundedPubsub(Pubsub):
         """The subscriptions announced to every neighbour, without those for a single publisher."""
         packet = super().get_hello_packet()
         public = [each for each in packet.subscriptions if each.topicid not in self.publishers]
+        packet.ClearField("senderRecord")  # addresses come from membership
         del packet.subscriptions[:]
         packet.subscriptions.extend(public)
         return packet

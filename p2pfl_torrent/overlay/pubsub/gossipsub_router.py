@@ -97,6 +97,7 @@ class GossipsubRouter(GossipSub):
         packet = rpc_pb2.RPC(publish=[pubsub_msg])
         for peer in self._receivers(topic, own=msg_forwarder == self._own_id):
             if peer not in told and mid not in self.dont_send_message_ids.get(peer, ()):
+                told.add(peer)
                 self.send_rpc(peer, packet)
 
     def _receivers(self, topic: str, own: bool) -> set[ID]:
@@ -114,11 +115,20 @@ class GossipsubRouter(GossipSub):
         return links
 
     async def send_recent_messages(self, peer_id: ID, topic: str) -> None:
-        """Send recent messages to a neighbour that has just subscribed."""
+        """Send recent messages to a neighbour that has just subscribed, if few others have.
+
+        Otherwise they have spread already, and every new connection would carry them once more.
+        """
+        if len(self._subscribers(topic)) > DEGREE:
+            return
         for mid in self.mcache.window(topic)[:MAX_IHAVE_IDS]:
             message = self.mcache.get(mid)
             if message is not None and ID(message.from_id) != peer_id:
                 self.send_rpc(peer_id, rpc_pb2.RPC(publish=[message]))
+
+    def send_rpc(self, peer_id: ID, rpc: rpc_pb2.RPC, priority: bool = False) -> None:
+        rpc.ClearField("senderRecord")  # addresses come from membership
+        super().send_rpc(peer_id, rpc, priority)
 
     async def emit_control_message(self, control_msg: rpc_pb2.ControlMessage, to_peer: ID) -> None:
         self.send_rpc(to_peer, rpc_pb2.RPC(control=control_msg), priority=True)

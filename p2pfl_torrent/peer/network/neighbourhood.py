@@ -19,6 +19,9 @@ from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.peer.network.gossip_topics import GossipTopics
 from p2pfl_torrent.store import StoreError, save_addresses
 
+SETTLING_SECONDS = 2.0  # without a change of the roster
+MOST_SETTLING_SECONDS = 10.0
+
 
 class Neighbourhood:
     """Gives the exchange, the membership driver and the gossip topics the same neighbours.
@@ -59,10 +62,30 @@ class Neighbourhood:
         """
         while True:
             await self._roster_changed.wait()
+            await self._wait_for_last_change()
             self._roster_changed = trio.Event()
             self.choose_neighbours()
             await self._save_addresses()
             await trio.sleep(REDRAW_INTERVAL)
+
+    async def _wait_for_last_change(self) -> None:
+        """Wait while members come or go in quick succession, at the start or the end of the run.
+
+        Each of them changes a sparse overlay, and a peer would connect to most members in turn.
+        """
+        with trio.move_on_after(MOST_SETTLING_SECONDS):
+            while self._roster_changed.is_set() and self._expects_changes():
+                self._roster_changed = trio.Event()
+                with trio.move_on_after(SETTLING_SECONDS):
+                    await self._roster_changed.wait()
+
+    def _expects_changes(self) -> bool:
+        machine = self._exchange.machine
+        terms = machine.state.terms
+        if terms.topology.type == "full":
+            return False
+        is_gathering = not machine.round and len(self.members) < terms.rounds.client_num
+        return is_gathering or machine.round > terms.rounds.total
 
     def redraw(self) -> None:
         """Choose the neighbours of a new round.

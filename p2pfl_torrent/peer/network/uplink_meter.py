@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 
 import trio
 
-from p2pfl_torrent.core.adaptation.rules import FAST_MODEL_SECONDS
+from p2pfl_torrent.core.adaptation.rules import FAST_MODEL_SECONDS, fastest_uplink
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.routes.reduce.forwarding import followers
@@ -24,6 +25,7 @@ MIN_MODEL_BYTES = 16 << 10  # even a link of 64 kbit/s is fast enough for a smal
 SHORT_PROBE_BYTES = 24 << 10
 LONG_PROBE_MODEL_BYTES = 512 << 10  # with less, a long probe would take longer than it can save
 UNKNOWN_SLOWER = 8  # times the probe a second; to lead too little does less harm than too much
+LEAST_SECONDS = 0.01  # of a probe; a shorter time is noise
 OPEN_SECONDS = 2.0  # for the streams
 REPORT_SECONDS = 2.0  # for the reports of the other members
 
@@ -44,6 +46,7 @@ class UplinkMeter:
     ) -> None:
         self._exchange = exchange
         self._open_stream = open_stream
+        self._answer_seconds: list[float] = []
         machine = exchange.machine
         self._model_bytes = machine.layout.spec.nbytes
         is_useful = machine.route.has_committees and self._model_bytes >= MIN_MODEL_BYTES
@@ -72,7 +75,10 @@ class UplinkMeter:
             if rate is not None and rate * probe_protocol.MAX_SECONDS < short:
                 return rate or short // UNKNOWN_SLOWER
         if is_small:  # its transfers will show if it is slower
-            return round(self._model_bytes / FAST_MODEL_SECONDS)
+            # The first answer follows the whole probe, and is the least delayed by its receiver.
+            seconds = max(LEAST_SECONDS, min(self._answer_seconds, default=math.inf))
+            measured = min(short / seconds, fastest_uplink(machine.layout))
+            return round(max(measured, self._model_bytes / FAST_MODEL_SECONDS))
         return await self._probe(receivers, long) or long // UNKNOWN_SLOWER
 
     async def _probe(self, receivers: Sequence[PeerId], size: int) -> int | None:
@@ -87,7 +93,9 @@ class UplinkMeter:
             async with trio.open_nursery() as nursery:
                 for member in receivers:
                     nursery.start_soon(open_to, member)
-        return await probe_protocol.measure_uplink(streams, size) if streams else None
+        if not streams:
+            return None
+        return await probe_protocol.measure_uplink(streams, size, self._answer_seconds.append)
 
     def _knows_all_uplinks(self) -> bool:
         machine = self._exchange.machine

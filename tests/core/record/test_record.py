@@ -40,7 +40,30 @@ def test_two_records_become_their_union(shares):
         merge(one, other, 300)
     assert list(one) == list(other) == list(record_of(*parts[0], *parts[1]))
     [request] = merge(one, other, 300)
-    assert len(request) < 150
+    marks = b"".join(span.marks for span in sync.decode_sync(request).spans)
+    assert len(marks) <= 32  # of two signatures in each of four rounds
+    assert len(request) - len(marks) < 150
+
+
+def test_members_send_only_the_signatures_that_the_other_lacks():
+    one = record_of(signed(entry(1), 0, 1))
+    other = record_of(signed(entry(1), 1, 2))
+    entries = [each for data in merge(one, other, 1) for each in sync.decode_sync(data).entries]
+    assert entries == [signed(entry(1), 2), signed(entry(1), 0)]
+
+
+def test_colliding_marks_hide_no_signature():
+    one = record_of(signed(entry(1), 0))
+    other = record_of(signed(entry(1), 0, 1))
+    [span] = sync.first_request(one, 1).spans
+    colliding = sync.Sync((), (replace(span, marks=b"".join(other.marks(1))),))
+    assert sync.reply_to(colliding, other).entries == tuple(other)
+
+
+def test_messages_of_earlier_versions_are_answered_with_all_signatures():
+    vectors = json.loads((Path(__file__).parents[2] / "vectors" / "record.json").read_text("utf-8"))
+    request, answer, *_ = (sync.decode_sync(bytes.fromhex(each)) for each in vectors["messages"])
+    assert sync.reply_to(request, record_of(signed(entry(1), 0), RUN[2])).entries == answer.entries
 
 
 def test_a_record_that_fills_several_messages_arrives_in_several_merges(monkeypatch):
@@ -90,5 +113,5 @@ def test_the_log_loses_only_damaged_lines(tmp_path):
 
 def test_messages_and_files_are_those_of_the_vectors():
     vectors = json.loads((Path(__file__).parents[2] / "vectors" / "record.json").read_text("utf-8"))
-    assert [each.hex() for each in MESSAGES] == vectors["messages"]
+    assert [each.hex() for each in MESSAGES] == vectors["messages_with_marks"]
     assert (MODEL.hex(), RECORD.hex()) == (vectors["model"], vectors["record"])

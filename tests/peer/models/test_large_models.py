@@ -4,6 +4,7 @@ import pytest
 from torch import nn
 
 from p2pfl_torrent import AsyncPeer, PeerConfig
+from p2pfl_torrent.config import combine_sources
 from p2pfl_torrent.core.model import chunking
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from p2pfl_torrent.peer.joining.swarm_setup import adapt_setup, make_setup
@@ -31,6 +32,33 @@ def test_swarms_of_earlier_versions_keep_their_chunks(monkeypatch):
         assert (len(old.layout.chunks) == 20) is not has_limit
         assert adapt_setup(config, new, old.terms).layout == old.layout != new.layout
         assert adapt_setup(config, old, new.terms).layout == new.layout
+
+
+def small_setup(keys, **options):
+    config = combine_sources({"federate.mode": "auto", "federate.client_num": 26}, keys)
+    return make_setup(config, ModelSpec((TensorSpec("w", "F32", (600, 64)),)), None, {}, **options)
+
+
+@pytest.mark.parametrize(
+    ("keys", "chunks"),
+    [
+        ({}, 4),
+        ({"topology.type": "mesh"}, 4),
+        ({"federate.client_num": 6}, 6),
+        ({"chunk.num_chunks": 19}, 18),
+        ({"chunk.compression": "int8"}, 18),
+        ({"chunk.progressive_share": 1}, 18),
+    ],
+    ids=str,
+)
+def test_a_small_model_is_cut_by_the_bytes_that_are_sent(keys, chunks):
+    new = small_setup(keys)
+    old = small_setup(keys, may_be_coarse=False)
+
+    assert len(new.layout.chunks) == chunks
+    assert (new.terms == old.terms) == (chunks != 4)
+    assert adapt_setup(new.config, new, old.terms).layout == old.layout
+    assert PeerConfig.from_mapping(new.config.to_mapping()).plan_layout(new.model) == new.layout
 
 
 def test_groups_with_layers_have_a_chunk_for_each_section_unless_the_swarm_is_older():

@@ -14,8 +14,8 @@ def probes(monkeypatch):
     """The number of streams of each long probe. The k-th really runs, but reports k MB/s."""
     found, measure = [], probe_protocol.measure_uplink
 
-    async def measure_uplink(streams, size):
-        rate = await measure(streams, size)
+    async def measure_uplink(streams, size, on_answer):
+        rate = await measure(streams, size, on_answer)
         assert rate > 0
         if size == SHORT:
             return rate

@@ -252,7 +252,8 @@ class CommitteeRoute(Route):
     # --- members and rounds ------------------------------------------------------------------
 
     def members_changed(self, roster: ev.RosterUpdated) -> list[TransferEffect]:
-        if any(peer not in roster.live for peer in self._neighbours):
+        # A member that leaves with the final model has stayed until the others had it.
+        if self._neighbours - roster.live.keys() - roster.finished:
             self.exchange.announcer.reannounce_all()  # others may need what a dead member had
         self._are_committees_stale, self._revoked = True, roster.revoked
         for state in self.levels:
@@ -554,6 +555,8 @@ class CommitteeRoute(Route):
 
     def complete_close(self, close: ev.CloseRound) -> tuple[list[ev.ReportEvent], ev.CloseRound]:
         result = self._result
+        if result.is_complete:
+            self._forwarding.drop_updates(close.round)
         observed = self._planner.finish_round(result, self._committees)
         close = replace(
             close,

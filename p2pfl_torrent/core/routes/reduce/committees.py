@@ -25,6 +25,8 @@ MAX_BALANCED_CHUNKS = 256  # balancing takes quadratic time, and more chunks eve
 CHUNKS_PER_MEMBER = 8  # at most, so that the work can be shared out evenly among unequal members
 SHARE_UNIT = 256 << 10  # bytes; a member's share of n * n times this is cut into n chunks
 ENOUGH_CHUNKS = 128  # each manifest lists all chunks, and goes to all members
+LEAST_LEADS = 4  # of a small model; with fewer, the exact last round would wait for their uplinks
+FEW_MEMBERS = 6  # up to so many all lead, since their manifests are cheap
 
 
 def chunks_to_share_out(members: int, model_bytes: int) -> int:
@@ -38,6 +40,11 @@ def chunks_to_share_out(members: int, model_bytes: int) -> int:
     by_size = math.isqrt(model_bytes // (members * SHARE_UNIT))
     per_member = max(1, min(by_size, CHUNKS_PER_MEMBER, ENOUGH_CHUNKS // members))
     return min(per_member * members - max(0, members - 2) // 5, ENOUGH_CHUNKS)
+
+
+def least_chunks(members: int) -> int:
+    """Return the number of chunks that shares out the work on even a small model."""
+    return max(LEAST_LEADS, FEW_MEMBERS**2 // members)
 
 
 def most_chunks(members: int) -> int:

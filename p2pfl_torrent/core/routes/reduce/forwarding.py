@@ -55,6 +55,14 @@ class Forwarding:
         else:
             self._exchange.announcer.add_chunks_for(peers, manifest.update, *files)
 
+    def drop_updates(self, round: int) -> None:
+        """Announce no more updates of a round that has all its averages. Nobody needs them now."""
+        self._planned = [
+            (peers, manifest, files)
+            for peers, manifest, files in self._planned
+            if manifest.has_averages or manifest.round != round
+        ]
+
     def announce_due(self, now: float, grace_period: float) -> None:
         """Make the planned announcements, except to members that have finished their round."""
         if not self._planned:
