@@ -50,7 +50,13 @@ class PartialRoute(EverybodyRoute):
         exchange = self.exchange
         if exchange.round_terms.has_deadline:
             return super().observed_members()
-        return (exchange.live.keys() & self._neighbours_of(self.local, exchange.round),)
+        round = exchange.round
+        neighbours = exchange.live.keys() & self._neighbours_of(self.local, round)
+        updates = (self.registry.find(peer, round) for peer in neighbours)
+        if all(known is not None and known.is_complete for known in updates):
+            # If the graph changes, only the next round's neighbours wait for this peer in it.
+            neighbours &= self._neighbours_of(self.local, round + 1)
+        return (neighbours,)
 
     def chunks_fetched_by(self, peer: PeerId, owner: PeerId, round: int) -> Bitfield:
         is_fetched = peer == owner or owner in self._neighbours_of(peer, round)
