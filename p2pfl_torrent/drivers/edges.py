@@ -148,6 +148,7 @@ class Edge:
         upload: the neighbour's stream, on which that requests chunks.
         down, up: bytes received and sent on both streams.
         seen_at: when the last bytes arrived.
+        sent_at: when the last message was sent.
         is_pinged: whether the last message to the neighbour was a Pong. It will ping again then.
         round_trip: smoothed, in seconds, from the pings on this peer's stream; None at first.
         round: the neighbour's round when it connected.
@@ -162,6 +163,7 @@ class Edge:
     down: Traffic = field(default_factory=Traffic)
     up: Traffic = field(default_factory=Traffic)
     seen_at: float = -1e9
+    sent_at: float = -1e9
     is_pinged: bool = False
     round_trip: float | None = None
     round: int = 0

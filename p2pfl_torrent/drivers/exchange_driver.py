@@ -47,6 +47,7 @@ MIN_TIMER = 0.005  # seconds; a lower limit, so that a wrong timer cannot use al
 SMALL_PIECE = 4 << 10  # bytes; pieces up to this size share a write
 MAX_THROTTLED = 5.0  # seconds in total, after which the stream is closed; by then, a new member is
 # known as one
+MAX_OPEN_PINGS = 16  # to one neighbour
 MAX_EDGES = 2048  # enough for all members that a swarm can have, and as many others
 
 
@@ -347,6 +348,7 @@ class ExchangeDriver:
         now = trio.current_time()
         for message, size in zip(messages, sizes, strict=True):
             edge.up.add(message, size, now)
+        edge.sent_at = now
         edge.is_pinged = isinstance(messages[-1], Pong)
 
     async def _ping(self, edge: Edge, stream: RequestStream, pings: dict[int, float]) -> None:
@@ -358,11 +360,18 @@ class ExchangeDriver:
             if stream.channel.partial_bytes != begun:  # part of a large message arrived
                 begun = stream.channel.partial_bytes
                 self._mark_seen(edge, now)
+                if edge.peer in self.machine.picker.owing_holders():
+                    self.machine.inbox.record_progress(edge.peer, now)
             # The neighbour's Pings are signs of life too, so one of the two ends is enough.
             is_second = edge.is_pinged and self.machine.local > edge.peer
             is_silent = now - edge.seen_at >= (2 * interval if is_second else interval)
             # Send no second Ping while one is unanswered, and none while other bytes arrive.
-            if not pings and (is_silent or edge.round_trip is None):
+            is_due = not pings and (is_silent or edge.round_trip is None)
+            # But on a full downlink, the neighbour's Pings come too late to be answered in time.
+            is_mute = now - edge.sent_at >= 2 * interval and bool(
+                self.machine.picker.owing_holders()
+            )
+            if is_due or (is_mute and len(pings) < MAX_OPEN_PINGS):
                 number = (number + 1) & 0xFFFFFFFF
                 pings[number] = now
                 stream.queue.put(Ping(number))

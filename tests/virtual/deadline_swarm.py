@@ -26,7 +26,8 @@ from tests.virtual.ledger import TENSORS, Ledger, Weights
 from tests.virtual.transfers import Transfers
 from tests.virtual.world import network, timeline
 
-GRACE = 5.0  # seconds after the deadline in which no weights move
+GRACE = 3.0  # seconds after the deadline in which no weights move
+GRACE_WITH_LAYERS = 5.0  # a peer may wait four seconds for a neighbour's merge
 LONGEST_RUN = 900.0  # seconds
 LEAST_SHARE = 1e-3  # of a training; any less is a codec's rounding
 
@@ -111,7 +112,11 @@ class DeadlineSwarm:
     def _check_return(self, site: DeadlineSite, call: Exchange) -> Iterator[str]:
         """After its deadline, a call goes on only while weights move."""
         due = max(call.began_at, site.deadline_of(call.report.round))
-        if (idle := sum(self._transfers.pauses(due, call.ended_at))) > GRACE:
+        allowed = GRACE_WITH_LAYERS if site.layout.compression.is_layered else GRACE
+        if any(link.site == site.number for link in self._case.slow_links):
+            # On a full link, even the requests for the others' model take long.
+            allowed += min(self._case.settings["bittorrent.timeout"], call.report.download_seconds)
+        if (idle := sum(self._transfers.pauses(due, call.ended_at))) > allowed:
             yield f"exchange has idled for {idle:.1f} s after its deadline"
 
     def _check_counted(self, site: DeadlineSite, call: Exchange) -> Iterator[str]:

@@ -20,9 +20,9 @@ FLEETS = {
     "neighbour": (10, {"federate.mode": "neighbour", "topology.type": "ring"}),
 }
 BUDGETS = {  # bytes and writes in each phase
-    "reduce": ((0, 0),) * 3,
-    "mesh": ((0, 0),) * 3,
-    "neighbour": ((0, 0),) * 3,
+    "reduce": ((148_000, 630), (84_000, 246), (57_000, 398)),
+    "mesh": ((31_500, 228), (121_000, 193), (45_500, 252)),
+    "neighbour": ((56_000, 328), (386_000, 220), (63_000, 241)),
 }
 
 

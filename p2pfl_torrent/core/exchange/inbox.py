@@ -141,10 +141,14 @@ class Inbox:
             return self._announcement(peer, message, now)
         return self._answer(peer, message, now)
 
+    def record_progress(self, holder: PeerId, now: float) -> None:
+        """Record that a piece, or a part of one, has arrived. It keeps overtime going."""
+        if holder in self.state.live:
+            self.state.overtime.piece_at = now
+
     def _piece(self, peer: PeerId, piece: m.Piece, now: float) -> list[TransferEffect]:
         effects, completed = self.downloader.handle_piece(peer, piece, now)
-        if peer in self.state.live:  # even a cancelled piece has taken the link
-            self.state.overtime.piece_at = now
+        self.record_progress(peer, now)  # even a cancelled piece has taken the link
         # Pieces of the next round's updates arrive all the time. They do not delay this round.
         stored = (effect.update for effect in effects if isinstance(effect, ev.StoreBlocks))
         if any(map(self._is_due, stored)):

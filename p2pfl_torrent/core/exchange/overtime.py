@@ -32,7 +32,7 @@ def closes_at(
 
     Args:
         due_at: from when on that result should exist.
-        piece_at: when the last piece arrived.
+        piece_at: when the last bytes of a piece arrived.
         is_piece_requested: whether a member has yet to answer a request.
         extension: the seconds by which a deadline can be extended. Longer deadlines are set for
             larger models, whose pieces take longer.

@@ -7,7 +7,7 @@ start again. A peer that joins a run in progress need not wait.
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 from enum import Enum, auto
 
@@ -210,9 +210,11 @@ class Gatherer:
             self._sent = sent, now
         return min(self._sent[1] + self._seconds, self.until + MAX_EXTENSIONS * self._seconds) - now
 
-    async def wait(self, own_round: int) -> Step:
+    async def wait(self, own_round: int, must_resume: Callable[[], bool] = lambda: False) -> Step:
         """Wait until ``next_step`` is something else than to wait, and return it."""
         while (step := await self.next_step(own_round)) is Step.WAIT:
+            if must_resume():
+                return Step.RESUME
             await self._runtime.sleep(PAUSE)
         return step
 

@@ -361,7 +361,7 @@ class Lifecycle:
         self.is_waiting = True
         try:
             gatherer = self.gatherer(seconds)
-            step = await gatherer.wait(self.round)
+            step = await gatherer.wait(self.round, self._is_deadline_running)
         finally:
             self.is_waiting = False  # a member without weights needs this peer's to become ready
         await gatherer.until_ready(self.runtime.now() + self.patience.edges)
@@ -369,6 +369,13 @@ class Lifecycle:
             await self._wait_for_min_members(gatherer.until)
         elif self._is_alone and gatherer.furthest > self.total:  # the others have finished
             await self._take_final_model()
+
+    def _is_deadline_running(self) -> bool:
+        """Whether others have published in this round, so that it goes on without further ones."""
+        clock = self.machine.state.clock
+        is_running = clock is not None and clock.deadline is not None
+        has_others = len(self.machine.registry.publishers(self.round) - {self.machine.local}) > 0
+        return self.round_terms.has_countdown and is_running and has_others and not self._is_alone
 
     async def _take_final_model(self) -> None:
         if self._final is None and self.machine.route.has_common_model:

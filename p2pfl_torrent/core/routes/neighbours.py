@@ -50,13 +50,10 @@ class PartialRoute(EverybodyRoute):
         exchange = self.exchange
         if exchange.round_terms.has_deadline:
             return super().observed_members()
-        round = exchange.round
-        neighbours = exchange.live.keys() & self._neighbours_of(self.local, round)
-        updates = (self.registry.find(peer, round) for peer in neighbours)
-        if all(known is not None and known.is_complete for known in updates):
-            # If the graph changes, only the next round's neighbours wait for this peer in it.
-            neighbours &= self._neighbours_of(self.local, round + 1)
-        return (neighbours,)
+        # If the graph changes, only the next round's neighbours cannot get two rounds ahead.
+        upcoming = self._neighbours_of(self.local, exchange.round + 1)
+        neighbours = upcoming or self._neighbours_of(self.local, exchange.round)
+        return (exchange.live.keys() & neighbours,)
 
     def chunks_fetched_by(self, peer: PeerId, owner: PeerId, round: int) -> Bitfield:
         is_fetched = peer == owner or owner in self._neighbours_of(peer, round)
