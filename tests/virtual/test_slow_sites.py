@@ -52,7 +52,7 @@ def test_a_site_counts_only_those_of_its_own_chunks_that_the_others_count(run):
     link = Link(512 * KBIT, (2,), 128 * KBIT, downlink_factor=8)
     case = case_with(link, route="full", width=200, rounds=3)
     # The deadline must cut the update, whatever depth the site would choose.
-    fixed = {"chunk.num_chunks": 21, "chunk.progressive_share": 0.05}
+    fixed = {"chunk.num_chunks": 21, "chunk.progressive_share": 0.04}
     outcome = run(replace(case, settings=case.settings | fixed))
     log = "\n".join(outcome.log)
     models = re.findall(r"(s\d) ROUND 2: deadline .* model (\w+), .* s3:partial", log)

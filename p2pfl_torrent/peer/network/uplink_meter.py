@@ -70,19 +70,18 @@ class UplinkMeter:
         receivers = followers(machine.local, machine.route.group, NUM_RECEIVERS)
         is_small = self._model_bytes < LONG_PROBE_MODEL_BYTES
         revisions = map(machine.downloader.revision_of, receivers)
-        unanswered = long  # the least size that a probe has failed with
         if is_small or all(revision >= SLOW_LINK_REVISION for revision in revisions):
             rate = await self._probe(receivers, short)
-            if rate is None:
-                unanswered = short
-            elif rate * probe_protocol.MAX_SECONDS < short:
+            if rate is None and not is_small:  # the others' probes may have filled a slow link
+                rate = await self._probe(receivers, short)
+            if rate is not None and rate * probe_protocol.MAX_SECONDS < short:
                 return rate or short // UNKNOWN_SLOWER
         if is_small:  # its transfers will show if it is slower
             # The first answer follows the whole probe, and is the least delayed by its receiver.
             seconds = max(LEAST_SECONDS, min(self._answer_seconds, default=math.inf))
             measured = min(short / seconds, fastest_uplink(machine.layout))
             return round(max(measured, self._model_bytes / FAST_MODEL_SECONDS))
-        return await self._probe(receivers, long) or unanswered // UNKNOWN_SLOWER
+        return await self._probe(receivers, long) or long // UNKNOWN_SLOWER
 
     async def _probe(self, receivers: Sequence[PeerId], size: int) -> int | None:
         """Return the rate at which some bytes arrive; None if no receiver has taken any."""
