@@ -270,7 +270,9 @@ class Gatherer:
         self._reported = members, now + (LATER_REMINDER if is_long else REMINDER)
         may_be_late = gathering.is_restart or self.has_joined_before
         is_stuck = may_be_late and previous == members < self.needed
-        advice = MISSED_THE_END if is_stuck else ""
+        # A peer without weights suspects nobody, so members that have gone still count as here.
+        is_unanswered = previous == members and not (gathering.own or self._is_answered)
+        advice = MISSED_THE_END if is_stuck or (may_be_late and is_unanswered) else ""
         has_enough = members >= self._terms.min_members
         if self._pace.is_in_run and not has_enough and not self._terms.has_deadline:
             advice = f"{advice} {END_ROUNDS}".lstrip()
