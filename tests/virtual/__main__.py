@@ -6,7 +6,7 @@ import argparse
 import sys
 
 from tests.simulation.exemptions import describe_exemptions
-from tests.virtual.cases import draw_case, with_holds
+from tests.virtual.cases import draw_case, with_holds, with_new_key
 from tests.virtual.checks import INVARIANTS
 from tests.virtual.deadline_cases import DEADLINE_INVARIANTS, draw_deadline_case
 from tests.virtual.healthy_cases import draw_healthy_case
@@ -36,6 +36,7 @@ def main() -> int:
                 summary = f"{len(case.sites)} sites"
             else:
                 case = draw(seed) if options.no_holds else with_holds(draw(seed))
+                case = with_new_key(case)
                 summary = f"{len(case.trainings)} sites, {case.program}"
                 drawn += len(case.faults)
             outcome = run(case)

@@ -197,13 +197,14 @@ def draw_case(seed: int) -> Case:
     settings["federate.drift_correction"] = rng.choice(["auto", "off"])
     with_absence = _draw_absence(rng, case)
     needs_all = (count == 2 or (count == 3 and case.is_secure)) and case.is_patient
-    if needs_all and rng.random() < 0.3:
-        return _draw_stranding(rng, case)
-    return draw_new_key(rng, case) if not uses_init and rng.random() < 0.3 else with_absence
+    return _draw_stranding(rng, case) if needs_all and rng.random() < 0.3 else with_absence
 
 
-def draw_new_key(rng: random.Random, case: Case) -> Case:
-    """Let a site that has no state directory be stopped once, and started again soon."""
+def with_new_key(case: Case) -> Case:
+    """In some open swarms, replace the faults by one quick restart without a state directory."""
+    rng = random.Random(f"new key {case.seed}")
+    if case.uses_init or rng.random() >= 0.3:
+        return case
     first = case.faults[0]
     fault = replace(
         first,
@@ -212,8 +213,8 @@ def draw_new_key(rng: random.Random, case: Case) -> Case:
         seconds=draw_spread(rng, 0.5, 10),
         has_new_key=True,
     )
-    # With two further rounds, the run is not over when the site is back.
-    return replace(case, faults=(fault,), rounds=fault.round + 2)
+    # With two further rounds, the run is seldom over when the site is back.
+    return replace(case, faults=(fault,), rounds=fault.round + 2, go_on_after=None)
 
 
 def with_holds(case: Case) -> Case:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -63,10 +64,9 @@ class HealthyCase:
         return self.settings.get("bittorrent.timeout")
 
 
-def draw_healthy_case(seed: int) -> HealthyCase:
+def draw_healthy_case(seed: int, sizes: Sequence[int] = range(2, 13)) -> HealthyCase:
     """Return the case of a seed. Large swarms and long trainings are rare, since they take long."""
     rng = random.Random(f"healthy {seed}")
-    sizes = range(2, 13)
     [count] = rng.choices(sizes, [max(4, size) ** -3 for size in sizes])
     settings = dict(rng.choice(ROUTES))
     deadline = rng.choice((None, None, 10, 30, 120))

@@ -10,6 +10,7 @@ from tests.virtual.runner import open_runner
 pytestmark = pytest.mark.slow
 MBIT = 125_000  # bytes per second
 RING = {"topology.type": "ring"}
+MESH = {"topology.type": "mesh"}
 
 
 @pytest.fixture(scope="module")
@@ -45,11 +46,10 @@ def test_sites_whose_links_all_get_slower_do_not_wait_for_each_other(problems_of
 
 @pytest.mark.first_level
 def test_a_deadline_holds_although_the_site_with_the_best_link_still_trains(problems_of):
-    sites = (*[HealthySite(20, (2 * MBIT,) * 3)] * 3, HealthySite(100, (20 * MBIT,) * 3))
-    assert not problems_of(HealthyCase(sites, RING | {"bittorrent.timeout": 10}, 1_200_000))
+    sites = (*[HealthySite(20, (MBIT,) * 2)] * 3, HealthySite(70, (20 * MBIT,) * 2))
+    assert not problems_of(HealthyCase(sites, MESH | {"bittorrent.timeout": 10}, 1_200_000))
 
 
 @pytest.mark.first_level
-def test_distant_sites_whose_dials_cross_use_no_relay(problems_of):
-    sites = tuple(HealthySite(64 + 4 * n, (100 * MBIT,), delay=0.075) for n in range(6))
-    assert not problems_of(HealthyCase(sites, model_bytes=4000))
+def test_ten_sites_without_a_firewall_use_no_relay(problems_of):
+    assert not problems_of(draw_healthy_case(4, sizes=[10]))

@@ -6,7 +6,15 @@ from dataclasses import replace
 
 import pytest
 
-from tests.virtual.cases import PATIENCE, SHORT_PATIENCE, Case, Fault, draw_case, with_holds
+from tests.virtual.cases import (
+    PATIENCE,
+    SHORT_PATIENCE,
+    Case,
+    Fault,
+    draw_case,
+    with_holds,
+    with_new_key,
+)
 from tests.virtual.found_cases import FOUND
 from tests.virtual.runner import open_runner
 
@@ -36,7 +44,7 @@ def passes(run):
 
 @pytest.mark.parametrize("seed", range(20))
 def test_a_seed_passes(seed, run):
-    outcome = run(with_holds(draw_case(seed)))
+    outcome = run(with_new_key(with_holds(draw_case(seed))))
     assert not outcome.problems, f"see python -m tests.virtual --seed {seed} --log"
 
 

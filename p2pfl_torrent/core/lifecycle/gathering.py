@@ -268,7 +268,8 @@ class Gatherer:
             return
         is_long = members == previous and seconds_left > LATER_REMINDER
         self._reported = members, now + (LATER_REMINDER if is_long else REMINDER)
-        may_be_late = gathering.is_restart or self.has_joined_before
+        has_run_ended = bool(self._membership.finished())
+        may_be_late = gathering.is_restart or self.has_joined_before or has_run_ended
         is_stuck = may_be_late and previous == members < self.needed
         # A peer without weights suspects nobody, so members that have gone still count as here.
         is_unanswered = previous == members and not (gathering.own or self._is_answered)
