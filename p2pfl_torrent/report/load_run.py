@@ -94,6 +94,7 @@ def _accumulate_counts(samples: Iterable[Sample]) -> Iterator[Sample]:
         "control_down",
         "control_up",
         "relayed_down",
+        "duplicate_down",
         "traffic_down",
         "traffic_up",
         "cpu_seconds",

@@ -94,6 +94,7 @@ def peer_traffic(peer: PeerSummary) -> PeerTraffic:
     sent = sum(report.bytes_uploaded for report in reports)
     for sample in list(peer.samples)[-1:]:  # also includes traffic between rounds
         sent = max(sent, int(sample.bytes_up))
+        duplicate = max(duplicate, int(sample.duplicate_down))
     return PeerTraffic(peer.label, peer.received.chunks, duplicate, sent)
 
 

@@ -32,6 +32,7 @@ class Sample:
         missed: events that are not in the log: they came too fast, or could not be written.
         relayed_down: all bytes received through relays.
         traffic_down, traffic_up: all bytes, by purpose; zeros in logs of older versions.
+        duplicate_down: the part of ``bytes_down`` that was not needed.
     """
 
     t: float
@@ -47,6 +48,7 @@ class Sample:
     relayed_down: int = 0
     traffic_down: BytesByPurpose = field(default_factory=BytesByPurpose)
     traffic_up: BytesByPurpose = field(default_factory=BytesByPurpose)
+    duplicate_down: int = 0
 
 
 class Sampler:
@@ -84,4 +86,5 @@ class Sampler:
             relayed_down=snapshot.bytes_relayed_down,
             traffic_down=snapshot.traffic_down,
             traffic_up=snapshot.traffic_up,
+            duplicate_down=snapshot.bytes_duplicate,
         )

@@ -120,6 +120,7 @@ class Site:
             # The frozen tasks keep their files locked.
             os.rename(self.name, f"{self.name}-killed")
             shutil.copytree(f"{self.name}-killed", self.name)
+            await trio.sleep(self.plan.training / 2)  # so that the others are a round ahead
             await self.run(fate="")
         self.has_ended.set()
 

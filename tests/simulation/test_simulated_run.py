@@ -316,7 +316,14 @@ def test_a_failed_case_is_reduced_to_what_it_needs() -> None:
 
 @pytest.mark.thorough
 def test_finished_peers_that_start_again_take_the_model_that_most_had() -> None:
-    simulated = SimulatedRun(Case("farewell", peers=6, rounds=6, seed=17))
+    runs = map(models_around_restart, range(17, 37))
+    before, after = next((before, after) for before, after in runs if before)
+    assert after == {mode(before)}
+
+
+def models_around_restart(seed: int):
+    """Return the models of the peers that had to start again, if any, and all final models."""
+    simulated = SimulatedRun(Case("farewell", peers=6, rounds=6, seed=seed))
     network, before = simulated.network, []
     restart = simulated._restart
 
@@ -326,7 +333,7 @@ def test_finished_peers_that_start_again_take_the_model_that_most_had() -> None:
 
     simulated._restart = note_and_restart  # type: ignore[method-assign]
     assert not simulated.run().violation
-    assert {network.process(peer).life.base_hash for peer in network.nodes} == {mode(before)}
+    return before, {network.process(peer).life.base_hash for peer in network.nodes}
 
 
 @pytest.mark.first_level

@@ -171,7 +171,8 @@ class JoinProcedure:
         patience = self._life.round_terms.join_timeout
         if is_expected:
             self._readiness.report(Ready(furthest))
-        taken = await self._life.take(1, patience)
+        # Members that are ahead may just have left. This peer must not repeat a finished round.
+        taken = await self._life.take(max(1, min(self._own_round, furthest)), patience)
         if taken is None:
             raise JoinError(
                 "The run is under way, but no member gave the weights of its current round within "
