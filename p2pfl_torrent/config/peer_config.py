@@ -521,8 +521,8 @@ def _robustness_warnings(config: PeerConfig) -> Iterator[str]:
     if has_lossy_averages and (is_robust or federate.clip_norm):
         defence = federate.aggregator if is_robust else "federate.clip_norm"
         yield (
-            f"With chunk.compression: {config.chunk.compression} in the mode reduce, one dishonest "
-            f"member can replace the model despite {defence}. "
+            f"With chunk.compression: {config.chunk.compression} in the mode reduce, two dishonest "
+            f"members can replace the model despite {defence}. "
             "Set chunk.compression: none, or federate.mode: swarm."
         )
 

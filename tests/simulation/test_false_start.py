@@ -1,4 +1,4 @@
-"""What a lead gains if it signs true averages, but names start weights of its own."""
+"""A lead gains nothing if it signs true averages, but names start weights of its own."""
 
 import numpy as np
 import pytest
@@ -24,9 +24,7 @@ HASH = model_hash(ModelSpec((TensorSpec("w", "F32", Small.shape),)), CHOSEN)
     "defence", [{"federate.aggregator": "fedmedian"}, {"federate.clip_norm": 2.0}], ids=str
 )
 @pytest.mark.parametrize("codec", ["none", "int8", "fp16", "topk"])
-def test_a_warning_names_the_settings_with_which_a_lead_chooses_the_model(
-    monkeypatch, defence, codec
-):
+def test_one_lead_cannot_choose_the_model(monkeypatch, defence, codec):
     sign, find = RoundMerger.sign, StoredWeights.find
 
     def sign_falsely(self, job, averages, start):
@@ -40,5 +38,6 @@ def test_a_warning_names_the_settings_with_which_a_lead_chooses_the_model(
     run.run()
     is_chosen = [run.models[peer]["w"].mean() > 500 for peer in "1234"]
     warnings = " ".join(config_warnings(configure(settings)))
-    assert any(is_chosen) == (codec != "none")
+    assert not any(is_chosen)
+    # Two members together still could.
     assert ("replace the model" in warnings) == (codec != "none")
