@@ -17,7 +17,7 @@ CHANGING = "changed during the run"
 
 @dataclass(frozen=True, slots=True)
 class RunOrigin:
-    """What has made a run.
+    """The command, versions and files that have made a run.
 
     Attributes:
         directory: a hash of the path in which the command was given.
