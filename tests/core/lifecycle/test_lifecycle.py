@@ -97,6 +97,7 @@ def lifecycle(runtime: Any) -> Lifecycle:
         roster=lambda: [SimpleNamespace(peer=peer, joined_round=1) for peer in runtime.others()],
         joining=frozenset,
         left_for_good=frozenset,
+        finished=frozenset,
         member_table={},
         left_at_start={},
     )
