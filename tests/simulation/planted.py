@@ -234,7 +234,7 @@ BUGS = (
         (FinalHandover, "_warn_of_other_models"), lambda right: lambda self, is_restart: None),
     Bug("ending: a peer keeps a final model that few have", "farewell", 8,
         (FinalHandover, "_adopt_majority"),
-        lambda right: lambda self, is_restart: self._runtime.sleep(0.0)),
+        lambda right: lambda self: self._runtime.sleep(0.0)),
 )  # fmt: skip
 
 

@@ -13,6 +13,7 @@ from p2pfl_torrent.core.membership.activity import read_activity
 from p2pfl_torrent.core.membership.statements import result_entry
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.poll import Poll
+from p2pfl_torrent.core.transfer.messages import FINAL_TIE_REVISION
 from p2pfl_torrent.core.user_events import WaitingToLeave, WarningIssued
 
 FIRST_PAUSE, MAX_PAUSE = 0.1, 2.0  # seconds between two checks; the pause doubles each time
@@ -83,7 +84,7 @@ class FinalHandover:
             if idle >= linger / 2 or (
                 all(peer in self._final for peer in others) and not must_wait
             ):
-                taken = await self._adopt_majority(is_restart=is_restart) or taken
+                taken = await self._adopt_majority() or taken
             # A member that is away may have counted in the last round, and lack only its result.
             must_wait |= (
                 Reason.AWAY in reasons and not is_restart and self._life.round > self._life.total
@@ -161,7 +162,7 @@ class FinalHandover:
             return not is_restart or bool(self._ahead) or not self._lacks_members()
         # Nobody will take over another's weights: each site has its own model, or none has the
         # majority that a robust rule needs. The others need only this peer's update of the round.
-        if not self._is_shared or self._common_model(is_restart=is_restart) is None:
+        if not self._is_shared or self._common_model() is None:
             return all(peer in self._final for peer in others)
         # To have finished is not enough. A member with other weights either downloads this peer's,
         # or has those that this peer has yet to download.
@@ -185,17 +186,39 @@ class FinalHandover:
             elif round > self._life.round:
                 self._ahead.add(peer)
 
-    def _common_model(self, *, is_restart: bool) -> bytes | None:
+    def _common_model(self) -> bytes | None:
         """Return the hash of the most common final weights; None if too few members have them."""
-        own = self._life.base_hash
-        # Members that have left with this model may be starting again, too.
-        absent = dict.fromkeys(self._served() if is_restart else (), own)
-        poll = Poll([(self._life.membership.local, own), *(absent | self._final).items()])
-        return None if self._needs_majority and not poll.has_majority(poll.winner) else poll.winner
+        life = self._life
+        claims = {life.membership.local: life.base_hash, **self._final}
+        models = {result_entry(life.total, model): model for model in claims.values()}
+        # Members that have left vote too, since a slow peer may find only one still running.
+        # Beside a mere sample of the running members, they would weigh too much.
+        results = {} if self._not_asked() else self._result_entries()
+        voters = results.keys() & life.membership.former()
+        absent = {peer: models[results[peer]] for peer in voters if results[peer] in models}
+        poll = Poll((absent | claims).items())
+        if self._needs_majority:
+            has_majority = 2 * len(poll.voters[poll.winner]) > len(voters | claims.keys())
+            return poll.winner if has_majority else None
+        revisions = map(life.machine.downloader.revision_of, self._runtime.neighbours())
+        if any(0 < revision < FINAL_TIE_REVISION for revision in revisions):
+            return poll.winner  # all members must break a tie alike
+        return min(poll.leaders, key=lambda model: (-self._num_updates(poll.voters[model]), model))
 
-    async def _adopt_majority(self, *, is_restart: bool) -> TakenState | None:
+    def _num_updates(self, holders: Collection[PeerId]) -> int:
+        """Return how many recent updates a model contains, according to its running holders.
+
+        After a deadline, each member may have another model. That of a slow site lacks the most.
+        """
+        running = set(holders).intersection(self._runtime.others())
+        lists = [self._life.contained_at(running)]
+        if self._life.membership.local in holders:
+            lists.append(self._life.machine.contained_updates())
+        return min(map(len, filter(None, lists)), default=0)
+
+    async def _adopt_majority(self) -> TakenState | None:
         """Take over the final weights that most members have, if this peer has others."""
-        final = self._common_model(is_restart=is_restart)
+        final = self._common_model()
         if not self._is_shared or final is None or final == self._life.base_hash:
             return None
         holders = [peer for peer, theirs in self._final.items() if theirs == final]
@@ -219,9 +242,14 @@ class FinalHandover:
 
     def _results(self) -> dict[PeerId, bool]:
         """For each member that has left after the last round, whether it had this peer's model."""
+        own = result_entry(self._life.total, self._life.base_hash)
+        return {peer: entry == own for peer, entry in self._result_entries().items()}
+
+    def _result_entries(self) -> dict[PeerId, str]:
+        """For each member that has left after the last round, the entry that names its model."""
         life = self._life
         return {
-            PeerId(record.peer): record.addrs[0] == result_entry(life.total, life.base_hash)
+            PeerId(record.peer): record.addrs[0]
             for record in life.membership.member_table
             if record.addrs and record.addrs[0].startswith(result_entry(life.total))
         }
@@ -244,13 +272,13 @@ class FinalHandover:
         cause = f"{others} left with another" if others else "the others may have another"
         message = (
             f"This peer's final model may not be the swarm's: it is known to be that of {holders} "
-            f"of {count} members, and {cause}. {self._advice(is_restart=is_restart)}"
+            f"of {count} members, and {cause}. {self._advice()}"
         )
         self._runtime.emit(WarningIssued(FINAL_MODEL, message))
 
-    def _advice(self, *, is_restart: bool) -> str:
+    def _advice(self) -> str:
         """Say why the members did not end with one model, as far as known here, and what to do."""
-        common = self._common_model(is_restart=is_restart)
+        common = self._common_model()
         if common is None:
             return (
                 "No model has a majority, so with clipping or a robust rule each peer keeps its "
