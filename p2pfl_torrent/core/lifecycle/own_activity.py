@@ -174,8 +174,10 @@ class OwnActivity:
                 before, now = now, runtime.now()
                 if now - before > LONG_ROUND:  # the whole process was suspended
                     self.note_work()
-                if now < new_until:
-                    self._take_vacant_place(now)
+                is_new = now < new_until
+                if is_new or not self._recent:  # the others begin to wait once the round is long
+                    self._take_vacant_place(now, is_new=is_new)
+                if is_new:
                     self._check_if_failing()
                 if self._task is Task.TRAINING and self._pace.absences.is_dismissed():
                     self._step_aside(DISMISSED, "half of the sites have named it in a file go-on")
@@ -306,7 +308,7 @@ class OwnActivity:
         )
         self._runtime.emit(WarningIssued(topic, message.rstrip()))
 
-    def _take_vacant_place(self, now: float) -> None:
+    def _take_vacant_place(self, now: float, *, is_new: bool) -> None:
         """As a newcomer, stand in for a member that is away: it may have been this site."""
         state = self._state
         absences = self._pace.absences
@@ -314,7 +316,7 @@ class OwnActivity:
             return
         is_awaited = absences.awaited(now)
         # A quick first exchange, as with overlap, can be over before the others name the member.
-        is_settled = state.joined.get(state.local) == 1 or bool(self._recent)
+        is_settled = state.joined.get(state.local) == 1 or bool(self._recent) or not is_new
         is_chosen = absences.choose_predecessor(now, is_settled=is_settled)
         self._has_taken_place |= is_chosen
         has_update = state.phase == "training" or state.registry.find(state.local, state.round)
