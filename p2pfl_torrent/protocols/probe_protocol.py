@@ -48,6 +48,7 @@ async def measure_uplink(
                 count = min(left, max(MIN_BLOCK, min(written[0] // GROWTH, MAX_BLOCK)))
                 left, written[0] = left - count, written[0] + count
                 await stream.write(LENGTH.pack(count) + bytes(count))
+                await trio.lowlevel.checkpoint()  # or one stream would take all of a short probe
             await stream.write(LENGTH.pack(0))
 
     async def probe(stream: ByteStream) -> None:

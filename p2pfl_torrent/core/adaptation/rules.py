@@ -117,7 +117,7 @@ def slowest_downlink(seen: Observations, members: Iterable[PeerId], least: float
 # --- the uplink that a member reports ------------------------------------------------------------
 
 FAST_MODEL_SECONDS = 2.0  # uplinks that send the model within this time count as equally fast
-FAST_LEAD_SECONDS = 0.25  # the same with a coarse cut, whose few leads each send several models
+FAST_LEAD_SECONDS = 0.05  # the same with a coarse cut, whose few leads each send several models
 LEAST_CHANGE = 1.25  # times the reported rate; a smaller change may be noise
 OUTLIER_SHARE = 1 / 3  # of the bytes may go to slow receivers, at less than this share of the rate
 DISTRUST_ROUNDS = 10  # after lowering a rate; a link may be fast only for its first megabytes
@@ -311,21 +311,21 @@ def affordable_depth(seen: Observations, layout: Layout, timeout: float) -> int:
         timeout: of the exchange; infinite if the user has not set one.
     """
     uplink = fmean(seen.uplinks.values() or [math.inf])
-    return max(MIN_AVERAGE_DEPTH, sendable_depth(layout, uplink / 2, timeout))
+    return max(MIN_AVERAGE_DEPTH, sendable_depth(layout, uplink, timeout))
 
 
 def sendable_depth(layout: Layout, uplink: float, timeout: float) -> int:
     """Return the most layers that an uplink sends well within a deadline; at least one.
 
-    Leads request all layers that are offered. Those that come too late still block the link in the
-    next round, and would make their owner late in that round too.
+    Leads request all layers that are offered. Even those that come too late block the link, and
+    their owner's requests for the averages wait behind them. It would be late in the next round.
 
     Args:
         timeout: as in ``affordable_depth``.
     """
     depth = layout.num_layers
     if not layout.compression.progressive_share:
-        share = SPREAD_SHARE * timeout * uplink / exact_bytes(layout)
+        share = EXACT_SHARE * timeout * uplink / exact_bytes(layout)
         while depth > 1 and layout.compression.layers.shares[depth] > share:
             depth -= 1
     return depth
