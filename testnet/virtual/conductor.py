@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from typing import cast
 
 from testnet.testnet_errors import TestnetError
-from testnet.virtual.links import Host
+from testnet.virtual.links import Agenda, Host
 from testnet.virtual.messages import (
     Channel,
     Credit,
@@ -121,7 +121,7 @@ class Conductor:
 
     def __init__(self, seed: int, on_end: Callable[[str], None]) -> None:
         self.now = 0.0
-        self.network = Network(seed)
+        self.network = Network(seed, Agenda())
         self.seats: dict[str, Seat] = {}
         self.work = WorkTotals()
         self.trace = hashlib.sha256()

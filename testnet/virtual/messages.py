@@ -18,6 +18,11 @@ LENGTH = struct.Struct("!Q")
 READ_BYTES = 1 << 16
 
 
+def is_loopback(address: str) -> bool:
+    """Return whether an IP address stands for the node that uses it."""
+    return address.startswith("127.")
+
+
 class Message(msgspec.Struct, tag=True, array_like=True, gc=False):
     """Something that happens at a virtual time."""
 

@@ -7,7 +7,16 @@ import random
 from collections.abc import Collection
 
 from testnet.virtual.links import UNANSWERED_TIMEOUT, Agenda, Flow, Host
-from testnet.virtual.messages import Accepted, Close, Connect, Data, Failed, Listen, Opened
+from testnet.virtual.messages import (
+    Accepted,
+    Close,
+    Connect,
+    Data,
+    Failed,
+    Listen,
+    Opened,
+    is_loopback,
+)
 
 SYN_PAUSES = (1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0)  # seconds between attempts, as on Linux
 
@@ -17,10 +26,13 @@ class Network:
 
     Args:
         seed: decides which packets are lost.
+        drops_silently: whether dialling across a partition times out, as behind a firewall.
+            Otherwise it fails at once, as in namespaces.
     """
 
-    def __init__(self, seed: int) -> None:
-        self.agenda = Agenda()
+    def __init__(self, seed: int, agenda: Agenda, *, drops_silently: bool = False) -> None:
+        self.agenda = agenda
+        self._drops_silently = drops_silently
         self._seed = seed
         self._chance = random.Random(f"{seed} dialling")
         self._hosts: dict[str, Host] = {}  # by address
@@ -78,15 +90,15 @@ class Network:
         if source.is_gone or request.connection not in self._dialling:
             return
         address, port = request.target
-        target = source if address.startswith("127.") else self._hosts.get(address)
-        if target is None or not source.reaches(target):  # fails at once, as in namespaces
+        target = source if is_loopback(address) else self._hosts.get(address)
+        if target is None or not (source.reaches(target) or self._drops_silently):
             self._refuse(now, source, request, errno.EHOSTUNREACH)
             return
         firewall = 0 if target is source else target.inbound
         is_lost = self._chance.random() >= (1 - source.path_loss(target)) ** 2  # or the answer is
         if attempt == len(SYN_PAUSES):
             self._refuse(now, source, request, errno.ETIMEDOUT)
-        elif is_lost or firewall == errno.ETIMEDOUT:
+        elif is_lost or firewall == errno.ETIMEDOUT or not source.reaches(target):
             self.agenda.call_at(now + SYN_PAUSES[attempt], self._dial, source, request, attempt + 1)
         elif firewall or port not in target.listening:
             self._refuse(now + 2 * target.delay, source, request, errno.ECONNREFUSED)
@@ -112,6 +124,6 @@ class Network:
         source.flows[dialling] = there
         target.flows[listening] = back
         source.post(Opened(opened, dialling))
-        target.post(
-            Accepted(accepted, listening, request.target[1], (source.address, request.port))
-        )
+        address, port = request.target
+        origin = (address if is_loopback(address) else source.address, request.port)
+        target.post(Accepted(accepted, listening, port, origin))

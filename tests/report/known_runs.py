@@ -38,13 +38,12 @@ PLANS = {
         {**SWARM, **BEST, "federate.greater_is_better": True}, goal=-1.0, samples=20
     ),
     "slow trainer": with_last(training=10.0, memory=300 * MEGABYTE),
-    # Speeds are sampled once a second, so a segment must take far less than that.
     "slow link": RunPlan(
-        (*(USUAL,) * 3, SitePlan(rate=SLOW_RATE, delay=0.4, segment=SLOW_RATE // 4)),
+        (*(USUAL,) * 3, SitePlan(rate=SLOW_RATE, delay=0.4)),
         SWARM,
         rounds=2,
     ),
-    "cut short": with_last(DEADLINE, rate=SLOW_RATE),
+    "cut short": with_last(DEADLINE, rate=0.75 * SLOW_RATE),  # no chunk of s2 arrives in time
     "late trainer": with_last(DEADLINE, training=8.0),
     "star": RunPlan((USUAL,) * 4, {**SWARM, "topology.type": "star"}, rounds=2),
     "neighbours": RunPlan(

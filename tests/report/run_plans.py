@@ -29,7 +29,6 @@ class SitePlan:
         memory: the bytes that its process uses.
         is_hidden: whether a firewall keeps others from dialling it.
         fate: what happens to it in round 2: "leaves", "is killed" or "restarts".
-        segment: the bytes that its link delivers at once.
     """
 
     rate: float = 400_000
@@ -40,7 +39,6 @@ class SitePlan:
     memory: int = 100 * MEGABYTE
     is_hidden: bool = False
     fate: str = ""
-    segment: int = 16 << 10
     keys: dict[str, Any] = field(default_factory=dict)
 
 

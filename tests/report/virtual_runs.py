@@ -74,7 +74,6 @@ class Site:
         self.id = identity_of(Path(self.name))
         self.plan = plan = run.sites[number]
         self.machine = Machine(f"198.18.{number}.1", plan.rate, plan.delay, plan.is_hidden)
-        self.machine.segment = plan.segment
         self.address = f"/ip4/{self.machine.ip}/tcp/{PORT}/p2p/{self.id}"
         self.has_ended = trio.Event()
         self.keys = {

@@ -124,5 +124,5 @@ class DeadlineSite:
                 return
         machine.rate = self._case.rate
         # Queued bytes keep the old rate.
-        drained_at = max(timeline.now, machine.uplink_free_at, machine.downlink_free_at)
+        drained_at = max(timeline.now, machine.host.up.free_at, machine.host.down.free_at)
         self.fast_since = min(self.fast_since, drained_at)

@@ -22,12 +22,11 @@ from p2pfl_torrent.peer.peer_runner import run_peer
 from tests.virtual.cases import Outcome
 from tests.virtual.learning_cases import FAST, LearningCase
 from tests.virtual.learning_task import JUDGED_ROUNDS, Scores, Task, mean_scores
-from tests.virtual.network import SEGMENT, Machine
+from tests.virtual.network import Machine
 from tests.virtual.timeline import PROCESS, Process
 from tests.virtual.world import network, timeline
 
 PORT = 4001
-PACKET = 1400  # bytes
 LONGEST_RUN = 4000.0  # seconds
 LOGGED = (RoundFinished, WarningIssued, ChoiceMade, MemberChanged)
 
@@ -45,7 +44,10 @@ class LearningSite:
         self.number = number
         self.name = f"s{number}"
         self.id = identity_of(Path(self.name))
-        self.machine = network.add(Machine(f"198.18.{number}.1", FAST, 0.02))
+        factor = swarm.case.links[number].downlink_factor
+        self.machine = network.add(
+            Machine(f"198.18.{number}.1", FAST, 0.02, downlink_factor=factor)
+        )
         self.history: list[tuple[float, object]] = []
         self.reports: list[RoundReport] = []
         self.scores: list[Scores] = []
@@ -120,9 +122,6 @@ class LearningSwarm:
     def _set_rates(self) -> None:
         for site, link in zip(self._sites, self.case.links, strict=True):
             site.machine.rate = link.rate_in(self._round) / link.downlink_factor
-            site.machine.downlink_factor = link.downlink_factor
-            # A segment keeps the rate at which it was queued, so a slow link needs small ones.
-            site.machine.segment = min(SEGMENT, max(PACKET, int(site.machine.rate / 4)))
 
     async def run(self) -> Outcome:
         """Run until all sites have left."""

@@ -102,10 +102,8 @@ class Swarm:
     def _set_firewalls(self) -> None:
         for pair in self._case.blocked:
             site, other = (self._sites[number] for number in pair.sites)
-            if pair.first <= site.round <= (pair.last or site.round):
-                site.machine.blocked.add(other.machine.ip)
-            else:
-                site.machine.blocked.discard(other.machine.ip)
+            is_blocked = pair.first <= site.round <= (pair.last or site.round)
+            network.set_blocked(site.machine, other.machine, is_blocked)
 
     def _note_phase(self) -> None:
         self._set_firewalls()

@@ -30,6 +30,7 @@ from tests.virtual.world import World
 LONGEST_TEST = 900.0  # seconds of virtual time
 SHOWN_EVENTS = 60
 IP = "198.18.0.1"
+LOOPBACK_DELAY = 25e-6  # seconds
 
 
 class TemporaryWorld(World):
@@ -66,7 +67,7 @@ class TemporaryWorld(World):
         self.begin(self._seed)
         torch.manual_seed(self.entropy.getrandbits(32))
         numpy.random.seed(self.entropy.getrandbits(32))
-        self.network.add(Machine(IP, rate=1e9, delay=0))
+        self.network.add(Machine(IP, rate=1e9, delay=LOOPBACK_DELAY))
         PROCESS.set(Process(IP))
         with trio.move_on_after(limit):
             return await function()

@@ -5,8 +5,6 @@ trio has no public way to choose the next task, so this module, and no other, us
 
 from __future__ import annotations
 
-import heapq
-import itertools
 import random
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -17,10 +15,14 @@ from typing import Any
 import trio
 from trio import _path
 from trio._core import _run
-from trio.lowlevel import Abort, Task
+from trio.lowlevel import Task
+
+from testnet.virtual.links import Agenda
+from testnet.virtual.node.trio_run import wait_in
 
 TICK = 1e-6  # seconds for each batch of tasks, so that a loop which polls the clock ends
 LONGEST_HOLD = 0.2  # seconds
+LONGEST_JUMP = 5.0  # seconds; keeps the time finite if nothing is planned
 
 
 @dataclass(eq=False)
@@ -76,12 +78,11 @@ class Timeline(trio.abc.Clock):
         self.now = 0.0
         self.held_share = 0.0
         self.rng = random.Random(0)
-        self._calls: list[tuple[float, int, Callable[..., object], tuple[Any, ...]]] = []
-        self._numbers = itertools.count()
+        self.agenda = Agenda()
 
     def call_at(self, when: float, function: Callable[..., object], *arguments: Any) -> None:
         """Call a function at a time, outside any task."""
-        heapq.heappush(self._calls, (when, next(self._numbers), function, arguments))
+        self.agenda.call_at(when, lambda _: function(*arguments))
 
     def thaw(self, process: Process) -> None:
         """Let the tasks of a frozen process run again."""
@@ -90,18 +91,13 @@ class Timeline(trio.abc.Clock):
 
     async def sleep(self, seconds: float) -> None:
         """As ``trio.sleep``, but without its cancel scope, which is most of an idle peer's work."""
-        sleepers = [trio.lowlevel.current_task()]
-
-        def abort(raise_cancel: object) -> Abort:
-            sleepers.clear()
-            return Abort.SUCCEEDED
-
         if not seconds >= 0:
             raise ValueError(f"cannot sleep for {seconds} seconds")
-        self.call_at(self.now + seconds, self.wake, sleepers)
-        await trio.lowlevel.wait_task_rescheduled(abort)
+        sleepers: list[Task] = []
+        self.call_at(self.now + seconds, self.wake_tasks, sleepers)
+        await wait_in(sleepers)
 
-    def wake(self, tasks: list[Task]) -> None:
+    def wake_tasks(self, tasks: list[Task]) -> None:
         """Remove all waiting tasks from a list, and let them run."""
         while tasks:
             self._runner.reschedule(tasks.pop())
@@ -135,7 +131,7 @@ class Timeline(trio.abc.Clock):
 
     def deadline_to_sleep_time(self, deadline: float) -> float:
         if not self._runner.entry_queue.size():
-            self._advance(min(deadline, self._calls[0][0]))
+            self._advance(min(deadline, self.agenda.next_time, self.now + LONGEST_JUMP))
         return 0.0
 
     def shuffle(self, batch: list[Task]) -> None:
@@ -157,6 +153,5 @@ class Timeline(trio.abc.Clock):
 
     def _advance(self, until: float) -> None:
         self.now = max(self.now, until)
-        while self._calls and self._calls[0][0] <= self.now:
-            _, _, function, arguments = heapq.heappop(self._calls)
-            function(*arguments)
+        while self.agenda.next_time <= self.now:
+            self.agenda.call_next()

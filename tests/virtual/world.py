@@ -1,7 +1,7 @@
 """Replaces this process's sockets, clocks, threads and randomness.
 
-``install`` does that for good. Call it before anything imports the package, which keeps references
-to some of them. ``temporary_world.py`` does it for one test.
+``install`` does that for good. Call it before anything imports a peer's modules, which keep
+references to some of them. ``temporary_world.py`` does it for one test.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ from typing import Any, NoReturn
 import psutil
 import trio
 
-from tests.virtual.network import Network, os_error
+from testnet.virtual.node.sockets import os_error, socket_calls
+from tests.virtual.network import Network
 from tests.virtual.timeline import PROCESS, Timeline
 
 EPOCH = 1_800_000_000.0  # Unix time at the start of each run
@@ -77,9 +78,8 @@ class World:
     def _replace_socket_calls(self, replace: Replace) -> None:
         from p2pfl_torrent.system import sockets
 
-        find = self.network.find
-        replace(sockets, "receive_into", lambda number, into: find(number).receive_nowait(into))
-        replace(sockets, "send", lambda number, data: find(number).send_nowait(data))
+        for name, function in socket_calls(self.network.find).items():
+            replace(sockets, name, function)
 
 
 def _adapt_libraries(replace: Replace) -> None:

@@ -29,7 +29,7 @@ from p2pfl_torrent.peer import bootstrap_node
 from p2pfl_torrent.system import sockets as system_sockets
 from testnet.virtual.node import task_order, threads, trio_run
 from testnet.virtual.node.processor import Processor
-from testnet.virtual.node.sockets import FIRST_DESCRIPTOR, Sockets, os_error
+from testnet.virtual.node.sockets import FIRST_DESCRIPTOR, Sockets, os_error, socket_calls
 
 # isort: split
 from libp2p.network.connection.swarm_connection import SwarmConn
@@ -220,21 +220,11 @@ def _adapt_trio(sockets: Sockets) -> None:
 
 
 def _adapt_socket_calls(sockets: Sockets) -> None:
-    def receive_into(descriptor: int, buffer: memoryview) -> int:
-        data = sockets.find(descriptor).take(len(buffer))
-        buffer[: len(data)] = data
-        return len(data)
-
-    def send(descriptor: int, data: memoryview) -> int:
-        return sockets.find(descriptor).send_nowait(data)
-
     def refuse_real_port(*arguments: object) -> NoReturn:
         raise os_error(errno.EADDRNOTAVAIL)
 
-    replace(system_sockets, "receive_into", receive_into)
-    replace(system_sockets, "send", send)
-    replace(system_sockets, "wake_at_bytes", lambda end, size: setattr(end, "wake_at_bytes", size))
-    replace(system_sockets, "limit_unsent", lambda end, size: setattr(end, "max_unsent", size))
+    for name, function in socket_calls(sockets.find).items():
+        replace(system_sockets, name, function)
     replace(punch_port, "bind_shared", refuse_real_port)
 
 

@@ -1,4 +1,4 @@
-"""The sockets that the peer of a virtual node gets from trio. The conductor carries their data."""
+"""The sockets that a peer gets from trio on virtual time, in a fleet's node and in the tests."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ import itertools
 import os
 import socket
 from collections import deque
-from typing import Any
+from collections.abc import Callable
+from typing import Any, Protocol
 
 import trio
 from trio.lowlevel import Task
@@ -21,12 +22,12 @@ from testnet.virtual.messages import (
     Credit,
     Data,
     Failed,
+    FromNode,
     Listen,
     Opened,
+    is_loopback,
 )
-from testnet.virtual.node.processor import Processor
-from testnet.virtual.node.scheduler import Scheduler
-from testnet.virtual.node.trio_run import TrioRun, current_run, wait_in
+from testnet.virtual.node.trio_run import wait_in
 
 FIRST_DESCRIPTOR = 1 << 24  # above the real ones
 FIRST_PORT = 32768
@@ -40,18 +41,47 @@ def os_error(number: int) -> OSError:
     return OSError(number, os.strerror(number))
 
 
+class Carrier(Protocol):
+    """Takes the messages of a node's sockets to the network.
+
+    Attributes:
+        blocked: the connections that wait for credit.
+    """
+
+    blocked: set[int]
+
+    @property
+    def now(self) -> float: ...
+
+    def send(self, message: FromNode) -> None: ...
+
+
+class Run(Protocol):
+    """A call of ``trio.run``, whose tasks wait for sockets."""
+
+    def wake_tasks(self, tasks: list[Task]) -> None: ...
+
+
 class Sockets(trio.abc.SocketFactory):
     """All sockets of a node.
 
     Args:
         process: a number that no other process of the fleet has.
+        current_run: returns the run of the calling task.
+        on_transfer: called with the bytes of each read and each write of a connection.
     """
 
     def __init__(
-        self, scheduler: Scheduler, processor: Processor, address: str, process: int
+        self,
+        carrier: Carrier,
+        address: str,
+        process: int,
+        current_run: Callable[[], Run],
+        on_transfer: Callable[[int], None] = lambda size: None,
     ) -> None:
-        self.scheduler = scheduler
-        self.processor = processor
+        self.carrier = carrier
+        self.current_run = current_run
+        self.on_transfer = on_transfer
         self.address = address
         self.by_descriptor: dict[int, BaseSocket] = {}
         self.connections: dict[int, TcpSocket] = {}
@@ -86,14 +116,34 @@ class Sockets(trio.abc.SocketFactory):
         return next(port for port in self._ports if port not in self.listeners)
 
     def deliver(self, message: Accepted | Opened | Failed | Data | Credit) -> None:
-        """Pass a message of the conductor to its socket."""
+        """Pass a message from the network to its socket."""
         if not isinstance(message, Accepted):
             if (end := self.connections.get(message.connection)) is not None:
                 end.deliver(message)
         elif (listener := self.listeners.get(message.port)) is not None:
             listener.add_connection(message)
         else:
-            self.scheduler.send(Close(self.scheduler.now, message.connection))
+            self.carrier.send(Close(self.carrier.now, message.connection))
+
+
+def socket_calls(find: Callable[[int], BaseSocket]) -> dict[str, Callable[..., object]]:
+    """Return stand-ins for the functions of ``p2pfl_torrent.system.sockets``, by name.
+
+    Args:
+        find: as ``Sockets.find``.
+    """
+
+    def receive_into(descriptor: int, buffer: memoryview) -> int:
+        data = find(descriptor).take(len(buffer))
+        buffer[: len(data)] = data
+        return len(data)
+
+    return {
+        "receive_into": receive_into,
+        "send": lambda descriptor, data: find(descriptor).send_nowait(data),
+        "wake_at_bytes": lambda end, size: setattr(end, "wake_at_bytes", size),
+        "limit_unsent": lambda end, size: setattr(end, "max_unsent", size),
+    }
 
 
 class BaseSocket(trio.socket.SocketType):
@@ -112,7 +162,7 @@ class BaseSocket(trio.socket.SocketType):
         self.wake_at_bytes = 1
         self.max_unsent = MAX_UNSENT
         self._sockets = sockets
-        self._run: TrioRun = current_run() if like is None else like._run
+        self._run: Run = sockets.current_run() if like is None else like._run
         self._descriptor = next(sockets.descriptors)
         self._received = bytearray()
         self._has_received_end = False
@@ -258,7 +308,7 @@ class TcpSocket(BaseSocket):
 
     def __init__(self, sockets: Sockets, like: BaseSocket | None = None) -> None:
         super().__init__(sockets, like)
-        self._scheduler = sockets.scheduler
+        self._carrier = sockets.carrier
         self._name = (sockets.address, 0)
         self._remote: Address | None = None
         self._connection = -1
@@ -276,8 +326,12 @@ class TcpSocket(BaseSocket):
         return self._remote
 
     async def bind(self, address: Any) -> None:
+        self.bind_nowait(address)
+
+    def bind_nowait(self, address: Address) -> None:
+        """As ``bind``, for callers that cannot wait."""
         host, port = address
-        if host not in (self._sockets.address, "0.0.0.0", "127.0.0.1"):
+        if host not in (self._sockets.address, "0.0.0.0") and not is_loopback(host):
             raise os_error(errno.EADDRNOTAVAIL)
         if port in self._sockets.listeners:
             raise os_error(errno.EADDRINUSE)
@@ -285,7 +339,7 @@ class TcpSocket(BaseSocket):
 
     def listen(self, backlog: int = 0, /) -> None:
         self._sockets.listeners[self._name[1]] = self
-        self._scheduler.send(Listen(self._scheduler.now, self._name[1], is_open=True))
+        self._carrier.send(Listen(self._carrier.now, self._name[1], is_open=True))
 
     async def accept(self) -> tuple[TcpSocket, Address]:
         await self._wait(self._readers, bool(self._backlog))
@@ -297,7 +351,7 @@ class TcpSocket(BaseSocket):
     async def connect(self, address: Any) -> None:
         port = self._name[1] or self._sockets.free_port()
         self._attach(next(self._sockets.connection_numbers), port, address)
-        self._scheduler.send(Connect(self._scheduler.now, self._connection, port, address))
+        self._carrier.send(Connect(self._carrier.now, self._connection, port, address))
         try:
             while not (self._is_open or self._error):
                 await self._wait(self._writers, is_ready=False)
@@ -320,7 +374,7 @@ class TcpSocket(BaseSocket):
             self._receive(message.data)
         elif isinstance(message, Credit):
             self._limit = message.limit
-            self._scheduler.blocked.discard(self._connection)
+            self._carrier.blocked.discard(self._connection)
             self._wake(self._writers)
         elif isinstance(message, Opened):
             self._is_open = True
@@ -330,12 +384,12 @@ class TcpSocket(BaseSocket):
 
     async def wait_writable(self) -> None:
         if self._room() <= 0:
-            self._scheduler.blocked.add(self._connection)
+            self._carrier.blocked.add(self._connection)
         await super().wait_writable()
 
     def _attach(self, connection: int, port: int, remote: Address) -> None:
         self._connection = connection
-        self._name = (self._sockets.address, port)
+        self._name = (remote[0] if is_loopback(remote[0]) else self._sockets.address, port)
         self._remote = remote
         self._sockets.connections[connection] = self
 
@@ -346,19 +400,19 @@ class TcpSocket(BaseSocket):
 
     def _transmit(self, data: bytes) -> None:
         self._sent += len(data)
-        self._sockets.processor.charge_message(len(data))
-        self._scheduler.send(Data(self._scheduler.now, self._connection, data))
+        self._sockets.on_transfer(len(data))
+        self._carrier.send(Data(self._carrier.now, self._connection, data))
 
     def _after_reading(self, size: int) -> None:
-        self._sockets.processor.charge_message(size)
+        self._sockets.on_transfer(size)
 
     def _release(self) -> None:
-        now = self._scheduler.now
+        now = self._carrier.now
         if self._sockets.connections.pop(self._connection, None) is not None:
-            self._scheduler.blocked.discard(self._connection)
-            self._scheduler.send(Close(now, self._connection))
+            self._carrier.blocked.discard(self._connection)
+            self._carrier.send(Close(now, self._connection))
         elif self._sockets.listeners.get(self._name[1]) is self:
             del self._sockets.listeners[self._name[1]]
-            self._scheduler.send(Listen(now, self._name[1], is_open=False))
+            self._carrier.send(Listen(now, self._name[1], is_open=False))
             for waiting in self._backlog:
                 waiting.close()

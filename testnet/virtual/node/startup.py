@@ -24,6 +24,7 @@ from testnet.virtual.node.processor import Processor
 from testnet.virtual.node.scheduler import Scheduler, strands
 from testnet.virtual.node.sockets import Sockets
 from testnet.virtual.node.system_calls import EPOCH, SystemCalls
+from testnet.virtual.node.trio_run import current_run
 
 
 def become_node(
@@ -32,7 +33,9 @@ def become_node(
     """Put this process on virtual time, and wait for its first turn."""
     scheduler = Scheduler(Channel(end, Turn | Resume), request.delay, calls.locks.held)
     processor = Processor(scheduler, request.cores, request.step_time, request.round_time)
-    sockets = Sockets(scheduler, processor, request.address, request.process)
+    sockets = Sockets(
+        scheduler, request.address, request.process, current_run, processor.charge_message
+    )
 
     def deliver(message: ToNode) -> None:
         if isinstance(message, SetCores):

@@ -8,7 +8,7 @@ import math
 import pytest
 
 from testnet.plans.plan import LinkShape
-from testnet.virtual.links import FIRST_WINDOW, HEADERS, PAYLOAD, Host
+from testnet.virtual.links import FIRST_WINDOW, HEADERS, PAYLOAD, Agenda, Host
 from testnet.virtual.messages import Accepted, Close, Connect, Data, Failed, Listen, Opened
 from testnet.virtual.network import Network
 
@@ -20,7 +20,7 @@ class Fleet:
     """Hosts that listen on port 1, with all that each has received."""
 
     def __init__(self, *links, seed=0):
-        self.network = Network(seed)
+        self.network = Network(seed, Agenda())
         self.posted = [[] for _ in links]
         self.hosts = [
             Host(f"n{n}", f"198.18.0.{n}", self.posted[n].append) for n in range(len(links))

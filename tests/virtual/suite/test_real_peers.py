@@ -15,18 +15,12 @@ from tests.virtual.cases import (
     with_holds,
     with_new_key,
 )
-from tests.virtual.found_cases import FOUND
 from tests.virtual.runner import open_runner
+from tests.virtual.suite.found_cases import FOUND
 
 pytestmark = pytest.mark.slow
 OVERLAP = {"federate.overlap": True}
 SECURE = {"federate.secure_sums": True}
-
-
-@pytest.fixture(scope="module")
-def run():
-    with open_runner() as run:
-        yield run
 
 
 @pytest.fixture
@@ -141,6 +135,7 @@ def test_a_stranded_loop_with_its_own_count_resumes(trainings, round, delay, set
     [
         pytest.param((20, 1), "waiting", {}, id="after publishing"),
         pytest.param((1, 2, 1), "training", OVERLAP | {PATIENCE: 600}, id="overlap"),
+        pytest.param((2, 75), "training", {}, id="the round turns out to be long"),
     ],
 )
 def test_nobody_stalls_if_a_site_returns_with_a_new_key(trainings, phase, settings, passes):

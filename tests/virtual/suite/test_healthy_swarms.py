@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from tests.virtual.healthy_cases import HealthyCase, HealthySite, draw_healthy_case
-from tests.virtual.runner import open_runner
 
 pytestmark = pytest.mark.slow
 MBIT = 125_000  # bytes per second
@@ -13,16 +14,14 @@ RING = {"topology.type": "ring"}
 MESH = {"topology.type": "mesh"}
 
 
-@pytest.fixture(scope="module")
-def problems_of():
-    with open_runner() as run:
+@pytest.fixture
+def problems_of(run):
+    def problems_of(case):
+        outcome = run(case)
+        print(case, *outcome.log, sep="\n")
+        return outcome.problems
 
-        def problems_of(case):
-            outcome = run(case)
-            print(case, *outcome.log, sep="\n")
-            return outcome.problems
-
-        yield problems_of
+    return problems_of
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -53,3 +52,13 @@ def test_a_deadline_holds_although_the_site_with_the_best_link_still_trains(prob
 @pytest.mark.first_level
 def test_ten_sites_without_a_firewall_use_no_relay(problems_of):
     assert not problems_of(draw_healthy_case(4, sizes=[10]))
+
+
+@pytest.mark.first_level
+def test_a_small_model_tells_fast_uplinks_from_usual_ones(run):
+    fast = HealthySite(1, (50 * MBIT,) * 2, delay=0.001)
+    usual = HealthySite(1, (6 * MBIT,) * 2, delay=0.001)
+    outcome = run(HealthyCase((fast,) * 2 + (usual,) * 5))
+    found = re.findall(r"s(\d) ChoiceMade.* uplink counts as ([\d.]+)", "\n".join(outcome.log))
+    rates = [float(rate) for _, rate in sorted(dict(found).items())]
+    assert min(rates[:2]) > max(rates[2:])

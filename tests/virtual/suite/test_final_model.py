@@ -8,18 +8,11 @@ import pytest
 
 from tests.virtual.cases import Case, SlowLink
 from tests.virtual.ledger import TENSORS
-from tests.virtual.runner import open_runner
 
 pytestmark = pytest.mark.slow
 
 MESH = {"federate.mode": "swarm", "topology.type": "mesh"}
 REDUCE = {"federate.mode": "reduce"}
-
-
-@pytest.fixture(scope="module")
-def run():
-    with open_runner() as run:
-        yield run
 
 
 def slow_case(settings, kilobytes, kbits):

@@ -9,18 +9,11 @@ from statistics import median
 import pytest
 
 from tests.virtual.cases import BlockedPair, Case, Fault
-from tests.virtual.runner import open_runner
 
 pytestmark = pytest.mark.slow
 
 ROUNDS = 14
 SECURE = {"federate.secure_sums": True}
-
-
-@pytest.fixture(scope="module")
-def run():
-    with open_runner() as run:
-        yield run
 
 
 def blocked_case(sites, first, **changes):

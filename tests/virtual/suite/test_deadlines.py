@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.virtual.cases import SlowLink
+from tests.virtual.cases import SlowLink, with_holds
 from tests.virtual.deadline_cases import (
     DELTA,
     LAYERS,
@@ -18,15 +18,8 @@ from tests.virtual.deadline_cases import (
     deadline_case,
     draw_deadline_case,
 )
-from tests.virtual.runner import open_runner
 
 pytestmark = pytest.mark.slow
-
-
-@pytest.fixture(scope="module")
-def run():
-    with open_runner() as run:
-        yield run
 
 
 @pytest.fixture
@@ -46,6 +39,11 @@ def passes(run):
 @pytest.mark.parametrize("seed", range(4))
 def test_a_seed_passes(seed, passes):
     passes(draw_deadline_case(seed))
+
+
+@pytest.mark.xfail(reason="late updates reach the branches of a tree in different rounds")
+def test_a_tree_has_one_model_within_three_rounds_after_an_inner_site_was_slow(passes):
+    passes(with_holds(draw_deadline_case(92029)))
 
 
 def test_a_site_that_is_lost_for_good_is_counted(run):

@@ -9,7 +9,6 @@ from __future__ import annotations
 import pytest
 
 from tests.virtual.healthy_cases import HealthyCase, HealthySite
-from tests.virtual.runner import open_runner
 
 pytestmark = [pytest.mark.slow, pytest.mark.first_level]
 PHASES = ("joining", "round 2", "leaving")
@@ -20,16 +19,10 @@ FLEETS = {
     "neighbour": (10, {"federate.mode": "neighbour", "topology.type": "ring"}),
 }
 BUDGETS = {  # bytes and writes in each phase
-    "reduce": ((148_000, 630), (84_000, 246), (57_000, 398)),
-    "mesh": ((31_500, 228), (121_000, 193), (45_500, 252)),
-    "neighbour": ((56_000, 328), (384_000, 224), (89_000, 277)),
+    "reduce": ((136_000, 619), (83_000, 233), (52_000, 395)),
+    "mesh": ((30_500, 225), (110_000, 173), (42_000, 245)),
+    "neighbour": ((56_500, 328), (388_000, 289), (53_000, 222)),
 }
-
-
-@pytest.fixture(scope="module")
-def run():
-    with open_runner() as run:
-        yield run
 
 
 @pytest.mark.parametrize("fleet", FLEETS)

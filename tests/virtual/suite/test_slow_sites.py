@@ -9,23 +9,20 @@ import pytest
 
 from tests.virtual.learning import MEAN_OTHERS_LOSS, MOST_RARE_LOSS, others_loss, rare_loss
 from tests.virtual.learning_cases import KBIT, ROUTES, LearningCase, Link, draw_learning_case
-from tests.virtual.runner import open_runner
 
 pytestmark = pytest.mark.slow
 FAST = Link()
 
 
-@pytest.fixture(scope="module")
-def run():
-    with open_runner() as run:
+@pytest.fixture
+def run(run):
+    def run_without_problems(case):
+        outcome = run(case)
+        print(*outcome.log, sep="\n")
+        assert not outcome.problems
+        return outcome
 
-        def run_without_problems(case):
-            outcome = run(case)
-            print(*outcome.log, sep="\n")
-            assert not outcome.problems
-            return outcome
-
-        yield run_without_problems
+    return run_without_problems
 
 
 def case_with(*last, route="ring", sites=4, deadline=10, **fields):
@@ -67,9 +64,10 @@ def test_one_slow_round_does_not_leave_a_device_out_of_the_mode_reduce(run):
     assert "s3" in depths(outcome, 5).keys() & depths(outcome, 6).keys()
 
 
-def test_an_owner_offers_no_more_layers_than_its_uplink_sends_in_time(run):
+@pytest.mark.parametrize("seed", range(2))
+def test_an_owner_offers_no_more_layers_than_its_uplink_sends_in_time(seed, run):
     link = Link(128 * KBIT, downlink_factor=4)
-    outcome = run(case_with(link, route="reduce", deadline=30, width=490, rounds=4))
+    outcome = run(case_with(link, route="reduce", deadline=30, width=490, rounds=4, seed=seed))
     assert all(depths(outcome, round).keys() == {"s0", "s1", "s2", "s3"} for round in (1, 2, 3))
 
 
