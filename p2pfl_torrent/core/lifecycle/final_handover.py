@@ -47,6 +47,7 @@ class FinalHandover:
         self._is_awaited = False  # whether a peer is joining, and so will need the weights
         self._progress: object = None  # what `_has_progressed` saw last
         self._overdue: set[PeerId] = set()  # members whose last answer did not arrive in time
+        self._slow: set[PeerId] = set()  # members that have been overdue at any time
         self._requests_at_report = math.inf  # earlier requests to go on were meant for a round
 
     async def run(self, *, is_restart: bool) -> TakenState | None:
@@ -179,6 +180,7 @@ class FinalHandover:
         claims = await self._runtime.ask_claims([*different, *sorted(joining)], patience)
         is_slow = self._runtime.now() >= overdue_at  # a member without a claim answers at once
         self._overdue = set(different) - claims.keys() if is_slow else set()
+        self._slow |= self._overdue
         self._is_awaited = not joining.isdisjoint(claims)
         for peer, (round, base_hash) in claims.items():
             if round == self._life.round:
@@ -308,6 +310,8 @@ class FinalHandover:
         """Whether bytes may be on their way to or from a member, although no progress is visible.
 
         Bytes count as sent when the system accepts them, and a slow link delivers them much later.
-        A member that is frozen or cut off does not count for long, since its connection ends.
+        A member that is frozen or cut off does not count for long, since it is declared dead.
         """
-        return not self.overdue().union(self._runtime.downloaders()).isdisjoint(others)
+        reached = self._slow & {*self._runtime.neighbours(), *self._final}
+        lacking = {peer for peer in reached if self._final.get(peer) != self._life.base_hash}
+        return not lacking.union(self._runtime.downloaders()).isdisjoint(others)
