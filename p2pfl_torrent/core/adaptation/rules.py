@@ -119,6 +119,7 @@ def slowest_downlink(seen: Observations, members: Iterable[PeerId], least: float
 FAST_MODEL_SECONDS = 2.0  # uplinks that send the model within this time count as equally fast
 FAST_LEAD_SECONDS = 0.05  # the same with a coarse cut, whose few leads each send several models
 LEAST_CHANGE = 1.25  # times the reported rate; a smaller change may be noise
+MOST_RISE = 2.0  # in a round, times the reported or the median rate; only with a coarse cut
 OUTLIER_SHARE = 1 / 3  # of the bytes may go to slow receivers, at less than this share of the rate
 DISTRUST_ROUNDS = 10  # after lowering a rate; a link may be fast only for its first megabytes
 LEAST_TIMED_BYTES = 48 << 10  # fewer arrive in a few packets each, which show no rate
@@ -169,6 +170,9 @@ def choose_uplink(
     if not seen.uplink:
         return None
     rate = min(seen.uplink, fastest_uplink(layout))
+    if layout.is_coarse:  # a few pieces may arrive at once, and their sender would lead all chunks
+        usual = median(seen.uplinks.values() or [reported])
+        rate = min(rate, int(MOST_RISE * max(reported, usual)))
     timed = sum(burst.size for each in seen.bursts.values() for burst in each)
     seconds = timed / seen.uplink
     is_credible = timed >= LEAST_TIMED_BYTES or seen.exchange_seconds <= LATENCY

@@ -1,5 +1,7 @@
 """What a peer concludes about its uplink from the timings of its receivers."""
 
+from dataclasses import replace
+
 import pytest
 
 from p2pfl_torrent.core.adaptation.observations import Burst, Observations
@@ -50,3 +52,11 @@ def test_which_observations_change_the_reported_rate(observed, expected):
     choice = choose_uplink(seen(TOGETHER, **observed), LAYOUT, reported=1000, round=5)
 
     assert (choice and choice.value) == expected
+
+
+@pytest.mark.parametrize(("others", "expected"), [(500, 2000), (4000, 8000), (8000, 9000)])
+def test_one_estimate_does_not_give_a_member_all_of_few_chunks(others, expected):
+    observed = seen(TOGETHER, uplink=9000, uplinks={"own": 1000, "b": others, "c": others})
+    choice = choose_uplink(observed, replace(LAYOUT, is_coarse=True), reported=1000, round=5)
+
+    assert choice.value == expected
