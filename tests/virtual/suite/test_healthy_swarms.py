@@ -29,6 +29,11 @@ def test_a_seed_passes(seed, problems_of):
     assert not problems_of(draw_healthy_case(seed))
 
 
+@pytest.mark.xfail(reason="without a common model, no quorum can confirm a neighbour's weights")
+def test_a_late_site_with_its_own_model_is_not_advised_to_compare_models(problems_of):
+    assert not problems_of(draw_healthy_case(92044))
+
+
 @pytest.mark.first_level
 @pytest.mark.parametrize("mode", ["reduce", "swarm", "neighbour", "fragment"])
 def test_the_checks_notice_an_idle_wait(mode, problems_of):
