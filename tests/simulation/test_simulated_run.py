@@ -321,6 +321,36 @@ def test_finished_peers_that_start_again_take_the_model_that_most_had() -> None:
     assert after == {mode(before)}
 
 
+@pytest.mark.parametrize("slow", ["p000", "p001"])
+def test_of_two_final_models_the_one_with_more_updates_wins(slow) -> None:
+    before, after = models_around_tie(slow)
+    assert after == set(before.values()) - {before[slow]}
+
+
+@pytest.mark.parametrize("slow", ["p000", "p001"])
+def test_beside_an_older_peer_the_final_model_with_the_lowest_hash_wins(slow, monkeypatch) -> None:
+    monkeypatch.setattr("p2pfl_torrent.simulation.simulated_network.REVISION", 7)
+    before, after = models_around_tie(slow)
+    assert after == {min(before.values())}
+
+
+def models_around_tie(slow: PeerId):
+    """Return the models of two peers when one has missed the other's update, and at the end."""
+    changes = {"bittorrent.linger": 120}  # the fast peer must outlast the slow peer's round
+    simulated = SimulatedRun(Case("calm", peers=2, rounds=1, seed=0, changes=changes))
+    network = simulated.network
+    simulated.checker.open_faults += 1  # the link is too slow for a complete round
+    simulated.links.links[slow] = Link(up=1e5, down=10.0)  # not even one chunk arrives in time
+    network.run_until(lambda: len(network.nodes) == 2)
+    lives = {peer: network.process(peer).life for peer in network.nodes}
+    network.run_until(lambda: all(life.round > 1 for life in lives.values()))
+    before = {peer: life.base_hash for peer, life in lives.items()}
+    assert len(set(before.values())) == 2
+    simulated.links.links[slow] = Link(up=1e5, down=1e5)
+    network.run(600.0)
+    return before, {life.base_hash for life in lives.values()}
+
+
 def models_around_restart(seed: int):
     """Return the models of the peers that had to start again, if any, and all final models."""
     simulated = SimulatedRun(Case("farewell", peers=6, rounds=6, seed=seed))
