@@ -128,6 +128,10 @@ class DeadlineSwarm:
             trained = [
                 each.trained_round for each in owner.exchanges if each.trained_round <= round
             ]
+            if not trained:  # a site with a slow link may join after this round
+                if entry.chunks:
+                    yield f"{owner.name} has not trained yet, but its chunks are reported"
+                continue
             counted = self._chunks_with(site, call, owner.number, trained[-1])
             reported = entry.chunks if entry.merged else 0
             # An older training may also have come with the weights that the merge began from.
