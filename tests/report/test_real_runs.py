@@ -88,6 +88,7 @@ def row_labels(axes):
     return [label.get_text() for label in axes.get_yticklabels()]
 
 
+@pytest.mark.first_level
 def test_every_plot_of_a_page_has_a_test_here(page_of):
     assert list(page_of("calm").plots) == [
         "learning", "loss", "score-1", "shared-1", "completeness", "round-time", "course",

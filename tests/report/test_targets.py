@@ -105,6 +105,7 @@ def test_a_wrong_target_is_refused(text, sentence, scored_run):
         parse_target(text, replace(comparison, scores=[*comparison.scores, "reward"]))
 
 
+@pytest.mark.first_level
 @pytest.mark.thorough
 def test_the_command_writes_targets_and_extremes_also_for_one_run(scored_run, tmp_path, capsys):
     run = scored_run(1, "none", [(0.1, 0.1), (0.6, 0.8), (0.9, math.nan)], mode="neighbour")

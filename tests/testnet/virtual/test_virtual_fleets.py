@@ -147,6 +147,7 @@ def test_a_seed_repeats_all_events_despite_faults(capsys):
     assert "All times are simulated, with step_time 100 ms" in capsys.readouterr().out
 
 
+@pytest.mark.first_level
 def test_devices_behind_firewalls_use_the_relay_from_the_start():
     Path("mine.py").write_text(TRAINS)
     changes = ["--set=devices.slow=2", "--set=profiles.slow.site=symmetric"]

@@ -36,7 +36,9 @@ def warned_of_paths(outcome):
     return {line.split()[1] for line in outcome.log if " path to " in line}
 
 
-@pytest.mark.parametrize(("sites", "first"), [(3, 3), (5, 0)])
+@pytest.mark.parametrize(
+    ("sites", "first"), [pytest.param(3, 3, marks=pytest.mark.first_level), (5, 0)]
+)
 def test_both_ends_name_the_path_and_a_restart_of_the_relay_rescues_the_run(sites, first, run):
     restart = Fault("interrupt", 0, max(1, first), "waiting", 65, 2)
     outcome = run(blocked_case(sites, first, faults=(restart,), later_relays=(0,)))
@@ -53,7 +55,8 @@ def test_both_ends_name_the_path_and_a_restart_of_the_relay_rescues_the_run(site
 
 
 @pytest.mark.parametrize(
-    ("sites", "first", "settings"), [(3, 3, {}), (3, 0, SECURE), (5, 3, SECURE)]
+    ("sites", "first", "settings"),
+    [pytest.param(3, 3, {}, marks=pytest.mark.first_level), (3, 0, SECURE), (5, 3, SECURE)],
 )
 def test_with_a_relay_rounds_take_at_most_twice_as_long(sites, first, settings, run):
     usual = run(Case((1,) * sites, 6, settings=settings))
@@ -81,6 +84,7 @@ def test_a_site_that_is_away_has_no_blocked_path(kind, run):
     assert (outcome.problems, warned_of_paths(outcome)) == ([], set())
 
 
+@pytest.mark.first_level
 def test_hidden_sites_have_no_blocked_path(run):
     outcome = run(Case((20, 20, 20), 3, hidden=(1, 2)))
     assert (outcome.problems, warned_of_paths(outcome)) == ([], set())

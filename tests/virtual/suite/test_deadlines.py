@@ -46,10 +46,12 @@ def test_a_tree_has_one_model_within_three_rounds_after_an_inner_site_was_slow(p
     passes(with_holds(draw_deadline_case(92029)))
 
 
+@pytest.mark.first_level
 def test_sites_wait_for_a_slow_site_that_has_answered_and_is_no_neighbour(passes):
     passes(with_holds(draw_deadline_case(92079)))
 
 
+@pytest.mark.first_level
 def test_a_site_that_is_lost_for_good_is_counted(run):
     outcome = run(deadline_case(3, (SlowLink(2, 100, 1, None),), {}))
     assert not outcome.problems

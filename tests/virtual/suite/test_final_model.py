@@ -35,6 +35,7 @@ def last_event_at(outcome, site):
     return max(float(line.split()[0]) for line in outcome.log if line.split()[1] == site)
 
 
+@pytest.mark.first_level
 @pytest.mark.parametrize(
     ("settings", "kilobytes", "kbits"),
     [(MESH, 150, 64), (REDUCE, 150, 32), (MESH, 600, 64)],
@@ -51,6 +52,7 @@ def test_a_slow_site_leaves_with_the_common_model(settings, kilobytes, kbits, ru
     assert not any(" path to " in line for line in outcome.log)
 
 
+@pytest.mark.first_level
 def test_a_link_that_carries_nothing_is_named_and_does_not_keep_the_others(run):
     outcome = run(slow_case(MESH, 150, 0.1))
     [ended_at] = (float(line.split()[0]) for line in outcome.log if "s0 ROUND 3" in line)

@@ -51,6 +51,7 @@ def test_a_case_that_has_failed_passes(name, run):
 WAITS_IN_SILENCE = pytest.mark.xfail(reason="after a restart, a site waits without printing why")
 
 
+@pytest.mark.first_level
 @pytest.mark.parametrize("seed", [82090, 91029, pytest.param(82101, marks=WAITS_IN_SILENCE)])
 def test_a_wait_after_a_restart_is_explained(seed, run):
     assert not run(with_holds(draw_case(seed))).problems
@@ -161,6 +162,7 @@ def test_hidden_sites_meet_at_their_relay_soon_after_an_outage(outages, passes):
     assert passes(replace(calm, faults=faults)).seconds < passes(calm).seconds + 20
 
 
+@pytest.mark.first_level
 def test_a_site_without_weights_gets_them_from_the_only_other_site(passes):
     outcome = passes(Case((2, 6), faults=(Fault("lost weights", 0, 2, "training", 1, 10),)))
     assert outcome.seconds < 40

@@ -37,6 +37,7 @@ def depths(outcome, round):
     return {site: int(share) for site, share in re.findall(r"(s\d):complete:\S+:(\d+)%", line)}
 
 
+@pytest.mark.first_level
 def test_a_ring_learns_the_digits_of_a_site_whose_link_is_cut_in_some_rounds(run):
     outcome = run(case_with(Link(64 * KBIT, (3, 7, 8), 16 * KBIT), rounds=18))
     assert outcome.figures["rounds with one model"] == 18
@@ -45,6 +46,7 @@ def test_a_ring_learns_the_digits_of_a_site_whose_link_is_cut_in_some_rounds(run
     assert others_loss(outcome.figures) <= MEAN_OTHERS_LOSS
 
 
+@pytest.mark.first_level
 def test_a_site_counts_only_those_of_its_own_chunks_that_the_others_count(run):
     link = Link(512 * KBIT, (2,), 128 * KBIT, downlink_factor=8)
     case = case_with(link, route="full", width=200, rounds=3)
@@ -57,6 +59,7 @@ def test_a_site_counts_only_those_of_its_own_chunks_that_the_others_count(run):
     assert [model for _, model in models].count(dict(models)["s3"]) >= 3
 
 
+@pytest.mark.first_level
 def test_one_slow_round_does_not_leave_a_device_out_of_the_mode_reduce(run):
     link = Link(512 * KBIT, (2,), 32 * KBIT, downlink_factor=4)
     outcome = run(case_with(link, route="reduce", deadline=20, width=512, rounds=7))
@@ -64,7 +67,7 @@ def test_one_slow_round_does_not_leave_a_device_out_of_the_mode_reduce(run):
     assert "s3" in depths(outcome, 5).keys() & depths(outcome, 6).keys()
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", [pytest.param(0, marks=pytest.mark.first_level), 1])
 def test_an_owner_offers_no_more_layers_than_its_uplink_sends_in_time(seed, run):
     link = Link(128 * KBIT, downlink_factor=4)
     outcome = run(case_with(link, route="reduce", deadline=30, width=490, rounds=4, seed=seed))
@@ -76,17 +79,20 @@ def test_fast_sites_send_four_percent_beside_a_slow_one(run):
     assert all(4 <= depths(outcome, 5)[f"s{site}"] < 100 for site in range(4))
 
 
+@pytest.mark.first_level
 def test_a_small_model_adapts_to_a_slow_uplink(run):
     case = case_with(Link(1000 * KBIT), route="reduce", sites=3, deadline=None, width=310, rounds=5)
     assert run(case).figures["exchange seconds"] < 2
 
 
+@pytest.mark.first_level
 @pytest.mark.parametrize("route", ["ring", "reduce"])
 def test_fast_links_get_exact_averages_although_a_member_claims_a_hopeless_downlink(route, run):
     outcome = run(case_with(route=route, false_downlink=1, rounds=5))
     assert set(depths(outcome, 4).values()) == {100}
 
 
+@pytest.mark.first_level
 def test_sites_on_equally_slow_links_keep_their_deadline(run):
     outcome = run(case_with(*[Link(64 * KBIT)] * 4, route="full", rounds=4))
     seconds = re.findall(r"ROUND [23]: \w+ after ([\d.]+) s", "\n".join(outcome.log))
@@ -94,17 +100,20 @@ def test_sites_on_equally_slow_links_keep_their_deadline(run):
     assert max(map(float, seconds)) < 10 + 3
 
 
+@pytest.mark.first_level
 def test_a_slow_site_merges_what_its_neighbour_has_merged_and_not_all_that_it_holds(run):
     case = replace(draw_learning_case(101), rounds=13)
     assert run(case).figures["rounds with one model"] == 13
 
 
+@pytest.mark.first_level
 def test_a_site_that_has_missed_a_rounds_averages_does_not_download_the_whole_model(run):
     link = Link(512 * KBIT, (2,), 8 * KBIT)
     outcome = run(case_with(link, route="reduce", width=512, rounds=7))
     assert "s3" in depths(outcome, 6)
 
 
+@pytest.mark.first_level
 def test_two_slow_sites_count_only_those_of_their_own_chunks_that_the_other_has_got(run):
     link = Link(256 * KBIT, (3,), 16 * KBIT)
     outcome = run(case_with(link, link, route="full", sites=2, width=400, rounds=4))
