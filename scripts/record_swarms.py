@@ -97,6 +97,9 @@ CUT_MESH: Sections = {
 LARGE: Sections = {"swarm": {"name": "large"}, "chunk": {"block_size": 65_536}}
 """A swarm of this name has a model of 150 kB, whose cut depends on the mode and the members."""
 
+COARSE: Sections = merged(LAYERS, LARGE, {"federate": {"client_num": 10}})
+"""In the mode ``reduce``, only a swarm of seven or more members gets the coarse cut."""
+
 SWARMS: Mapping[str, Sections] = {
     "plain": {"federate": {"client_num": 3}},
     "invited": {"security": {"admission": "invitation"}},
@@ -136,6 +139,7 @@ SWARMS: Mapping[str, Sections] = {
     "killed-mesh-layers": MESH,
     "large-reduce": merged(LAYERS, LARGE),
     "killed-large-reduce": merged(LAYERS, LARGE),
+    "killed-coarse-reduce": COARSE,
     "large-mesh": merged(MESH, LARGE),
     "killed-large-mesh": merged(MESH, LARGE),
     "corrected": CORRECTED,
