@@ -39,7 +39,7 @@ from p2pfl_torrent.config.yaml_file import read_yaml
 from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import ConfigError, quoted
 from p2pfl_torrent.core.extras import install_command
-from p2pfl_torrent.core.genesis import COARSE_CUT, EVEN_CUT, RoundTerms, Terms
+from p2pfl_torrent.core.genesis import COARSE_CUTS, EVEN_CUT, LATEST_CUT, RoundTerms, Terms
 from p2pfl_torrent.core.membership.credentials import AdmissionTerms, merkle_root
 from p2pfl_torrent.core.membership.overlay_topology import (
     first_disconnected_round,
@@ -173,7 +173,7 @@ class PeerConfig(Sections):
         *,
         has_limit: bool = True,
         is_even: bool = True,
-        may_be_coarse: bool = True,
+        coarse_cut: int = LATEST_CUT,
     ) -> Layout:
         """Split a model into chunks as the section ``chunk`` says; a tiny model gets fewer chunks.
 
@@ -181,18 +181,20 @@ class PeerConfig(Sections):
             architecture: the model's layers; without it, all chunks get about the same size.
             has_limit: False for a swarm that was started before uniform chunks had a largest size.
             is_even: False for a swarm in the mode ``reduce`` whose terms lack ``EVEN_CUT``.
-            may_be_coarse: False for a swarm whose terms lack ``COARSE_CUT``.
+            coarse_cut: the version in an existing swarm's terms; 0 if they have none.
         """
         spec = update_spec(self, spec)
         most = spec.nbytes // MIN_CHUNK_BYTES
         cut = self._cut(spec, architecture, most, has_limit, is_even)
-        if may_be_coarse and (fewer := self._most_layered_chunks(spec)) < len(cut.chunks):
+        if coarse_cut and (fewer := self._most_layered_chunks(spec, coarse_cut)) < len(cut.chunks):
             coarse = self._cut(spec, architecture, min(most, fewer), has_limit, is_even)
             if len(coarse.chunks) < len(cut.chunks):
-                cut = replace(coarse, is_coarse=True)
+                # The earliest version with this result lets the most releases join.
+                same = (v for v in COARSE_CUTS if self._most_layered_chunks(spec, v) == fewer)
+                cut = replace(coarse, coarse_cut=min(same))
         return self.with_stages(cut)
 
-    def _most_layered_chunks(self, spec: ModelSpec) -> int:
+    def _most_layered_chunks(self, spec: ModelSpec, coarse_cut: int) -> int:
         """Return how many chunks the bytes that are sent of a model are worth.
 
         There is no such limit where chunks also divide the model among delegates or fetchers.
@@ -203,7 +205,7 @@ class PeerConfig(Sections):
         if is_divided or is_chosen or not self._compression().is_layered:
             return MAX_CHUNKS
         share = max(self.chunk.progressive_share, CODECS[self.chunk.compression].usual_share())
-        least = least_chunks(self.federate.client_num) if route.has_committees else 1
+        least = least_chunks(self.federate.client_num, coarse_cut) if route.has_committees else 1
         return max(least, math.ceil(share * spec.nbytes / MIN_SENT_BYTES))
 
     def _cut(
@@ -325,7 +327,7 @@ class PeerConfig(Sections):
             ),
             compression=layout.compression.name
             + CODECS[layout.compression.codec].genesis_suffix
-            + (COARSE_CUT if layout.is_coarse else ""),
+            + COARSE_CUTS.get(layout.coarse_cut, ""),
             fragment_share=1.0
             if MODES[federate.mode].fetches_whole_updates
             else federate.fragment_share,

@@ -11,7 +11,14 @@ from msgspec.structs import replace
 from p2pfl_torrent.config.open_keys import TIMING_KEYS
 from p2pfl_torrent.core.decoding import MALFORMED, prepared
 from p2pfl_torrent.core.errors import shorten
-from p2pfl_torrent.core.genesis import COARSE_CUT, EVEN_CUT, RoundTerms, Terms, differences
+from p2pfl_torrent.core.genesis import (
+    EVEN_CUT,
+    RoundTerms,
+    Terms,
+    coarse_cut_of,
+    compression_without_cut,
+    differences,
+)
 from p2pfl_torrent.core.meanings import adopt_meanings, is_meaning
 from p2pfl_torrent.core.membership.registered_topologies import is_registered
 from p2pfl_torrent.core.model.codecs import CODECS
@@ -142,7 +149,7 @@ def explain_differences(ours: Terms, theirs: Terms) -> str:
     found += _frozen_differences(dict(ours.compared), dict(theirs.compared))
     if ours.model != theirs.model:
         found.append(_model_difference(ours.model, theirs.model))
-    elif ours.compression.endswith(COARSE_CUT) != theirs.compression.endswith(COARSE_CUT):
+    elif coarse_cut_of(ours) != coarse_cut_of(theirs):
         found = found or [OTHER_CUT]
     elif ours.layout != theirs.layout and ours.architecture == theirs.architecture:
         found.append(_layout_difference(ours.architecture))
@@ -295,8 +302,8 @@ def compare_versions(ours: Terms, theirs: Terms) -> int:
     Versions differ in terms that no key sets: the details of a codec's label, and the cut.
     """
     # The model and ``chunk.num_chunks`` decide whether a cut is coarse.
-    here = ours.compression.removesuffix(COARSE_CUT)
-    there = theirs.compression.removesuffix(COARSE_CUT)
+    here = compression_without_cut(ours)
+    there = compression_without_cut(theirs)
     if here != there and _as_configured(here) == _as_configured(there):
         return 1 if (len(here), here) > (len(there), there) else -1
     if ours.mode != theirs.mode or ours.topology.type != theirs.topology.type:

@@ -40,7 +40,9 @@ _T = TypeVar("_T")
 _S = TypeVar("_S", bound=msgspec.Struct)
 
 EVEN_CUT = "even (version 2 of the mode reduce)"  # versions without it show this to their users
-COARSE_CUT = "+cut 3"  # ends a codec's label, so that versions without it advise an upgrade
+COARSE_CUTS = {3: "+cut 3", 4: "+cut 4"}
+"""By version. Each ends a codec's label, so that releases without it advise an upgrade."""
+LATEST_CUT = max(COARSE_CUTS)
 
 
 Count = Annotated[int, msgspec.Meta(ge=1, le=1 << 31)]
@@ -155,7 +157,7 @@ class Terms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
         layout: digest of the chunk layout.
         compression: ``Compression.name`` of the chunk files; ``none`` is not encoded.
             ``Codec.genesis_suffix`` keeps out versions that cannot read today's files, and
-            ``COARSE_CUT`` stands for ``Layout.is_coarse``.
+            one of ``COARSE_CUTS`` stands for ``Layout.coarse_cut``.
         aggregation: the aggregator's settings; the defaults are not encoded.
         architecture: the structure along which the model is divided into chunks; ``auto`` is not
             encoded. ``EVEN_CUT`` stands for ``Layout.is_even``.
@@ -291,6 +293,17 @@ class Genesis(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defa
 @functools.lru_cache(maxsize=16)  # every request between members needs the swarm id
 def _encode_genesis(genesis: Genesis) -> bytes:
     return _canonical(genesis)
+
+
+def coarse_cut_of(terms: Terms) -> int:
+    """Return the version of a swarm's coarse cut; 0 if it has none that this release knows."""
+    endings = COARSE_CUTS.items()
+    return next((version for version, ending in endings if terms.compression.endswith(ending)), 0)
+
+
+def compression_without_cut(terms: Terms) -> str:
+    """Return ``Terms.compression`` without the ending that names a coarse cut."""
+    return terms.compression.removesuffix(COARSE_CUTS.get(coarse_cut_of(terms), ""))
 
 
 def encode_terms(terms: Terms) -> bytes:

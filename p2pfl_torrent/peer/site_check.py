@@ -11,7 +11,7 @@ from p2pfl_torrent.config import PeerConfig, SiteNames
 from p2pfl_torrent.config.auto_mode import adopt_choice
 from p2pfl_torrent.config.term_differences import compare_versions, explain_stored_differences
 from p2pfl_torrent.core.errors import RemoteProtocolError
-from p2pfl_torrent.core.genesis import COARSE_CUT, Terms, decode_terms, encode_terms
+from p2pfl_torrent.core.genesis import Terms, compression_without_cut, decode_terms, encode_terms
 from p2pfl_torrent.core.membership.member_messages import Join, MemberResponse, Mismatch, Refused
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from p2pfl_torrent.core.peers import PeerId
@@ -124,7 +124,7 @@ def _terms(config: PeerConfig) -> Terms:
 def _with_model_of(config: PeerConfig, theirs: Terms) -> Terms:
     """Return the terms of a configuration, with a swarm's values where the model decides."""
     ours = _terms(adopt_choice(config, theirs))
-    has_same_codec = ours.compression == theirs.compression.removesuffix(COARSE_CUT)
+    has_same_codec = ours.compression == compression_without_cut(theirs)
     is_adopted = has_same_codec or compare_versions(ours, theirs) > 0
     return replace(
         ours,

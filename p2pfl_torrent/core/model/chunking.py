@@ -110,7 +110,8 @@ class Layout:
         has_wide_means: whether means of half-precision parameters are float32, because a server
             optimizer takes its step from them, or the state keeps what rounding loses.
         is_even: whether the chunks are those of ``cut_evenly``.
-        is_coarse: whether it has fewer chunks than it would have without layers.
+        coarse_cut: the version of the rule by which it has fewer chunks than it would have without
+            layers; 0 if it has as many.
         num_layers: how many layers of each chunk an update can have as files of their own, beside
             the exact file; 0 if a chunk is always one file.
     """
@@ -123,7 +124,12 @@ class Layout:
     has_wide_means: bool = False
     is_even: bool = False
     num_layers: int = 0
-    is_coarse: bool = False
+    coarse_cut: int = 0
+
+    @property
+    def is_coarse(self) -> bool:
+        """Whether it has fewer chunks than it would have without layers."""
+        return self.coarse_cut > 0
 
     @property
     def num_files(self) -> int:

@@ -9,7 +9,7 @@ import msgspec
 
 from p2pfl_torrent.config import PeerConfig, tensor_order_in_swarm
 from p2pfl_torrent.config.auto_mode import adopt_choice
-from p2pfl_torrent.core.genesis import COARSE_CUT, EVEN_CUT, Terms
+from p2pfl_torrent.core.genesis import EVEN_CUT, LATEST_CUT, Terms, coarse_cut_of
 from p2pfl_torrent.core.meanings import adopt_meanings
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunking import Layout
@@ -64,20 +64,20 @@ def make_setup(
     use_old_rules: bool = False,
     has_limit: bool = True,
     is_even: bool = True,
-    may_be_coarse: bool = True,
+    coarse_cut: int = LATEST_CUT,
 ) -> SwarmSetup:
     """Derive the swarm's terms from this peer's configuration and model.
 
     Args:
         weights: of the model; arrays with other names are ignored.
         use_old_rules: use the rules of such an old swarm; see `SwarmSetup`.
-        has_limit, is_even, may_be_coarse: as in ``PeerConfig.plan_layout``.
+        has_limit, is_even, coarse_cut: as in ``PeerConfig.plan_layout``.
 
     Raises:
         ConfigError: the configuration does not fit the model.
     """
     terms, layout = _terms(
-        config, model, architecture, use_old_rules, has_limit, is_even, may_be_coarse
+        config, model, architecture, use_old_rules, has_limit, is_even, coarse_cut
     )
     aggregator = make_aggregator(config.federate.aggregator)
     spec = state_spec(layout, aggregator.optimizer)
@@ -105,9 +105,11 @@ def adapt_setup(config: PeerConfig, ours: SwarmSetup, theirs: Terms) -> SwarmSet
     if architecture is not None:
         architecture = reorder_architecture(architecture, order)
     is_even = theirs.architecture == EVEN_CUT
-    is_coarse = theirs.compression.endswith(COARSE_CUT)
+    coarse_cut = coarse_cut_of(theirs)
     for use_old_rules, has_limit in product((False, True), (True, False)):
-        terms, _ = _terms(config, model, architecture, use_old_rules, has_limit, is_even, is_coarse)
+        terms, _ = _terms(
+            config, model, architecture, use_old_rules, has_limit, is_even, coarse_cut
+        )
         suffix = CODECS[config.chunk.compression].genesis_suffix
         if theirs.compression + suffix == terms.compression:
             terms = msgspec.structs.replace(terms, compression=theirs.compression)
@@ -121,7 +123,7 @@ def adapt_setup(config: PeerConfig, ours: SwarmSetup, theirs: Terms) -> SwarmSet
                 use_old_rules=use_old_rules,
                 has_limit=has_limit,
                 is_even=is_even,
-                may_be_coarse=is_coarse,
+                coarse_cut=coarse_cut,
             )
             return replace(found, terms=theirs)
     return None
@@ -132,17 +134,17 @@ def terms_as_adopted(config: PeerConfig, setup: SwarmSetup, theirs: Terms) -> Te
     if (setup.terms.aggregator, setup.terms.clip_norm) != (theirs.aggregator, theirs.clip_norm):
         return setup.terms
     adopted = adopt_choice(config, theirs)
-    is_coarse = theirs.compression.endswith(COARSE_CUT)
-    if adopted == config and is_coarse == setup.layout.is_coarse:
+    coarse_cut = coarse_cut_of(theirs)
+    if adopted == config and coarse_cut == setup.layout.coarse_cut:
         return setup.terms
-    return _terms(adopted, setup.model, setup.architecture, False, True, True, is_coarse)[0]
+    return _terms(adopted, setup.model, setup.architecture, False, True, True, coarse_cut)[0]
 
 
 def terms_with_earlier_cut(config: PeerConfig, setup: SwarmSetup) -> Terms:
     """Return the terms that a swarm has if it was started without ``EVEN_CUT``."""
     if not setup.layout.is_even:
         return setup.terms
-    return _terms(config, setup.model, setup.architecture, False, True, False, False)[0]
+    return _terms(config, setup.model, setup.architecture, False, True, False, 0)[0]
 
 
 def _terms(
@@ -152,12 +154,12 @@ def _terms(
     use_old_rules: bool,
     has_limit: bool,
     is_even: bool,
-    may_be_coarse: bool,
+    coarse_cut: int,
 ) -> tuple[Terms, Layout]:
     if use_old_rules:
         model = msgspec.structs.replace(model, buffers=frozenset())
     layout = config.plan_layout(
-        model, architecture, has_limit=has_limit, is_even=is_even, may_be_coarse=may_be_coarse
+        model, architecture, has_limit=has_limit, is_even=is_even, coarse_cut=coarse_cut
     )
     if use_old_rules:
         layout = replace(layout, compression=replace(layout.compression, one_scale=True))

@@ -57,6 +57,6 @@ def test_which_observations_change_the_reported_rate(observed, expected):
 @pytest.mark.parametrize(("others", "expected"), [(500, 2000), (4000, 8000), (8000, 9000)])
 def test_one_estimate_does_not_give_a_member_all_of_few_chunks(others, expected):
     observed = seen(TOGETHER, uplink=9000, uplinks={"own": 1000, "b": others, "c": others})
-    choice = choose_uplink(observed, replace(LAYOUT, is_coarse=True), reported=1000, round=5)
+    choice = choose_uplink(observed, replace(LAYOUT, coarse_cut=3), reported=1000, round=5)
 
     assert choice.value == expected

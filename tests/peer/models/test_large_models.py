@@ -42,7 +42,8 @@ def small_setup(keys, **options):
 @pytest.mark.parametrize(
     ("keys", "chunks"),
     [
-        ({}, 4),
+        ({}, 13),
+        ({"federate.client_num": 9}, 4),
         ({"topology.type": "mesh"}, 4),
         ({"federate.client_num": 6}, 6),
         ({"chunk.num_chunks": 19}, 18),
@@ -53,10 +54,10 @@ def small_setup(keys, **options):
 )
 def test_a_small_model_is_cut_by_the_bytes_that_are_sent(keys, chunks):
     new = small_setup(keys)
-    old = small_setup(keys, may_be_coarse=False)
+    old = small_setup(keys, coarse_cut=0)
 
     assert len(new.layout.chunks) == chunks
-    assert (new.terms == old.terms) == (chunks != 4)
+    assert (new.terms == old.terms) == (chunks not in (4, 13))
     assert adapt_setup(new.config, new, old.terms).layout == old.layout
     assert PeerConfig.from_mapping(new.config.to_mapping()).plan_layout(new.model) == new.layout
 

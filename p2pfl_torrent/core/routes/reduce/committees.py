@@ -42,9 +42,16 @@ def chunks_to_share_out(members: int, model_bytes: int) -> int:
     return min(per_member * members - max(0, members - 2) // 5, ENOUGH_CHUNKS)
 
 
-def least_chunks(members: int) -> int:
-    """Return the number of chunks that shares out the work on even a small model."""
-    return max(LEAST_LEADS, FEW_MEMBERS**2 // members)
+def least_chunks(members: int, coarse_cut: int) -> int:
+    """Return the number of chunks that shares out the work on even a small model.
+
+    If half of the members lead, none of them sends more than two models of averages.
+
+    Args:
+        coarse_cut: its version. Swarms keep the one with which they have begun.
+    """
+    least = max(LEAST_LEADS, FEW_MEMBERS**2 // members)
+    return least if coarse_cut < 4 else max(least, members // 2)
 
 
 def most_chunks(members: int) -> int:
