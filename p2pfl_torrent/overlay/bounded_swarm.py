@@ -27,6 +27,7 @@ from libp2p.transport.upgrader import TransportUpgrader
 from p2pfl_torrent.overlay.connection.ciphers import noise_transports
 from p2pfl_torrent.overlay.connection.muxer import YamuxNegotiator
 from p2pfl_torrent.overlay.connection.negotiation import BoundedSelector
+from p2pfl_torrent.overlay.connection.receive_budget import ReceiveBudget
 from p2pfl_torrent.overlay.connection.tcp_transport import BoundedTcp, ExactTcpStream
 from p2pfl_torrent.overlay.connection.traffic_meter import TrafficMeter
 from p2pfl_torrent.overlay.connection.websocket_transport import unwrap_websocket
@@ -59,6 +60,7 @@ class BoundedSwarm(Swarm):
 
     Attributes:
         connection_callbacks: called with each new connection. They must not raise.
+        receive_budget: limits the memory for what all connections receive.
         traffic: the bytes of all connections.
     """
 
@@ -70,7 +72,8 @@ class BoundedSwarm(Swarm):
         noise = noise_transports(keys)
         upgrader = TransportUpgrader(noise, {})
         upgrader.security_multistream._selector = BoundedSelector(noise)
-        upgrader.muxer_multistream = YamuxNegotiator(self._is_stream_allowed)
+        self.receive_budget = ReceiveBudget()
+        upgrader.muxer_multistream = YamuxNegotiator(self._is_stream_allowed, self.receive_budget)
         self._tcp = BoundedTcp(traffic.sockets)
         super().__init__(
             peer_id,

@@ -135,6 +135,10 @@ class Host:
         """Call ``callback(peer_id)`` some 0.2 s after the last connection to a peer closed."""
         self._connection_listener.disconnect_callbacks.append(callback)
 
+    def set_members(self, is_member: Callable[[str], bool]) -> None:
+        """Set which peers are members. They may use more of this host on long paths."""
+        self.network.receive_budget.is_member = is_member
+
     # Connections
 
     async def connect(self, peer_id: str, addrs: Sequence[str], timeout: float) -> None:

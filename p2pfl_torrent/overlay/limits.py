@@ -10,8 +10,11 @@ INITIAL_WINDOW = 256 << 10
 
 LARGE_WINDOW = 4 << 20
 """Bytes that a sender may send ahead on a stream with a large window: enough for 20 MB/s at a
-round-trip time of 100 ms. Credit is returned for half of the window at a time, since each window
-update costs both sides a turn of the event loop."""
+round-trip time of 100 ms. On a long path to a member, the window grows beyond this."""
+
+LONG_ROUND_TRIP = 0.02
+"""Seconds. A path is long if its shortest round trip takes more. On other paths, a LARGE_WINDOW
+allows 100 MB/s, and TCP soon recovers from a lost packet."""
 
 MAX_REFUSED_STREAMS = 256
 """Streams refused on one connection before it is closed. A well-behaved peer stops earlier."""
@@ -28,7 +31,7 @@ MAX_RESERVED_BYTES = 32 << 20
 """Bytes reserved on one connection for messages that are being received. Peers with this library
 need a fifth of it. Other implementations may receive more messages at once, and py-libp2p resets a
 stream that gets no credit for 5 s. Together with the windows (31 MiB, if 64 streams are full and
-not read) one connection takes at most 63 MiB."""
+not read) one connection takes at most 63 MiB, unless its windows have grown."""
 
 MAX_CONTROL_FRAMES = 128
 """If this many control frames (12 bytes each) are waiting to be sent, opening a stream waits."""

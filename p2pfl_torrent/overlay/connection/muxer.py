@@ -23,11 +23,11 @@ if TYPE_CHECKING:
 class YamuxNegotiator(MuxerMultistream):
     """Negotiates yamux, and uses :class:`YamuxConn` for it instead of py-libp2p's class."""
 
-    def __init__(self, stream_filter: StreamFilter) -> None:
+    def __init__(self, stream_filter: StreamFilter, budget: ReceiveBudget) -> None:
         super().__init__({TProtocol(PROTOCOL_ID): YamuxConn})
         self._is_stream_allowed = stream_filter
         self._buffer_pool = BufferPool()
-        self._budget = ReceiveBudget()
+        self._budget = budget
         self._selector = cast(
             "GenericMultistreamSelector[Any]", BoundedSelector({TProtocol(PROTOCOL_ID): YamuxConn})
         )

@@ -2,7 +2,7 @@
 
 The task that receives hands the decrypted bytes to the streams' :class:`ReceiveBuffer`. It never
 waits for a stream or for sending. What is sent goes through the :class:`SendQueue`. Both sides keep
-to their windows, and credit is returned for half of a window at a time.
+to their windows, which grow on long paths (:class:`LargeWindow`).
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from libp2p.stream_muxer.exceptions import (
 
 from p2pfl_torrent.drivers.buffer_pool import BufferPool
 from p2pfl_torrent.overlay.connection.encryptor import ProtocolError, SessionBroken
+from p2pfl_torrent.overlay.connection.large_window import LargeWindow
 from p2pfl_torrent.overlay.connection.noise import NoiseSession
 from p2pfl_torrent.overlay.connection.receive_budget import ReceiveBudget
 from p2pfl_torrent.overlay.connection.reservations import Reservations
@@ -40,6 +41,7 @@ from p2pfl_torrent.overlay.limits import (
     EMPTY_FRAME_BURST,
     EMPTY_FRAME_RATE,
     INITIAL_WINDOW,
+    LONG_ROUND_TRIP,
     MAX_LARGE_WINDOWS,
     MAX_REFUSED_STREAMS,
     UNUSED_STREAM_TIMEOUT,
@@ -97,6 +99,8 @@ class YamuxConn(StreamCarrier):
         buffer_pool: memory for messages, shared by the host's connections.
         reservations: limits the memory for messages that are being received.
         num_received: grows whenever something is received.
+        round_trip: the shortest time in which the other side has confirmed a new stream, in
+            seconds; 0 until it has confirmed one.
     """
 
     def __init__(
@@ -117,11 +121,14 @@ class YamuxConn(StreamCarrier):
         self.buffer_pool = buffer_pool if buffer_pool is not None else BufferPool()
         self.reservations = Reservations()
         self.num_received = 0
+        self.round_trip = 0.0
         self.streams: dict[int, YamuxStream] = {}
         self._is_stream_allowed = stream_filter
         self._next_id = 1 if conn.is_initiator else 2
         # Inbound streams without data yet and when they were opened, oldest first.
         self._unused_streams: dict[int, float] = {}
+        # Outbound streams that the other side has not confirmed, and when they were opened.
+        self._unconfirmed_streams: dict[int, float] = {}
         self._accept_queue, self._accept_channel = trio.open_memory_channel[YamuxStream](
             ACCEPT_BACKLOG
         )
@@ -208,6 +215,7 @@ class YamuxConn(StreamCarrier):
         self.secured_conn.close_now()
         for stream in list(self.streams.values()):
             stream.close_with_error(MuxedStreamError("the connection is closed"))
+            self._release_large_window(stream)
         self.streams.clear()
         self._accept_queue.close()
         self.send_queue.close()
@@ -244,6 +252,7 @@ class YamuxConn(StreamCarrier):
         number, self._next_id = self._next_id, self._next_id + 2
         stream = self.streams[number] = YamuxStream(number, self, is_initiator=True)
         self.send_queue.send_control(WINDOW_UPDATE, SYN, number)
+        self._unconfirmed_streams[number] = trio.current_time()
         return stream
 
     async def accept_stream(self) -> YamuxStream:
@@ -324,6 +333,9 @@ class YamuxConn(StreamCarrier):
             return
         if flags & SYN:
             self._on_new_stream(stream_id)
+        elif flags & ACK and stream_id in self._unconfirmed_streams:
+            seconds = trio.current_time() - self._unconfirmed_streams.pop(stream_id)
+            self.round_trip = min(seconds, self.round_trip or seconds)
         stream = self.streams.get(stream_id)
         if frame_type == DATA:
             self._expect_body(stream, length)
@@ -416,20 +428,30 @@ class YamuxConn(StreamCarrier):
         if not self.event_shutting_down.is_set():
             self._budget.adjust(self, count)
 
-    def reserve_large_window(self) -> bool:
-        """Reserve a LARGE_WINDOW for a stream. Returns False if there are too many already."""
+    def reserve_large_window(self) -> LargeWindow | None:
+        """Return a large window for a stream; None if there are too many already."""
         if self._num_large_windows >= MAX_LARGE_WINDOWS:
-            return False
+            return None
         self._num_large_windows += 1
-        return True
+        return LargeWindow(self._budget, trio.current_time())
+
+    def _release_large_window(self, stream: YamuxStream) -> None:
+        if stream.large_window is not None:
+            self._num_large_windows -= 1
+            stream.large_window.release()
+
+    def has_long_path_to_member(self) -> bool:
+        """Whether the other side is a member, and further away than LONG_ROUND_TRIP."""
+        return self.round_trip > LONG_ROUND_TRIP and self._budget.is_member(str(self.peer_id))
 
     def discard_stream(self, stream: YamuxStream) -> None:
         """Remove a closed stream, on which data from the other side may still arrive."""
         self._unused_streams.pop(stream.stream_id, None)
+        self._unconfirmed_streams.pop(stream.stream_id, None)
         if self.streams.pop(stream.stream_id, None) is not None:
             self.record_unread(-stream.receive_buffer.held_bytes)
             self._late_bytes += stream.recv_window
-            self._num_large_windows -= stream.has_large_window
+            self._release_large_window(stream)
             self.send_queue.cancel_window_updates(stream.stream_id)
         stream.receive_buffer.detach()
 

@@ -10,17 +10,13 @@ from libp2p.abc import IMuxedConn, IMuxedStream
 from libp2p.stream_muxer.exceptions import MuxedStreamEOF, MuxedStreamError, MuxedStreamReset
 
 from p2pfl_torrent.drivers.buffer_pool import BufferPool
+from p2pfl_torrent.overlay.connection.large_window import LargeWindow
 from p2pfl_torrent.overlay.connection.noise import NoiseSession
 from p2pfl_torrent.overlay.connection.receive_buffer import ReceiveBuffer
 from p2pfl_torrent.overlay.connection.reservations import Reservations
 from p2pfl_torrent.overlay.connection.send_queue import RST, WINDOW_UPDATE, Bytes, SendQueue
 from p2pfl_torrent.overlay.connection.traffic_meter import ByteCount
-from p2pfl_torrent.overlay.limits import (
-    INITIAL_WINDOW,
-    LARGE_WINDOW,
-    MIN_PROGRESS,
-    STALL_TIMEOUT,
-)
+from p2pfl_torrent.overlay.limits import INITIAL_WINDOW, MIN_PROGRESS, STALL_TIMEOUT
 
 MAX_SEND_WINDOW = 1 << 32  # larger values have no use
 DEFAULT_READ = 64 << 10  # bytes that ``read`` returns at most if the caller names no number
@@ -34,13 +30,17 @@ class StreamCarrier(IMuxedConn):
     send_queue: SendQueue
     buffer_pool: BufferPool
     reservations: Reservations
+    round_trip: float
     streams: dict[int, YamuxStream]
 
     @abstractmethod
     def record_unread(self, count: int) -> None: ...
 
     @abstractmethod
-    def reserve_large_window(self) -> bool: ...
+    def reserve_large_window(self) -> LargeWindow | None: ...
+
+    @abstractmethod
+    def has_long_path_to_member(self) -> bool: ...
 
     @abstractmethod
     def discard_stream(self, stream: YamuxStream) -> None: ...
@@ -56,7 +56,7 @@ class YamuxStream(IMuxedStream):
         receive_buffer: the received data.
         recv_window: bytes that the other side may still send.
         closed: both sides are closed, or the stream was reset.
-        has_large_window: whether the receive window is a LARGE_WINDOW.
+        large_window: the receive window, once the stream has carried more than small requests.
         bytes_sent: bytes handed to the send queue so far.
         byte_count: counts the data that is received and sent, see ``count_in``.
     """
@@ -75,7 +75,7 @@ class YamuxStream(IMuxedStream):
         self.send_closed = False
         self.recv_closed = False
         self.reset_received = False
-        self.has_large_window = False
+        self.large_window: LargeWindow | None = None
         self._is_window_fixed = False
         self._credit_to_return = 0
         self._changed = trio.Event()
@@ -113,19 +113,22 @@ class YamuxStream(IMuxedStream):
     def _return_credit(self, count: int) -> None:
         """Return credit to the sender, once it is enough for a window update."""
         self._credit_to_return += count
-        minimum = LARGE_WINDOW // 2 if self.has_large_window else INITIAL_WINDOW // 4
+        minimum = self.large_window.credit_step if self.large_window else INITIAL_WINDOW // 4
         if self._credit_to_return < minimum or self.recv_closed:
             return
-        granted, self._credit_to_return = self._credit_to_return, 0
-        # So much was received that the stream carries more than small requests.
-        if (
-            not (self.has_large_window or self._is_window_fixed)
-            and self.conn.reserve_large_window()
-        ):
-            self.has_large_window = True
-            granted += LARGE_WINDOW - INITIAL_WINDOW
-        self.recv_window += granted
-        self.conn.send_queue.send_window_update(self.stream_id, granted)
+        granted = self._credit_to_return
+        self._credit_to_return = 0
+        if self.large_window is not None:
+            round_trip = self.conn.round_trip if self.conn.has_long_path_to_member() else 0.0
+            granted = self.large_window.credit_for(granted, round_trip, trio.current_time())
+        elif not self._is_window_fixed:
+            # So much was received that the stream carries more than small requests.
+            self.large_window = self.conn.reserve_large_window()
+            if self.large_window is not None:
+                granted += self.large_window.size - INITIAL_WINDOW
+        if granted:
+            self.recv_window += granted
+            self.conn.send_queue.send_window_update(self.stream_id, granted)
 
     def fix_window(self, size: int) -> None:
         """Set the receive window once and for all, before much was read."""

@@ -120,6 +120,7 @@ class SwarmConnection:
             pieces,
         )
         self._server.start()
+        self._local.host.set_members(self._is_trusted_member)
         self._local.gossip.set_peer_filters(
             is_member=lambda peer: peer in self.neighbourhood.members,
             is_banned=lambda peer: self.exchange.banned_for(PeerId(peer)) > 0,
@@ -150,6 +151,14 @@ class SwarmConnection:
         for peer in self._local.host.connected_peers():
             await self._local.host.disconnect(peer)
         self.neighbourhood.members = {}
+
+    def _is_trusted_member(self, peer: str) -> bool:
+        """Whether a peer has joined or is joining, and is neither banned nor refused admission."""
+        return (
+            peer in self.membership.machine.member_table
+            and not self.exchange.banned_for(PeerId(peer))
+            and self._local.admission.is_allowed(peer)
+        )
 
     async def open_stream(self, peer: PeerId, protocol: str) -> ByteStream:
         """Open a stream of a protocol to a member; EdgeClosedError if that fails."""
