@@ -68,6 +68,9 @@ ROUNDED_TO_ZERO = "Most changes of {who} were rounded to 0 {when}: lower federat
 LATE = "{who} {was} too late {when} and caught up with the others"
 """Sentences for ``describe_rounds``."""
 
+NO_DEADLINE = 86_400.0
+"""Seconds from which views show no countdown: such a time-out only stands for "never"."""
+
 
 def describe_rounds(
     sentence: str, labels: Sequence[str], rounds: Iterable[int], where: str = ""

@@ -99,7 +99,7 @@ RULES = {
     "version": may_import(),
     "wording": may_import(),
     "progress": may_import("fleetlog runlog statistics system wording", "rich"),
-    "report": may_import("core fleetlog runlog system wording", "matplotlib networkx"),
+    "report": may_import("core fleetlog runlog system wording", "matplotlib networkx numpy"),
     "simulation": may_import("core config statistics system", "numpy networkx msgspec"),
     "cli": may_import(
         "config core fleetlog kernels learning peer progress report runlog simulation statistics "

@@ -316,7 +316,9 @@ def _bootstrap(commands: Any) -> None:
         help="Mbit/s relayed in all for members that cannot be dialled; 0: none (100)",
     )  # fmt: skip
     command.add_argument(
-        "--state", metavar="DIR", help="keep the key here, so that the address stays the same"
+        "--state",
+        metavar="DIR",
+        help="keep the key and the port here, so that the address stays the same",
     )
     _add_json_option(command, "the addresses")
 

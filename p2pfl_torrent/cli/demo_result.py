@@ -12,7 +12,8 @@ from rich.console import Console
 from p2pfl_torrent.fleetlog.run_history import PARTIAL_MODES
 from p2pfl_torrent.progress import result_tables
 from p2pfl_torrent.progress.peer_state import PeerState
-from p2pfl_torrent.wording import LATE, describe_rounds
+from p2pfl_torrent.progress.swarm_state import SwarmState
+from p2pfl_torrent.wording import LATE, describe_rounds, mean
 
 HINT = "To see why, run it again with --run-dir DIR, and then `p2pfl-torrent report DIR`."
 
@@ -52,12 +53,10 @@ def failure_reason(peers: Sequence[PeerState], rounds: int) -> str | None:
     return None
 
 
-def print_results(
-    console: Console, peers: Sequence[PeerState], baselines: BaselineAccuracies
-) -> None:
+def print_results(console: Console, swarm: SwarmState, baselines: BaselineAccuracies) -> None:
     """Print a table of the rounds and the comparison with the baselines."""
-    rounds = [(n, [peer.reports[n] for peer in several]) for n, several in peers_by_round(peers)]
-    console.print(result_tables.rounds_table(rounds))
+    peers = swarm.peers.values()
+    console.print(result_tables.rounds_table(swarm))
     for peer in peers:
         for report in (report for _, report in sorted(peer.reports.items()) if report.late):
             late = describe_rounds(LATE, [peer.label], [report.round])
@@ -91,7 +90,7 @@ def _round(number: int, peers: Sequence[PeerState]) -> dict[str, Any]:
         "round": number,
         "seconds": max(r.metrics.get("train_seconds", 0.0) + r.seconds for r in reports),
         "exchange_seconds": max(r.seconds for r in reports),
-        "completeness": sum(r.completeness for r in reports) / len(reports),
+        "completeness": mean(peer.arrived_share(number) for peer in peers) or 0.0,
         "bytes_payload": sum(r.bytes_payload for r in reports),
         "bytes_duplicate": sum(r.bytes_duplicate for r in reports),
         "hashes_equal": len({r.model_hash for r in reports}) == 1,

@@ -223,7 +223,11 @@ class FederateSection:
     """Rounds, members and aggregation."""
 
     client_num: int = shared_key(
-        2, "members that round 1 waits for", "the smallest swarm", Bounds(1, MAX_MEMBERS)
+        2,
+        "members that round 1 waits for. If it is not set, a `topology.custom_graph` without "
+        "`topology.members` gives the number",
+        "the smallest swarm",
+        Bounds(1, MAX_MEMBERS),
     )
     total_round_num: int = shared_key(
         10,

@@ -27,6 +27,7 @@ from p2pfl_torrent.config.open_keys import (
     given_in,
     is_auto,
     timings_set_to_defaults,
+    with_settings,
     with_unset,
     without_unset,
 )
@@ -110,6 +111,8 @@ class PeerConfig(Sections):
             data = _with_overrides(check_keys(cls, data), overrides)
         plain, config = _convert(cls, data)
         config = replace(config, _origin=given_in(plain))
+        if "client_num" not in plain.get("federate", {}):
+            config = with_settings(config, {"federate.client_num": _default_client_num(config)})
         config = fill(config, aggregator_defaults(config.federate.aggregator))
         return choose(config) if config.federate.mode == AUTO else config.validated()
 
@@ -370,6 +373,15 @@ class PeerConfig(Sections):
 
 ConfigSource = PeerConfig | str | os.PathLike[str] | Mapping[str, Any]
 """A configuration, the path of a YAML file, or a dictionary with nested or dotted keys."""
+
+
+def _default_client_num(config: PeerConfig) -> int:
+    """Return the number of members that a custom graph names, if that is more than the default."""
+    topology = config.topology
+    if topology.type != "custom" or not topology.use or topology.members:
+        return config.federate.client_num
+    named = set(topology.custom_graph).union(*topology.custom_graph.values())
+    return max(config.federate.client_num, len(named))
 
 
 def update_spec(config: PeerConfig, model: ModelSpec) -> ModelSpec:

@@ -543,9 +543,12 @@ class Left:
 
     Attributes:
         reason: "finished", or what went wrong.
+        error: the class of the error with which the program has left the block of a ``Peer``; else
+            empty. The error's text is not logged, since it may reveal data.
     """
 
     reason: str
+    error: str = field(default="", compare=False)
 
 
 PeerEvent = (

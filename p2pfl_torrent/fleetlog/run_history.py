@@ -10,10 +10,11 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
+from itertools import chain
 from typing import Generic, TypeVar
 
-from p2pfl_torrent.core.round_report import OwnerReport, RoundReport
-from p2pfl_torrent.core.user_events import Joined, PeerEvent, RoundFinished, RoundStarted
+from p2pfl_torrent.core.round_report import SOLO, TAKEN, OwnerReport, RoundReport
+from p2pfl_torrent.core.user_events import Joined, Left, PeerEvent, RoundFinished, RoundStarted
 from p2pfl_torrent.fleetlog import FleetEvent, FleetPeer
 from p2pfl_torrent.wording import byte_share, mean
 
@@ -59,16 +60,53 @@ class PeerHistory:
         """The latest report that has scores."""
         return next(filter(has_scores, reversed(self.reports.values())), None)
 
+    def scored_in(self, round: int) -> RoundReport | None:
+        """Return the report whose scores count for this peer in a round; None if it was no member.
+
+        A slow peer stays a member in the rounds that it misses, and counts with its latest scores.
+        """
+        if round in self.reports and self.reports[round].closed_by != TAKEN:
+            return self.reports[round]
+        earlier = (self.reports[n] for n in range(round, 0, -1) if n in self.reports)
+        last = next(earlier, None)
+        if last is None or last.next_round <= round:
+            return None
+        return next(filter(has_scores, chain([last], earlier)), last)
+
     def curve(self, name: str) -> dict[int, float]:
-        """Return a ``score`` by round, where it is known.
+        """Return a ``score`` by round, where it is known. Its own scores follow ``scored_in``.
 
         If some rounds have a test loss, the training's loss does not stand in for it in others.
         """
         reports = sorted(self.reports.items())
+        if not name.endswith("_shared"):
+            rounds = (
+                n for first, each in reports for n in range(first, max(first + 1, each.next_round))
+            )
+            reports = [(n, scored) for n in rounds if (scored := self.scored_in(n))]
         if name == "loss_before" and self.last_scored and self.last_scored.loss_before is not None:
             reports = [(round, each) for round, each in reports if each.loss_before is not None]
         values = {round: score(report, name) for round, report in reports}
         return {round: value for round, value in values.items() if value is not None}
+
+    def arrived_share(self, round: int) -> float | None:
+        """Return the share of the other members' updates that this peer's merge had, 0-1.
+
+        ``RoundReport.completeness`` covers only what was announced. Here, an update that the merge
+        lacked counts as 0, whatever the reason. None if this peer did not merge in that round.
+        """
+        report = self.reports.get(round)
+        if report is None or report.closed_by in (SOLO, TAKEN):
+            return None
+        others = [o for o in report.owners if o.trained_round == round and o.owner != self.peer]
+        expected = len(others) + report.never_joined
+        shares = [
+            1.0 if own.status == "complete" else own.completeness for own in others if own.merged
+        ]
+        # In the mode reduce, completeness is that of the averages, which may lack parts of updates.
+        if not expected or (len(shares) == expected and self.mode != "reduce"):
+            return report.completeness
+        return min(report.completeness, sum(shares) / expected)
 
     def handle_event(self, event: PeerEvent) -> None:
         """Process an event."""
@@ -141,6 +179,11 @@ class RoundAttendance:
 
 PARTIAL_MODES = ("neighbour", "fragment")
 """The modes in which a peer fetches only from its neighbours, and so has a model of its own."""
+
+
+def why_left(event: Left) -> str:
+    """Return "finished", or the most exact reason for which a peer has stopped."""
+    return f"its program raised {event.error}" if event.error else event.reason
 
 
 def has_scores(report: RoundReport) -> bool:
@@ -344,14 +387,26 @@ class RunHistory(Generic[P]):
 
     def means(self, what: str) -> dict[int, float]:
         """Return the peers' mean of a ``score`` of their reports, by round, where it is known."""
-        curves = {label: peer.curve(what) for label, peer in self.peers.items()}
-        found = {
-            number: mean_score(
-                (curves[label].get(number), each.test_samples) for label, each in by_peer.items()
-            )
-            for number, by_peer in self.reports()
-        }
+        scores: defaultdict[int, list[tuple[float, int]]] = defaultdict(list)
+        measured: set[int] = set()  # not the rounds that have only the scores of earlier ones
+        for peer in self.peers.values():
+            for number, value in peer.curve(what).items():
+                if report := peer.scored_in(number):
+                    scores[number].append((value, report.test_samples))
+                    measured.add(report.round)
+        found = {number: mean_score(scores[number]) for number in sorted(measured)}
         return {number: value for number, value in found.items() if value is not None}
+
+    def scored_in(self, round: int) -> dict[str, RoundReport]:
+        """Return by label the reports whose scores count in a round, as ``PeerHistory`` does."""
+        reports = {label: each for label, p in self.peers.items() if (each := p.scored_in(round))}
+        current = {label: each for label, each in reports.items() if each.round == round}
+        return reports if any(map(has_scores, current.values())) else current
+
+    def arrived_shares(self, round: int) -> list[float]:
+        """Return the ``arrived_share`` of each peer that has merged in a round."""
+        shares = (peer.arrived_share(round) for peer in self.peers.values())
+        return [share for share in shares if share is not None]
 
     def score_names(self) -> list[str]:
         """Return the names of the peers' latest scores, the accuracy first."""

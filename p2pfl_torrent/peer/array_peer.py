@@ -211,7 +211,8 @@ class ArrayPeer:
             self._member.life.stop()
         if self.adopted is not None:
             self.feed.emit(RoundFinished(self.adopted))
-        self.feed.emit(Left(reason))
+        error = type(self.failure).__name__ if isinstance(self.failure, Exception) else ""
+        self.feed.emit(Left(reason, error))
 
     # --- called by the user's program --------------------------------------------------------
 

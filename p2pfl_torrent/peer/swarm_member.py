@@ -245,6 +245,7 @@ class SwarmMember:
         self.ending: Ending | None = None
         self._had_final_model = False  # in its own state directory, when it was started
         self._resumed_round = 0  # a round that this peer had begun before it was started again
+        self._joined: Joined | None = None
         self._has_joined = self._is_exchanging = False
         self._departures = Departures(self.life, lists_sites=bool(config.swarm.sites))
         self._farewell = Farewell.ENDED  # why this peer leaves, unless the run is over
@@ -282,14 +283,8 @@ class SwarmMember:
         await connection.start(self._checkpoint_source, self.shared_files)
         if self._swarm.via is not None:
             connection.membership.record_received(self._swarm.statements, self._swarm.via)
-        num_members = len(connection.neighbourhood.members) + 1
-        about = (
-            self.genesis.terms.mode,
-            changed_settings(local.config),
-            describe_choice(local.config),
-            SiteNames(local.config).by_id,
-        )
-        local.feed.emit(Joined(self.genesis.swarm_id.hex(), local.id, 0, num_members, *about))
+        if not self._swarm.has_started and self.store.last_round() is None:
+            self._report_joined(0)
         own, damage = await self.runtime.load_own_state()
         if own is not None and self._decisions is not None:
             self._decisions.follow(own.round - 1)
@@ -301,11 +296,13 @@ class SwarmMember:
             damage,
             has_bootstrap=self._has_bootstrap,
             has_joined_before=self._has_joined_before,
+            on_round_known=self._report_joined,
         )
         with self._joining:
             if self._join_result is None:
                 await procedure.run()
         if not self.life.round:
+            self._report_joined(0)
             if isinstance(self._join_result, JoinError):
                 raise self._join_result
             if self._join_result is not None:
@@ -332,6 +329,23 @@ class SwarmMember:
             self._note_member_change(MemberChanged(member, "left"))
         self.value_sums.joined()
         return None
+
+    def _report_joined(self, round: int) -> None:
+        """Emit the event ``Joined``, unless that has been done."""
+        if self._joined is not None:
+            return
+        config = self._local.config
+        self._joined = Joined(
+            self.genesis.swarm_id.hex(),
+            self._local.id,
+            min(round, self.life.total),
+            len(self.connection.neighbourhood.members) + 1,
+            self.genesis.terms.mode,
+            changed_settings(config),
+            describe_choice(config),
+            SiteNames(config).by_id,
+        )
+        self._local.feed.emit(self._joined)
 
     async def _announce_return(self) -> None:
         """Make sure that the leads of a resumed round wait for this peer, before it trains."""
@@ -534,8 +548,9 @@ class SwarmMember:
             report = review(report)
         if self.life.is_networked:
             state, local, stuck = self.life.machine.state, self._local, self.life.membership.stuck()
+            is_new = not self._has_joined_before and self._last_report is None
             for warning in round_warnings(
-                report, state.terms, local.id, state.joined, state.num_chunks, stuck
+                report, state.terms, local.id, state.joined, state.num_chunks, stuck, is_new=is_new
             ):
                 local.feed.emit(warning)
             if message := outgrown_warning(local.config, report.members):

@@ -94,7 +94,7 @@ class EventNarrator:
                 who = "each drawn peer" if is_sampled else "each peer"
                 text = f"round {event.round} begins: {who} trains on its own data"
                 key = (event.round,)
-            case events.DeadlineSet(is_configured=True):
+            case events.DeadlineSet() if text:
                 key = (event.round, event.why)
             case events.WaitingToLeave():
                 text = f"{label} {text}"
@@ -221,10 +221,10 @@ class EventNarrator:
             scores = (f"{name} {number(value)}" for name, value in own)
             return ", ".join([f"round {round} is over: trained alone", *scores])
         together = [peer.reports[round] for peer in peers if not peer.was_alone(round)]
-        complete = mean([report.completeness for report in together])
-        where = "" if len(together) == len(peers) else " at the peers that merged"
-        after = mean_scores(reports, "after").get("accuracy")
-        before = mean_scores(reports, "before").get("accuracy")
+        complete = mean(self._run.arrived_shares(round)) if together else None
+        scored = list(self._run.scored_in(round).values())
+        after = mean_scores(scored, "after").get("accuracy")
+        before = mean_scores(scored, "before").get("accuracy")
         models = count_models(reports)
         epsilons = [report.privacy.epsilon for report in reports if report.privacy]
         attendance = self._run.attendance(round)
@@ -234,11 +234,11 @@ class EventNarrator:
             merged = describe_counted_updates(len(attendance.counted), attendance.expected, missing)
         parts = [
             f"merging took accuracy from {number(before)} to {number(after)}" if after else "",
-            *describe_scores(*(_other_scores(reports, when) for when in ("before", "after"))),
+            *describe_scores(*(_other_scores(scored, when) for when in ("before", "after"))),
             *describe_shared(reports[0].shared_metrics, reports[0].best_round),
             merged,
             *describe_average(average_kind(reports), [d for each in together for d in each.depths]),
-            "" if complete in (1, None) else f"{complete:.0%} arrived{where}",
+            "" if complete in (1, None) else f"{complete:.0%} arrived",
             f"epsilon {rounded_up(max(epsilons))} so far" if epsilons else "",
             counted(len(reports), "peer"),
             "one model" if models <= 1 else f"{models} models",

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from p2pfl_torrent import statistics as events
-from p2pfl_torrent.fleetlog.run_history import average_kind
+from p2pfl_torrent.fleetlog.run_history import average_kind, why_left
 from p2pfl_torrent.wording import (
+    NO_DEADLINE,
     counted,
     describe_average,
     describe_counted_updates,
@@ -119,7 +120,7 @@ def describe_event(event: events.PeerEvent, name_of: NameOf) -> str | None:
         case events.PeerDropped():
             how_long = f" for {event.seconds:.0f} s" if event.seconds else ""
             return f"ignores {name_of(event.peer)}{how_long}: {event.reason}"
-        case events.DeadlineSet(is_configured=True):
+        case events.DeadlineSet(is_configured=True) if event.in_seconds < NO_DEADLINE:
             why = DEADLINE_REASONS.get(event.why, event.why)
             return f"round {event.round} closes within {event.in_seconds:.0f} s: {why}"
         case events.RoundFinished():
@@ -136,7 +137,7 @@ def describe_event(event: events.PeerEvent, name_of: NameOf) -> str | None:
         case events.Participation():
             return _describe_participation(event, name_of)
         case events.Left():
-            return "has finished" if event.reason == "finished" else f"stopped: {event.reason}"
+            return "has finished" if event.reason == "finished" else f"stopped: {why_left(event)}"
     return None
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from pathlib import Path
 
 from p2pfl_torrent.fleetlog import (
@@ -18,6 +19,8 @@ from p2pfl_torrent.progress.display import Display
 from p2pfl_torrent.progress.fleet_state import FleetState
 from p2pfl_torrent.runlog import STATISTICS, EventTail, read_statistics
 from p2pfl_torrent.statistics import Left, PeerEvent
+
+SILENCE = 60.0  # seconds; a running peer writes its statistics at least every five
 
 
 class RunFollower:
@@ -89,8 +92,18 @@ class RunFollower:
             written = os.stat(os.path.join(self._dirs[label], STATISTICS)).st_mtime_ns
         except OSError:
             return
-        if written != self._statistics_read.get(label):
+        if written == self._statistics_read.get(label):
+            self._mark_if_silent(label, written / 1e9)
+        else:
             self._statistics_read[label] = written
             snapshot = read_statistics(self._dirs[label])
             if snapshot is not None:
                 self._display.show_statistics(label, snapshot)
+
+    def _mark_if_silent(self, label: str, written: float) -> None:
+        """Mark a peer that may have been killed. In a fleet, the launcher reports that itself."""
+        swarm = self._display.swarm
+        peer = swarm.peers[label]
+        is_running = not peer.has_ended and peer.phase not in ("starting", "joining")
+        if is_running and not isinstance(swarm, FleetState) and time.time() > written + SILENCE:
+            peer.phase = "silent"

@@ -9,7 +9,7 @@ from rich.console import Group
 
 from p2pfl_torrent.progress.curve_panel import curve_panel
 from p2pfl_torrent.progress.glyphs import ASCII, UNICODE, GlyphSet
-from p2pfl_torrent.progress.header import header
+from p2pfl_torrent.progress.header import describe_endings, header
 from p2pfl_torrent.progress.overlay_panel import overlay_panel, overlay_width
 from p2pfl_torrent.progress.peers_panel import peers_panel
 from p2pfl_torrent.progress.swarm_state import SwarmState
@@ -93,7 +93,8 @@ def final_frame(swarm: SwarmState, width: int, *, ascii_only: bool = False) -> G
     """Draw the last frame, which stays on the terminal."""
     glyphs = ASCII if ascii_only else UNICODE
     rows = peers_panel(swarm, width, len(swarm.peers) + 1, glyphs)
-    return Group(*_stack([header(swarm, width), rows]), Line())
+    endings = [Line((line, "")) for text in describe_endings(swarm) for line in _wrap(text, width)]
+    return Group(*_stack([header(swarm, width), rows, endings]), Line())
 
 
 def latest_events(swarm: SwarmState, width: int, height: int) -> list[Line]:
@@ -102,13 +103,17 @@ def latest_events(swarm: SwarmState, width: int, height: int) -> list[Line]:
     for text in reversed(swarm.latest_events):
         if (free := height - len(shown)) <= 0:
             break
-        lines = textwrap.wrap(
-            text, max(width, MIN_EVENT_WIDTH), subsequent_indent="  ", break_on_hyphens=False
-        )
+        lines = _wrap(text, width)
         if len(lines) > free:  # the last line takes the rest, so that it is marked as cut off
             lines[free - 1 :] = [" ".join([lines[free - 1], *map(str.strip, lines[free:])])]
         shown = lines + shown
     return [Line((line, "")) for line in shown]
+
+
+def _wrap(text: str, width: int) -> list[str]:
+    return textwrap.wrap(
+        text, max(width, MIN_EVENT_WIDTH), subsequent_indent="  ", break_on_hyphens=False
+    )
 
 
 def _stack(parts: Sequence[Sequence[Line]]) -> list[Line]:

@@ -2,16 +2,25 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 
 from p2pfl_torrent.fleetlog.run_history import average_kind, count_models
 from p2pfl_torrent.progress.swarm_state import SwarmState
 from p2pfl_torrent.progress.text_lines import Cell, Line, justified_line
-from p2pfl_torrent.wording import counted, describe_average, describe_shared, mean, number
+from p2pfl_torrent.wording import (
+    NO_DEADLINE,
+    counted,
+    describe_average,
+    describe_shared,
+    mean,
+    number,
+    some_of,
+)
 
 PHASE_STYLES = {
     "training": "cyan", "exchanging": "magenta", "waiting": "dim", "aggregating": "magenta",
     "downloading": "magenta", "seeding": "green", "left": "green",
+    "left early": "yellow", "silent": "red", "stopped": "bold red",
     "failed": "bold red", "killed": "bold red", "gone": "bold red",
 }  # fmt: skip
 """Styles of phases; all colours are readable on black and on white."""
@@ -29,6 +38,7 @@ PHASE_EXPLANATIONS = {
     "aggregating": "Each peer averages the updates into its next model.",
     "seeding": "The rounds are over; late peers can still download updates.",
     "left": "All rounds are over.",
+    "silent": "The logs have stood still for a minute, as after a kill or a power cut.",
 }
 
 MODE_EXPLANATIONS = {
@@ -40,6 +50,7 @@ MODE_EXPLANATIONS = {
 """Explanations that differ in a mode."""
 
 GROUP_EXPLANATION = "Each group averages; each peer fetches the total of all."
+STOPPED_EXPLANATION = "No peer runs any more, and not all have finished the run."
 
 
 def phase_name(phase: str) -> str:
@@ -62,17 +73,33 @@ def header(swarm: SwarmState, width: int) -> list[Line]:
     for place, each in enumerate(sorted(phases, key=_phase_order)):
         text = phase_name(each) if len(phases) == 1 else f"{phases[each]} {phase_name(each)}"
         left += [(", " if place else "", ""), (text, PHASE_STYLES.get(each, ""))]
-    explanation = PHASE_EXPLANATIONS.get(phase, "All peers have stopped.")
+    explanation = PHASE_EXPLANATIONS.get(phase, STOPPED_EXPLANATION)
     explanation = MODE_EXPLANATIONS.get((swarm.mode, phase), explanation)
+    if phase == "left" and len(phases) > 1:
+        explanation = STOPPED_EXPLANATION
     if phase == "exchanging" and swarm.has_groups:
         explanation = GROUP_EXPLANATION
     if len(peers) == 1:
+        explanation = explanation.replace(
+            STOPPED_EXPLANATION, "This peer has not finished the run."
+        )
         explanation = explanation.replace("Each peer", "This peer").replace("The peers", "Peers")
     return [
         justified_line(left, _swarm_summary(swarm), width),
         justified_line([(explanation, "")], [_deadline(swarm)], width),
         *([Line((facts, "dim"))] if (facts := _last_round(swarm)) else []),
     ]
+
+
+def describe_endings(swarm: SwarmState) -> list[str]:
+    """Return a sentence for each way in which peers have ended before the end of the run."""
+    labels: defaultdict[str, list[str]] = defaultdict(list)
+    for peer in swarm.peers.values():
+        if peer.is_unfinished:
+            when = f"in round {peer.round}" if peer.round else "before round 1"
+            why = peer.problem or (peer.reason if peer.shown_phase == "stopped" else "")
+            labels[f"{peer.shown_phase} {when}{why and f' ({why})'}"].append(peer.label)
+    return [f"{some_of(peers)}: {ending}" for ending, peers in labels.items()]
 
 
 def _last_round(swarm: SwarmState) -> str:
@@ -129,4 +156,5 @@ def _deadline(swarm: SwarmState) -> str:
         if peer.snapshot is not None and peer.phase == "exchanging"
         and peer.snapshot.deadline_in is not None
     ]  # fmt: skip
-    return f"closes within {min(deadlines):.0f} s" if deadlines else ""
+    seconds = min(deadlines, default=NO_DEADLINE)
+    return f"closes within {seconds:.0f} s" if seconds < NO_DEADLINE else ""

@@ -13,6 +13,7 @@ from p2pfl_torrent.progress.text_lines import Line, fitted
 from p2pfl_torrent.wording import milliseconds, rate
 
 MAX_NODES = 40  # a graph with more peers is unreadable
+MAX_NAME = 10  # columns of a name in the graph
 GRAPH_WIDTH, LIST_WIDTH = 30, 43  # columns for the graph and for the list
 BUSY_RATE = 1000.0  # bytes per second from which an edge is busy; heartbeats take less
 
@@ -36,19 +37,22 @@ def overlay_panel(swarm: SwarmState, width: int, height: int, glyphs: GlyphSet) 
     points = node_positions(labels, edges, canvas.width, canvas.height)
     for edge, is_busy in sorted(edges.items(), key=lambda each: each[1]):
         canvas.draw_edge(points[edge[0]], points[edge[1]], "magenta" if is_busy else "dim")
-    for peer in swarm.peers.values():
-        style = PHASE_STYLES.get(peer.phase, "")
-        canvas.write_name(points[peer.label], _short_label(peer.label), f"bold {style}".strip())
+    for place, peer in enumerate(swarm.peers.values(), 1):
+        style = PHASE_STYLES.get(peer.shown_phase, "")
+        name = _short_label(peer.label, place)
+        canvas.write_name(points[peer.label], name, f"bold {style}".strip())
     drawn = canvas.render(dots=glyphs.has_braille)
     while drawn[-1].is_empty:  # a graph of three peers does not use the full height
         drawn.pop()
     return [Line(("connections: idle, ", "dim"), ("busy", "magenta")), *drawn]
 
 
-def _short_label(label: str) -> str:
-    """Shorten a label for the graph: ``7`` for peer-7."""
+def _short_label(label: str, place: int) -> str:
+    """Shorten a label for the graph: ``7`` for peer-7, and a long name to its place in the list."""
     number = label.rpartition("-")[2]
-    return number if number.isdigit() else label[:6]
+    if number.isdigit():
+        return number
+    return label if cell_len(label) <= MAX_NAME else f"#{place}"
 
 
 def _edges(swarm: SwarmState) -> dict[Edge, bool]:

@@ -12,7 +12,7 @@ from p2pfl_torrent.fleetlog.run_history import short_id
 from p2pfl_torrent.progress.event_text import describe_absence, describe_event
 from p2pfl_torrent.progress.round_lines import WIDTH, RoundLines
 from p2pfl_torrent.progress.status_line import StatusLine
-from p2pfl_torrent.wording import counted, duration, rate, size, some_of
+from p2pfl_torrent.wording import NO_DEADLINE, counted, duration, rate, size, some_of
 
 BAR_WIDTH = 16  # columns
 WINDOW = 10.0  # seconds of progress from which the remaining time is estimated
@@ -141,8 +141,8 @@ class PeerProgress:
             self._verified.popleft()
         training = counted(len(snapshot.waiting_for), "member")
         if snapshot.is_waiting:
-            deadline = snapshot.deadline_in
-            limit = "" if deadline is None else f" up to {duration(max(1, round(deadline)))}"
+            left = NO_DEADLINE if snapshot.deadline_in is None else snapshot.deadline_in
+            limit = f" up to {duration(max(1, round(left)))}" if left < NO_DEADLINE else ""
             names = some_of(list(map(self._name_of, snapshot.waiting_for)))
             return f"waits{limit} for the update of {names}"
         then, before = self._verified[0]

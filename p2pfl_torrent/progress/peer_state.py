@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from p2pfl_torrent.fleetlog.run_history import PeerHistory
+from p2pfl_torrent.fleetlog.run_history import PeerHistory, why_left
 from p2pfl_torrent.statistics import (
     Joined,
     Left,
@@ -27,13 +27,15 @@ class PeerState(PeerHistory):
     """A peer with its current state.
 
     Attributes:
-        phase: one of ``PeerStatistics.phase``, or "starting", "left", "failed", "killed" or "gone".
+        phase: one of ``PeerStatistics.phase``, or "starting", "left", "failed", "killed", "gone" or
+            "silent".
         batches: number of batches done, and in total, in this round.
         links: the neighbours that it was connected to when it last had any.
         exchange_share: the highest ``PeerStatistics.exchange_share`` of the current round. That
             falls when a peer decides to fetch more, and a bar must not.
         is_downloading: whether it has begun to download the others' model in this round.
         problem: the error, if the phase is "failed".
+        reason: the result of ``why_left``, if the phase is "left".
     """
 
     phase: str = "starting"
@@ -44,6 +46,7 @@ class PeerState(PeerHistory):
     exchange_share: float = 0.0
     is_downloading: bool = False
     problem: str = ""
+    reason: str = "finished"
 
     @property
     def is_lost(self) -> bool:
@@ -56,8 +59,21 @@ class PeerState(PeerHistory):
         return self.phase == "left" or self.is_lost
 
     @property
+    def is_unfinished(self) -> bool:
+        """Whether it has ended before the end of the run."""
+        return self.has_ended and self.shown_phase != "left"
+
+    @property
     def shown_phase(self) -> str:
-        """Its phase, unless it is "downloading" a model, or "waiting" for members that train."""
+        """Its phase, or a more exact word.
+
+        That is "downloading" a model, "waiting" for members that train, "stopped" by an error or a
+        signal, or "left early" because its program has ended its loop.
+        """
+        if self.phase == "left":
+            if self.reason != "finished":
+                return "stopped"
+            return "left early" if self._has_rounds_left else "left"
         if self.is_downloading and self.phase in ("exchanging", "aggregating"):
             return "downloading"
         shown = self.snapshot
@@ -69,6 +85,13 @@ class PeerState(PeerHistory):
         published = sum(update.round == shown.round for update in self.other_updates)
         is_waiting = shown.completeness == 1 and published < len(shown.members) - 1
         return "waiting" if is_waiting else self.phase
+
+    @property
+    def _has_rounds_left(self) -> bool:
+        if self.snapshot is None:
+            return False
+        next_round = self.last_report.next_round if self.last_report else 0
+        return max(next_round, self.snapshot.round) <= self.snapshot.total_rounds
 
     @property
     def accuracies(self) -> list[float]:
@@ -114,6 +137,7 @@ class PeerState(PeerHistory):
             self.is_downloading = event.done < event.total
         elif isinstance(event, Left):
             self.phase = "left"
+            self.reason = why_left(event)
 
     def update_statistics(self, snapshot: PeerStatistics) -> None:
         """Process new statistics."""

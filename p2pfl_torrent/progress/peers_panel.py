@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from rich.cells import cell_len
 
@@ -15,8 +15,10 @@ from p2pfl_torrent.progress.swarm_state import SwarmState
 from p2pfl_torrent.progress.text_lines import Cell, Line, fitted
 from p2pfl_torrent.wording import byte_share, mean, number, rate, size
 
-MIN_BAR, MAX_BAR = 10, 40  # columns of the progress bar
+MIN_BAR, MAX_BAR = 10, 24  # columns of the progress bar
 GAP = 1  # columns between two table columns
+SCORE_WIDTH = 8  # fewest columns of a score
+EVAL_LOSS = "eval loss"  # "loss" is that of the training
 AFTER_EXCHANGE = ("aggregating", "seeding", "left")
 """Phases in which a peer downloads nothing."""
 
@@ -46,20 +48,22 @@ CellText = Callable[[_TableContext, Sequence[PeerState]], Cell]
 
 @dataclass(frozen=True, slots=True)
 class _Column:
-    """A column; ``has_data`` returns whether a swarm has any data for it."""
+    """A column. ``applies`` may depend on a swarm's settings, but not on its progress."""
 
     name: str
     width: int
     cell: CellText
     align_right: bool = True
-    has_data: Callable[[SwarmState], bool] = lambda swarm: True
+    applies: Callable[[SwarmState], bool] = lambda swarm: True
 
 
 def peers_panel(swarm: SwarmState, width: int, height: int, glyphs: GlyphSet) -> list[Line]:
     """Return the table of peers, in at most ``height`` lines."""
     rows = peer_rows(swarm, height - 1)
-    device = min(15, max(cell_len(row[0]) for row in rows))
-    label = min(20, max(4, *(cell_len(row[1]) for row in rows)))
+    device = min(width // 4, max(cell_len(seat.device) for seat in swarm.seats.values()))
+    label = min(
+        width // 3, max(4, *map(cell_len, swarm.peers), *(cell_len(row[1]) for row in rows))
+    )
     taken = (device + GAP if device else 0) + label + GAP
     columns, bar = _choose_columns(swarm, width - taken)
     scores = [score for peer in swarm.peers.values() for score in peer.accuracies]
@@ -127,18 +131,40 @@ def _line(
 
 
 def _choose_columns(swarm: SwarmState, width: int) -> tuple[list[_Column], int]:
-    """Return the most important columns that fit, and the width that is left for the bar."""
-    columns = set(_ALWAYS)
-    left = width - sum(column.width + GAP for column in _ALWAYS)
+    """Return the most important columns that fit, and the width that is left for the bar.
+
+    Their places do not depend on what has happened, so that the table stands still. Scores get the
+    places that are kept for them. Further scores and faults are added only where there is room.
+    """
     scores = [_score_column(name) for name in swarm.score_names() if name != "accuracy"]
-    # Without an accuracy, the first score takes its place.
-    first = [] if _are_scored(swarm) else scores[:1]
-    for column in dict.fromkeys([*first, *_BY_IMPORTANCE[:5], *scores, *_BY_IMPORTANCE[5:]]):
-        if column.has_data(swarm) and left - column.width - GAP >= MIN_BAR:
-            columns.add(column)
+    shown = {}  # the columns that take another one's place
+    if not _are_scored(swarm):
+        shown[_TREND] = _blank(_TREND)
+        shown[_ACCURACY] = scores.pop(0) if scores else replace(_LOSS, width=SCORE_WIDTH)
+        if shown[_ACCURACY].name == _LOSS.name:
+            shown[_LOSS] = _blank(_LOSS)
+    if scores:
+        second = scores.pop(0)
+        shown[_SECOND_SCORE] = replace(second, width=max(second.width, _SECOND_SCORE.width))
+    chosen = set(_ALWAYS)
+    left = width - sum(column.width + GAP for column in _ALWAYS)
+    for column in _BY_IMPORTANCE:
+        needed = shown.get(column, column).width + GAP
+        if column.applies(swarm) and left - needed >= MIN_BAR:
+            chosen.add(column)
+            left -= needed
+    columns = [shown.get(column, column) for column in _IN_ORDER if column in chosen]
+    bar = max(1, min(left, MAX_BAR))
+    for column in [*scores, _FAULTS] if _have_faults(swarm) else scores:
+        if left - column.width - GAP >= bar:
+            columns.append(column)
             left -= column.width + GAP
-    ordered = (*_IN_ORDER[:-1], *scores, _FAULTS)
-    return [column for column in ordered if column in columns], max(1, min(left, MAX_BAR))
+    return columns, bar
+
+
+def _blank(column: _Column) -> _Column:
+    """Return an empty column that keeps another one's place."""
+    return replace(_SECOND_SCORE, width=column.width)
 
 
 def _score_column(name: str) -> _Column:
@@ -148,8 +174,8 @@ def _score_column(name: str) -> _Column:
         reports = (peer.last_scored for peer in peers)
         return number(mean(each.scores("after").get(name) for each in reports if each)), ""
 
-    title = "eval loss" if name == "loss" else name  # "loss" is that of the training
-    return _Column(title, min(12, max(6, cell_len(title))), cell)
+    title = EVAL_LOSS if name == "loss" else name
+    return _Column(title, max(SCORE_WIDTH, cell_len(title)), cell)
 
 
 # --- cells ---------------------------------------------------------------------------------------
@@ -167,7 +193,9 @@ def _state(context: _TableContext, peers: Sequence[PeerState]) -> Cell:
         if faults:
             return faults[0], "red"
     name = phase_name(phase)
-    return (name if count == len(peers) else f"{count} {name}"), PHASE_STYLES.get(phase, "")
+    if count < len(peers) and len(f"{count} {name}") <= _STATE.width:
+        name = f"{count} {name}"
+    return name, PHASE_STYLES.get(phase, "")
 
 
 def _progress(context: _TableContext, peers: Sequence[PeerState]) -> Cell:
@@ -177,7 +205,7 @@ def _progress(context: _TableContext, peers: Sequence[PeerState]) -> Cell:
         return glyphs.bar(share, 1.0, context.bar_width), ""
     [peer] = peers
     style = PHASE_STYLES.get(peer.shown_phase, "")
-    if peer.is_lost:
+    if peer.is_unfinished:
         return "", ""
     if peer.phase == "exchanging" and peer.mode != "reduce":
         return glyphs.chunk_bar(peer.other_updates, context.bar_width), style
@@ -197,6 +225,8 @@ def _mean_progress(peers: Sequence[PeerState]) -> float | None:
     """Return the peers' mean progress in their current phase, 0-1; None if it is not known."""
     shares = []
     for peer in peers:
+        if peer.is_unfinished:
+            continue
         if peer.phase == "training":
             done, total = peer.batches
             shares.append(done / total if total else 0.0)
@@ -236,7 +266,13 @@ def _depth(context: _TableContext, peers: Sequence[PeerState]) -> Cell:
 
 
 def _have_layers(swarm: SwarmState) -> bool:
-    return any(peer.depth is not None and peer.depth < 1 for peer in swarm.peers.values())
+    """Whether updates may be sent in layers; assumed until a peer has joined."""
+    if any(peer.depth is not None and peer.depth < 1 for peer in swarm.peers.values()):
+        return True  # older logs lack the settings
+    joined = next((peer for peer in swarm.peers.values() if peer.peer), None)
+    return joined is None or "progressive" in joined.settings.get(
+        "chunk.compression", joined.choice
+    )
 
 
 def _gpu(context: _TableContext, peers: Sequence[PeerState]) -> Cell:
@@ -259,7 +295,7 @@ def _have_gpus(swarm: SwarmState) -> bool:
 
 
 def _are_scored(swarm: SwarmState) -> bool:
-    """Whether models are evaluated; assumed until the first round is finished."""
+    """Whether models have an accuracy; assumed until the first round is finished."""
     peers = swarm.peers.values()
     return any(peer.accuracies for peer in peers) or not any(peer.reports for peer in peers)
 
@@ -278,25 +314,22 @@ _RECEIVED, _SENT = (
     _Column("received", 8, _total("bytes_down")),
     _Column("sent", 8, _total("bytes_up")),
 )
-_LOSS = _Column(
-    "loss", 5, lambda context, peers: (number(mean(peer.loss for peer in peers)), ""),
-    has_data=lambda swarm: any(peer.loss for peer in swarm.peers.values()),
-)  # fmt: skip
+_LOSS = _Column("loss", 6, lambda context, peers: (number(mean(peer.loss for peer in peers)), ""))
 _ACCURACY = _Column(
-    "accuracy", 8,
+    "accuracy", SCORE_WIDTH,
     lambda context, peers: (number(mean(p.accuracies[-1] for p in peers if p.accuracies)), ""),
-    has_data=_are_scored,
 )  # fmt: skip
-_TREND = _Column("by round", 8, _trend, align_right=False, has_data=_are_scored)
-_DEPTH = _Column("depth", 5, _depth, has_data=_have_layers)
-_GPU = _Column("gpu", 4, _gpu, has_data=_have_gpus)
-_FAULTS = _Column("faults", 28, _faults, align_right=False, has_data=_have_faults)
+_TREND = _Column("by round", 8, _trend, align_right=False)
+_SECOND_SCORE = _Column("", len(EVAL_LOSS), lambda context, peers: ("", ""))
+_DEPTH = _Column("depth", 5, _depth, applies=_have_layers)
+_GPU = _Column("gpu", 4, _gpu, applies=_have_gpus)
+_FAULTS = _Column("faults", 28, _faults, align_right=False)
 
 _ALWAYS = (_STATE, _BAR, _SHARE)
 _BY_IMPORTANCE = (
-    _ACCURACY, _DOWN, _UP, _DEPTH, _TREND, _FAULTS, _ROUND, _LOSS, _GPU, _RECEIVED, _SENT,
+    _ACCURACY, _DOWN, _UP, _DEPTH, _TREND, _ROUND, _GPU, _SECOND_SCORE, _LOSS, _RECEIVED, _SENT,
 )  # fmt: skip
 _IN_ORDER = (
     _GPU, _STATE, _ROUND, _BAR, _SHARE, _DOWN, _UP, _RECEIVED, _SENT, _DEPTH, _LOSS,
-    _ACCURACY, _TREND, _FAULTS,
+    _ACCURACY, _TREND, _SECOND_SCORE,
 )  # fmt: skip

@@ -9,7 +9,14 @@ from dataclasses import dataclass
 from rich.table import Table
 from rich.text import Text
 
-from p2pfl_torrent.fleetlog.run_history import average_cell, has_scores, mean_of, mean_scores
+from p2pfl_torrent.fleetlog.run_history import (
+    P,
+    RunHistory,
+    average_cell,
+    has_scores,
+    mean_of,
+    mean_scores,
+)
 from p2pfl_torrent.progress.fitted_table import FittedTable
 from p2pfl_torrent.statistics import RoundReport
 from p2pfl_torrent.wording import change, mean, number, printable, size
@@ -17,16 +24,14 @@ from p2pfl_torrent.wording import change, mean, number, printable, size
 MAX_HASHES = 2  # that fit into a cell
 
 
-def rounds_table(rounds: Sequence[tuple[int, Sequence[RoundReport]]]) -> Table:
+def rounds_table(run: RunHistory[P]) -> Table:
     """Create a table with one row per round.
 
     "to merge" is the longest time from the end of a peer's training to its merged model.
     The column "viable" appears only if a round was incomplete, "counted" only if a member's
     update was missing, and "average" only if one was lossy. A narrow terminal gets fewer columns.
-
-    Args:
-        rounds: the number of each round, and the peers' reports of it.
     """
+    rounds = [(number_, list(by_peer.values())) for number_, by_peer in run.reports()]
     cut_short = any(r.completeness < 1 and not r.solo for _, reports in rounds for r in reports)
     viable = ("viable",) if cut_short else ()
     lacking = any(len(r.counted) < r.expected for _, reports in rounds for r in reports)
@@ -53,12 +58,13 @@ def rounds_table(rounds: Sequence[tuple[int, Sequence[RoundReport]]]) -> Table:
     table.add_column("model", overflow="fold")
     for number_, reports in rounds:
         # The training's loss must not stand in for the test loss of a round without validation.
-        scored = [report for report in reports if has_scores(report) or not is_validated]
+        scored = [r for r in run.scored_in(number_).values() if has_scores(r) or not is_validated]
+        arrived = mean(run.arrived_shares(number_))
         table.add_row(
             str(number_),
             f"{max((r.seconds for r in reports), default=0):.1f} s",
             *(_attendance(reports) for _ in counted),
-            _completeness(reports),
+            "-" if arrived is None else f"{arrived:.0%}",
             *(f"{sum(r.viable for r in reports)}/{len(reports)}" for _ in viable),
             *(average_cell(reports) for _ in average),
             size(sum(r.bytes_payload for r in reports)),
@@ -80,11 +86,6 @@ def _score_cell(reports: Sequence[RoundReport], name: str) -> str:
     before = mean_of(reports, f"{name}_before")
     after = mean_scores(reports, "after").get(name)
     return number(before) if after is None else change(before, after)
-
-
-def _completeness(reports: Sequence[RoundReport]) -> str:
-    share = mean([report.completeness for report in reports if not report.solo])
-    return "-" if share is None else f"{share:.0%}"
 
 
 def _attendance(reports: Sequence[RoundReport]) -> str:

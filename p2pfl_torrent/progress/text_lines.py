@@ -14,6 +14,8 @@ from rich.segment import Segment
 
 from p2pfl_torrent.wording import printable
 
+OMISSION = "..."
+
 Cell = tuple[str, str]
 """Text and its style."""
 
@@ -37,18 +39,16 @@ class Line:
         return all(text.isspace() for text, _ in self.cells)
 
     def fitted(self, width: int) -> Line:
-        """Return this line with exactly ``width`` columns; a dot marks where it was cut off."""
+        """Return this line with exactly ``width`` columns, shortened as by ``fitted``."""
         missing = width - self.width
         if missing >= 0:
             return Line(*self.cells, (" " * missing, ""))
+        rest = fitted("".join(text for text, _ in self.cells), width)
         kept: list[Cell] = []
         for text, style in self.cells:
-            if (taken := cell_len(text)) >= width:
-                kept.append((fitted(text + " ", width), style))
-                break
-            kept.append((text, style))
-            width -= taken
-        return Line(*kept)
+            kept.append((rest[: len(text)], style))
+            rest = rest[len(text) :]
+        return Line(*kept, (rest, ""))
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         """Print it with Rich, cut off at the edge of the terminal."""
@@ -59,11 +59,17 @@ class Line:
 
 
 def fitted(text: str, width: int, *, align_right: bool = False) -> str:
-    """Pad or cut text to exactly ``width`` columns; a dot marks where it was cut off."""
+    """Pad or shorten text to exactly ``width`` columns.
+
+    Dots stand for the words that do not fit. A word is cut only if not even the first one fits.
+    """
     text = text if text.isprintable() else printable(text)
+    if cell_len(text) > width:
+        start = set_cell_size(text, max(0, width - len(OMISSION)))
+        words = start.rpartition(" ")[0].rstrip()
+        text = f"{words} {OMISSION}" if words else (start.rstrip() + OMISSION)
+        text = text if width >= len(OMISSION) else "." * width
     missing = width - cell_len(text)
-    if missing < 0:
-        return f"{set_cell_size(text, width - 1)}." if width > 0 else ""
     return " " * missing + text if align_right else text + " " * missing
 
 

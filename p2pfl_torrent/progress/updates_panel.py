@@ -51,7 +51,7 @@ def updates_panel(swarm: SwarmState, width: int, height: int, glyphs: GlyphSet) 
             *shown,
             _UpdateRow(f"{len(rest)} more", levels, sum(r.share for r in rest) / len(rest)),
         ]
-    label_width = min(12, max(5, *(cell_len(row.owner) for row in rows)))
+    label_width = min(width // 2, max(5, *(cell_len(row.owner) for row in rows)))
     chunks = max(len(row.levels) for row in rows)
     width_left = max(1, width - label_width - 1 - SHARE_WIDTH)
     cells = min(width_left, chunks * max(1, min(MAX_CHUNK_WIDTH, width_left // max(1, chunks))))

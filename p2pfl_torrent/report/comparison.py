@@ -24,15 +24,11 @@ from p2pfl_torrent.fleetlog.round_costs import SERVER_FILE, RoundCosts, ServerCo
 from p2pfl_torrent.fleetlog.run_history import PeerHistory, score
 from p2pfl_torrent.fleetlog.run_origin import RunOrigin, describe_mixture
 from p2pfl_torrent.report.load_run import load_run
-from p2pfl_torrent.report.run_figures import (
-    arrived_in_run,
-    arrived_share,
-    round_costs,
-)
+from p2pfl_torrent.report.run_figures import arrived_in_run, round_costs
 from p2pfl_torrent.report.run_summary import RunSummary
 from p2pfl_torrent.report.score_direction import direction
 from p2pfl_torrent.runlog import read_json
-from p2pfl_torrent.wording import counted, ranges
+from p2pfl_torrent.wording import counted, mean, ranges
 
 SECONDS = "seconds"
 BYTES = "bytes"
@@ -44,6 +40,11 @@ MEASURES = (SECONDS, BYTES, ALL_BYTES, COMPLETENESS)
 ROUND = "round"
 ALL_SEEDS = "all seeds"
 TRAINING_LOSS = "training loss"
+
+UNLIKE_TIMES = (
+    "Times are medians: a round counts as over when half of the devices have finished it. The "
+    "server's rounds wait for all devices, but in a swarm, a slow device may finish much later."
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -222,6 +223,7 @@ def compare_runs(
     notes += dict.fromkeys(run.method for run in runs if run.method)
     # A server has no graph, mode or deadline, which would otherwise be listed as differences.
     servers = [run for run in runs if run.training == SERVER]
+    notes += [UNLIKE_TIMES] if 0 < len(servers) < len(runs) else []
     swarms = _group([run for run in runs if run.training != SERVER])
     if servers and len(swarms) == 1 and swarms[0].label == ALL_SEEDS:
         swarms = [replace(swarms[0], label=FEDERATED)]
@@ -293,7 +295,7 @@ def _read_curve(directory: Path, name: str, source: str) -> RunCurve:
 
 def _extremes(run: RunSummary, name: str, key: str) -> Iterator[tuple[int, dict[str, float]]]:
     """Yield each round with a score's ``extreme_names``. A peer that has diverged is the worst."""
-    curves = [_with_skipped_rounds(peer, key) for peer in run.peers.values()]
+    curves = [peer.curve(key) for peer in run.peers.values()]
     for number in run.means(key):
         values = [curve[number] for curve in curves if number in curve]
         ranked = sorted(
@@ -303,18 +305,12 @@ def _extremes(run: RunSummary, name: str, key: str) -> Iterator[tuple[int, dict[
         yield number, dict(zip(extreme_names(name), (ranked[0], ranked[-1]), strict=True))
 
 
-def _with_skipped_rounds(peer: PeerHistory, key: str) -> dict[int, float]:
-    """Return a score by round. A slow peer keeps its score in the rounds that it then skips."""
-    return {
-        number: value
-        for round, value in peer.curve(key).items()
-        for number in range(round, max(round + 1, peer.reports[round].next_round))
-    }
-
-
 def _site_result(peer: PeerHistory, keys: Mapping[str, str]) -> SiteResult:
     *_, last = peer.reports.values()
-    scores = {what: value for what, key in keys.items() if (value := score(last, key)) is not None}
+    scored = peer.scored_in(last.round) or last
+    scores = {
+        what: value for what, key in keys.items() if (value := score(scored, key)) is not None
+    }
     return SiteResult(scores, last.num_samples, last.test_samples, last.test_checksum)
 
 
@@ -322,12 +318,12 @@ def _measures(
     run: RunSummary, costs: Mapping[int, RoundCosts]
 ) -> Iterator[tuple[int, dict[str, float]]]:
     """Yield each round with those of its ``MEASURES`` that are known."""
-    for number, by_peer in run.rounds():
+    for number, _ in run.reports():
         values = {
             SECONDS: costs[number].seconds,
             BYTES: costs[number].chunk_bytes,
             ALL_BYTES: 0 if run.trains_alone else costs[number].all_bytes,
-            COMPLETENESS: arrived_share(by_peer.values()),
+            COMPLETENESS: mean(run.arrived_shares(number)),
         }
         yield number, {name: value for name, value in values.items() if value is not None}
 

@@ -105,7 +105,7 @@ def completeness_tables(comparison: Comparison) -> Iterator[Table]:
     }
     if any(share < 1 for share in shares.values()):
         rows = [[printable(label), f"{100 * share:.1f} %"] for label, share in shares.items()]
-        caption = "Of the announced bytes that a peer waited for: mean over peers, rounds and runs."
+        caption = "Of the updates that a merge should have had: mean over peers, rounds and runs."
         yield "What arrived in time", ["variant", COMPLETENESS], rows, caption
 
 

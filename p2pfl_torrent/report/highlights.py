@@ -160,12 +160,11 @@ def _simulation(run: RunSummary) -> Iterator[str]:
 
 def _completeness(run: RunSummary) -> str:
     whole = arrived_in_run(run)
-    if whole is None:
+    if not whole:
         return "with the exchange switched off" if run.trains_alone else "none of them together"
     if whole == 1:
         return ALL_COMPLETE
-    what = "averages" if run.mode == "reduce" else "updates"
-    return f"{min(whole, 0.999):.1%} of the {what}' bytes arrived in time"
+    return f"{min(whole, 0.999):.1%} of the updates' bytes arrived in time"
 
 
 def _mode(run: RunSummary) -> Iterator[str]:
@@ -256,7 +255,7 @@ def _score_range(run: RunSummary, what: str, round: int) -> str:
     """Name the sites with the lowest and the highest score after a round, if these differ."""
     scores = sorted(
         (value, label)
-        for label, report in dict(run.reports())[round].items()
+        for label, report in run.scored_in(round).items()
         if (value := score(report, f"{what}_after")) is not None and not math.isnan(value)
     )
     if len({f"{value:.3f}" for value, _ in scores}) < 2:

@@ -13,7 +13,6 @@ from p2pfl_torrent.fleetlog.round_costs import RoundCosts
 from p2pfl_torrent.fleetlog.run_history import (
     RoundAttendance,
     average_cell,
-    mean_of,
     score,
 )
 from p2pfl_torrent.report import choice_tables, traffic_table
@@ -35,15 +34,12 @@ from p2pfl_torrent.report.round_plots import (
     plot_other_scores,
     plot_round_times,
 )
-from p2pfl_torrent.report.run_figures import (
-    arrived_share,
-    round_costs,
-)
-from p2pfl_torrent.report.run_summary import PeerRound, PeerSummary, RunSummary
+from p2pfl_torrent.report.run_figures import round_costs
+from p2pfl_torrent.report.run_summary import PeerSummary, RunSummary
 from p2pfl_torrent.report.site_warnings import describe_warnings
 from p2pfl_torrent.report.timeline_plot import plot_timeline
 from p2pfl_torrent.report.traffic_plots import peer_traffic, plot_memory, plot_speeds, plot_traffic
-from p2pfl_torrent.wording import byte_share, duration, in_rounds, named
+from p2pfl_torrent.wording import byte_share, duration, in_rounds, mean, named
 from p2pfl_torrent.wording import number as format_number
 
 MAX_ROWS = 500  # most rows of a table; of more rounds, only the last are listed
@@ -177,12 +173,13 @@ def _rounds(run: RunSummary, attended: Sequence[RoundAttendance]) -> Iterator[st
     counted = {each.round: f"{len(each.counted)} of {each.expected}" for each in attended}
     what = "accuracy" if run.means("accuracy_after") else "loss"
     before = run.means(f"{what}_before")
+    after = run.means(f"{what}_after")
     costs = pairwise([RoundCosts(0.0, 0, 0), *round_costs(run).values()])
     rows = [
         _round(
-            number, counted.get(number, "none"), [*by_peer.values()], cost, what, before.get(number)
+            run, number, counted.get(number, "none"), cost, before.get(number), after.get(number)
         )
-        for (number, by_peer), cost in list(zip(rounds, costs, strict=True))[-MAX_ROWS:]
+        for (number, _), cost in list(zip(rounds, costs, strict=True))[-MAX_ROWS:]
     ]
     caption = (
         "A round ends at the median of its peers. The received chunks include the unused ones. "
@@ -194,14 +191,14 @@ def _rounds(run: RunSummary, attended: Sequence[RoundAttendance]) -> Iterator[st
 
 
 def _round(
+    run: RunSummary,
     number: int,
     counted: str,
-    done: Sequence[PeerRound],
     costs: tuple[RoundCosts, RoundCosts],
-    what: str,
     before: float | None,
+    after: float | None,
 ) -> tuple[str, ...]:
-    reports = [each.report for each in done]
+    reports = run.reports_of(number)
     closed = sorted({report.closed_by for report in reports})
     at_start, at_end = costs
     return (
@@ -210,12 +207,12 @@ def _round(
         counted,
         f"{at_end.seconds - at_start.seconds:.1f}",
         f"{max(report.seconds for report in reports):.1f} s",
-        _percent(arrived_share(done)),
+        _percent(mean(run.arrived_shares(number))),
         average_cell(reports),
         format_bytes(at_end.chunk_bytes - at_start.chunk_bytes),
         format_bytes(sum(report.bytes_duplicate for report in reports)),
         format_number(before),
-        format_number(mean_of(reports, f"{what}_after")),
+        format_number(after),
         str(len({report.model_hash for report in reports})),
         ", ".join(closed),
     )
@@ -290,7 +287,7 @@ def _peer(
         format_bytes(traffic.received),
         format_bytes(traffic.sent),
         str(len(peer.neighbours)),
-        _percent(arrived_share(peer.rounds.values())),
+        _percent(mean(map(peer.arrived_share, peer.reports))),
         *(format_number(score(final, f"{name}_after") if final else None) for name in scores),
         end,
     )

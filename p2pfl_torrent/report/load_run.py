@@ -19,6 +19,7 @@ from p2pfl_torrent.fleetlog import (
     launcher_pid,
     read_run,
 )
+from p2pfl_torrent.fleetlog.run_history import why_left
 from p2pfl_torrent.fleetlog.run_origin import read_origin
 from p2pfl_torrent.report.run_figures import (
     count_received,
@@ -186,7 +187,7 @@ class _PeerLogReader:
                 peer.joined.append(t)
                 peer.was_restarted = peer.round > 0
             case events.Left():
-                peer.stopped = (t, event.reason)
+                peer.stopped = (t, why_left(event))
             case events.ManifestSeen() | events.DeadlineSet() | events.RoundClosed():
                 self._take_exchange(t, event)
             case events.EdgeChanged() if event.seconds is not None:

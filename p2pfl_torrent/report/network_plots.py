@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
+from collections.abc import Sequence
+from itertools import pairwise
 from typing import TYPE_CHECKING
 
 import networkx as nx
 
+from p2pfl_torrent.report.graph_layout import Points, lay_out
 from p2pfl_torrent.report.plotting import (
     INK,
     MERGED,
@@ -24,7 +28,9 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 MAX_LABELS = 30  # most peers with a label
+MAX_FULL_LABELS = 12  # of more peers, "peer-7" is labelled "7"
 MAX_EDGES = 600  # most edges to draw, the busiest first
+LABEL_GAP = 6  # points between a node and its label
 WIDTH_STEPS = 4  # different widths of edges
 
 
@@ -45,12 +51,7 @@ def plot_topology(run: RunSummary) -> Plot | None:
         graph = nx.Graph()
         graph.add_nodes_from(peer.label for peer in run.peers.values())
         graph.add_edges_from(edge for edge, _ in edges)
-        is_tree = graph.number_of_edges() < graph.number_of_nodes()
-        places = (
-            nx.spring_layout(graph, seed=1, iterations=200)
-            if is_tree
-            else nx.circular_layout(graph)
-        )
+        places = lay_out(graph)
         few = len(places) <= MAX_LABELS
         for (a, b), size in reversed(edges):
             step = min(WIDTH_STEPS - 1, int(WIDTH_STEPS * size / most))
@@ -58,12 +59,20 @@ def plot_topology(run: RunSummary) -> Plot | None:
             axes.plot([x0, x1], [y0, y1], color=RANKS[3 - step], lw=0.7 + step, zorder=step)
         for label, (x, y) in places.items():
             axes.plot(x, y, "o", color=MERGED, mec=PAPER, ms=8 if few else 4, zorder=WIDTH_STEPS)
-            if few:  # outside the circle, where there are no edges
-                side = "left" if x > 0.3 else "right" if x < -0.3 else "center"
-                axes.text(1.1 * x, 1.13 * y, label, ha=side, va="center", color=INK)
+            if few:
+                angle = _freest_direction(places[label], [places[near] for near in graph[label]])
+                name = label if len(places) <= MAX_FULL_LABELS else label.removeprefix("peer-")
+                across, up = math.cos(angle), math.sin(angle)
+                axes.annotate(
+                    name, (x, y), (LABEL_GAP * across, LABEL_GAP * up), textcoords="offset points",
+                    ha="left" if across > 0.3 else "right" if across < -0.3 else "center",
+                    va="bottom" if up > 0.3 else "top" if up < -0.3 else "center",
+                    color=INK, zorder=WIDTH_STEPS, bbox={"fc": PAPER, "lw": 0, "pad": 0.5},
+                )  # fmt: skip
         axes.set_axis_off()
         axes.set_aspect("equal")
         axes.set_xlim(-1.6, 1.6)
+        axes.set_ylim(-1.2, 1.2)
 
     return Plot(
         "topology",
@@ -73,6 +82,13 @@ def plot_topology(run: RunSummary) -> Plot | None:
         draw,
         3.3,
     )
+
+
+def _freest_direction(place: Points, neighbours: Sequence[Points]) -> float:
+    """Return the angle in the middle of the widest gap between a node's edges."""
+    angles = sorted(math.atan2(y - place[1], x - place[0]) for x, y in neighbours) or [0.0]
+    first, second = max(pairwise([*angles, angles[0] + math.tau]), key=lambda gap: gap[1] - gap[0])
+    return (first + second) / 2
 
 
 def plot_connect_times(run: RunSummary) -> Plot | None:

@@ -20,9 +20,6 @@ from p2pfl_torrent.report.plotting import (
     add_legend,
     set_round_axis,
 )
-from p2pfl_torrent.report.run_figures import (
-    arrived_shares,
-)
 from p2pfl_torrent.report.run_summary import PeerRound, RunSummary
 from p2pfl_torrent.wording import duration, score_title
 
@@ -119,7 +116,7 @@ def _draw_learning(figure: Figure, run: RunSummary, what: str) -> None:
 
 def plot_completeness(run: RunSummary) -> Plot | None:
     """Plot the share of the other peers' updates that had arrived when a round was averaged."""
-    shares = {number: arrived_shares(by_peer.values()) for number, by_peer in run.rounds()}
+    shares = {number: run.arrived_shares(number) for number, _ in run.reports()}
     shares = {number: found for number, found in shares.items() if found}
     if not shares:
         return None
@@ -151,17 +148,17 @@ def plot_completeness(run: RunSummary) -> Plot | None:
         set_round_axis(axes, numbers)
         add_legend(axes)
 
-    what, everything = "Updates", "every update completely"
+    everything = "every update completely"
     if run.mode == "reduce":
-        what, everything = "Averages", "the average of every chunk"
+        everything = "the average of every chunk, with all updates in it"
     elif run.mode in PARTIAL_MODES:
         everything = "all chunks that it wanted from its neighbours"
     return Plot(
         "completeness",
-        f"{what} that arrived in time",
+        "Updates that arrived in time",
         f"Every peer received {everything}."
         if not short
-        else f"In {short} of {len(shares)} rounds at least one peer received only a part.",
+        else f"In {short} of {len(shares)} rounds, a merge lacked an update or a part of one.",
         draw,
     )
 

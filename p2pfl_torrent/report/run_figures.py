@@ -13,19 +13,9 @@ from p2pfl_torrent.runlog import Sample
 from p2pfl_torrent.wording import mean
 
 
-def arrived_shares(rounds: Iterable[PeerRound]) -> list[float]:
-    """Return the share of the announced bytes that arrived in time, for each merge with others."""
-    return [done.report.completeness for done in rounds if not (done.is_alone or done.report.late)]
-
-
-def arrived_share(rounds: Iterable[PeerRound]) -> float | None:
-    """Return the mean of ``arrived_shares``; None if there is none."""
-    return mean(arrived_shares(rounds))
-
-
 def arrived_in_run(run: RunSummary) -> float | None:
-    """Return the ``arrived_share`` of all peers and rounds."""
-    return arrived_share(done for peer in run.peers.values() for done in peer.rounds.values())
+    """Return the mean ``PeerHistory.arrived_share`` of all peers and rounds."""
+    return mean(share for number, _ in run.reports() for share in run.arrived_shares(number))
 
 
 def round_costs(run: RunSummary) -> dict[int, RoundCosts]:

@@ -106,38 +106,31 @@ def run_summary(
         "links_planned": len(plan.peers) if plan.shaping != "none" else 0,
         "limits": outcome.limits,
         "without_gpu": outcome.without_gpu,
-        "rounds": [_round(n, reports) for n, reports in by_round(state)],
+        "rounds": [_round(state, n, reports) for n, reports in state.reports()],
         "by_peer": [_peer(state, outcome, peer) for peer in state.peers.values()],
         "faults": faults,
         **({"simulation": outcome.simulation} if outcome.simulation else {}),
     }
 
 
-def by_round(state: FleetState) -> list[tuple[int, dict[str, RoundReport]]]:
-    """Return each round with the reports of the peers that finished it."""
-    numbers = sorted({n for peer in state.peers.values() for n in peer.reports})
-    return [
-        (n, {label: p.reports[n] for label, p in state.peers.items() if n in p.reports})
-        for n in numbers
-    ]
-
-
-def _round(round: int, by_peer: Mapping[str, RoundReport]) -> dict[str, Any]:
+def _round(state: FleetState, round: int, by_peer: Mapping[str, RoundReport]) -> dict[str, Any]:
     """Summarise a round. Its time is that of the slowest peer, from training to the aggregate."""
     reports = [report for report in by_peer.values() if not report.solo] or list(by_peer.values())
     models = Counter(report.model_hash for report in reports)
+    scored = list(state.scored_in(round).values())
+    arrived = state.arrived_shares(round) or [0.0]
     return {
         "round": round,
         "peers": len(reports),
         "seconds": max(r.metrics.get("train_seconds", 0.0) + r.seconds for r in reports),
         "exchange_seconds": max(r.seconds for r in reports),
-        "completeness": sum(r.completeness for r in reports) / len(reports),
-        "least_completeness": min(r.completeness for r in reports),
+        "completeness": mean(arrived),
+        "least_completeness": min(arrived),
         "viable": sum(r.viable for r in reports),
         "bytes_payload": sum(r.bytes_payload for r in reports),
         "bytes_duplicate": sum(r.bytes_duplicate for r in reports),
         "hashes_equal": len(models) == 1,
-        "scores": _mean_scores(reports),
+        "scores": _mean_scores([report for report in scored if not report.solo] or scored),
         "models": dict(models.most_common()),
         "closed_by": dict(Counter(report.closed_by for report in reports)),
         "solo": [label for label, report in by_peer.items() if report.solo],
@@ -165,7 +158,7 @@ def _peer(state: FleetState, outcome: RunOutcome, peer: PeerState) -> dict[str, 
         "exit": outcome.exit_codes.get(peer.label),
         "problem": peer.problem,
         "rounds": sorted(peer.reports),
-        "completeness": {n: report.completeness for n, report in peer.reports.items()},
+        "completeness": {n: peer.arrived_share(n) or 0.0 for n in peer.reports},
         "accuracy": peer.last_scored.accuracy_after if peer.last_scored else None,
         "model_hash": last.model_hash if last is not None else "",
     }
@@ -175,9 +168,8 @@ def print_results(
     console: Console, state: FleetState, outcome: RunOutcome, faults: Sequence[FaultRecord]
 ) -> None:
     """Print the rounds, the peers, the number of faults, and limits that were not enforced."""
-    rounds = [(n, list(reports.values())) for n, reports in by_round(state)]
-    if rounds:
-        console.print(result_tables.rounds_table(rounds))
+    if state.last_report is not None:
+        console.print(result_tables.rounds_table(state))
         console.print()
     console.print(_peers(state, outcome))
     if faults:
@@ -234,12 +226,11 @@ def _peers(state: FleetState, outcome: RunOutcome) -> Table:
         well = outcome.finished(peer, state.total_rounds)
         if many and well and label not in unlimited:
             continue
-        reports = list(peer.reports.values())
-        complete = mean([report.completeness for report in reports if not report.solo])
+        complete = mean(map(peer.arrived_share, peer.reports))
         table.add_row(
             seat.device,
             label,
-            str(len(reports)),
+            str(len(peer.reports)),
             "-" if complete is None else f"{complete:.0%}",
             *(_final_score(finals[label], name) for name in shown),
             _finished_text(label in unlimited) if well else _end_text(peer, outcome),

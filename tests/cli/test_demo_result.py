@@ -17,6 +17,7 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.user_events import Joined, Left, RoundFinished
 from p2pfl_torrent.progress.peer_state import PeerState
+from p2pfl_torrent.progress.swarm_state import SwarmState
 
 REPORT = RoundReport(
     round=1, next_round=2, closed_by="complete", members=2, owners=(), completeness=1.0,
@@ -35,6 +36,12 @@ def finished(label: str, *reports: RoundReport) -> PeerState:
         peer.handle_event(RoundFinished(report))
     peer.handle_event(Left("finished"))
     return peer
+
+
+def swarm_of(*peers: PeerState) -> SwarmState:
+    swarm = SwarmState("demo", "", 2, [peer.label for peer in peers])
+    swarm.peers.update((peer.label, peer) for peer in peers)
+    return swarm
 
 
 def second(**values: object) -> RoundReport:
@@ -128,7 +135,7 @@ def test_a_demo_fails_if_models_differ_but_not_if_a_peer_was_late() -> None:
 def test_late_peers_are_printed_and_in_the_json() -> None:
     records = [finished("peer-1", REPORT, second()), finished("peer-2", CAUGHT_UP)]
     console = Console(width=80, record=True, file=io.StringIO())
-    print_results(console, records, BASELINES)
+    print_results(console, swarm_of(*records), BASELINES)
     late = "peer-2 was too late in round 1 and caught up with the others."
     assert late in console.export_text().splitlines()
     [first, _] = json_result(records, BASELINES, 1.0)["rounds"]
@@ -137,7 +144,9 @@ def test_late_peers_are_printed_and_in_the_json() -> None:
 
 def test_the_tables_compare_the_swarm_with_the_baselines() -> None:
     console = Console(width=80, record=True, file=io.StringIO())
-    print_results(console, [finished("peer-1", REPORT), finished("peer-2", REPORT)], BASELINES)
+    print_results(
+        console, swarm_of(finished("peer-1", REPORT), finished("peer-2", REPORT)), BASELINES
+    )
     text = console.export_text()
     assert "abababab equal on 2" in text
     assert "0.600" in text
@@ -146,5 +155,5 @@ def test_the_tables_compare_the_swarm_with_the_baselines() -> None:
 
 def test_a_peer_that_finished_no_round_has_a_row() -> None:
     console = Console(width=80, record=True, file=io.StringIO())
-    print_results(console, [finished("peer-1", REPORT), finished("peer-2")], BASELINES)
+    print_results(console, swarm_of(finished("peer-1", REPORT), finished("peer-2")), BASELINES)
     assert "peer-2" in console.export_text()

@@ -119,3 +119,12 @@ def test_two_spellings_of_one_key_are_an_error() -> None:
     topology = {"type": "custom", "custom_graph": {1: [2], "1": [3]}}
     with pytest.raises(ConfigError, match=r"^topology.custom_graph"):
         PeerConfig.from_mapping({"federate": {"client_num": 3}, "topology": topology})
+
+
+def test_a_custom_graph_gives_the_number_of_members_unless_that_is_set() -> None:
+    graph = {"topology.type": "custom", "topology.custom_graph": {1: [2, 3], 4: [3, 5]}}
+    config = PeerConfig.from_mapping({**graph, "federate.mode": "auto"})
+    assert config.federate.client_num == config.checked().federate.client_num == 5
+    assert PeerConfig.from_mapping({**graph, "federate.client_num": 6}).federate.client_num == 6
+    with pytest.raises(ConfigError, match=r"set federate\.client_num to 5, or use numbers"):
+        PeerConfig.from_mapping({**graph, "federate.client_num": 2})

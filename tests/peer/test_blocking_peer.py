@@ -42,7 +42,9 @@ def test_an_error_in_the_block_is_raised_unchanged(tmp_path: Path) -> None:
     with pytest.raises(ZeroDivisionError):
         with peer:
             raise ZeroDivisionError
-    assert list(events)[-1] == Left("stopped before the end")
+    *_, left = events
+    assert left == Left("stopped before the end")
+    assert left.error == "ZeroDivisionError"
     with alone(tmp_path):
         pass
 

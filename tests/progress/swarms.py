@@ -72,3 +72,14 @@ def drawn(renderable: RenderableType, width: int) -> list[str]:
     console = Console(width=width, record=True, file=io.StringIO(), legacy_windows=False)
     console.print(renderable)
     return [line.rstrip() for line in console.export_text().splitlines()]
+
+
+def run_of(*rounds: list[RoundReport]) -> SwarmState:
+    """A swarm whose peers have finished these rounds, each given as its reports in their order."""
+    swarm = SwarmState("s", "", 8, [f"peer-{n + 1}" for n in range(max(map(len, rounds)))])
+    for peer, peer_id in zip(swarm.peers.values(), IDS, strict=False):
+        peer.peer = peer_id
+    for reports in rounds:
+        for peer, each in zip(swarm.peers.values(), reports, strict=False):
+            peer.handle_event(RoundFinished(each))
+    return swarm

@@ -78,6 +78,7 @@ def test_a_round_is_over_when_all_running_peers_have_finished_it() -> None:
 
 def test_members_without_a_merged_update_are_named_once() -> None:
     swarm, _ = joined(3)
+    swarm.peers["peer-1"].peer, swarm.peers["peer-2"].peer = IDS[:2]
     together = report(1, owners=owners("complete", "complete", "absent"), expected=3)
     alone = report(1, "cd", owners=owners("absent", "absent", "complete"), expected=3)
     assert swarm.handle_event("peer-1", RoundFinished(together)) == []
@@ -86,7 +87,7 @@ def test_members_without_a_merged_update_are_named_once() -> None:
     ]
     assert swarm.handle_event("peer-2", RoundFinished(together)) == [
         "round 1 is over: merging took accuracy from 0.712 to 0.935, "
-        "2 of 3 counted (without ..CCCCCC), 3 peers, 2 models"
+        "2 of 3 counted (without ..CCCCCC), 33% arrived, 3 peers, 2 models"
     ]
 
 
@@ -206,7 +207,7 @@ def test_the_peers_of_a_fleet_do_not_repeat_each_other_when_they_leave() -> None
     ]
 
 
-def test_a_share_that_leaves_out_a_peer_says_so() -> None:
+def test_a_peer_that_merged_nothing_lowers_the_share() -> None:
     swarm, _ = joined(3)
     merged = owners("complete", "partial", "absent")
     together = report(1, owners=merged, expected=3, completeness=0.6)
@@ -214,4 +215,4 @@ def test_a_share_that_leaves_out_a_peer_says_so() -> None:
     swarm.handle_event("peer-1", RoundFinished(together))
     swarm.handle_event("peer-3", RoundFinished(alone))
     [line] = swarm.handle_event("peer-2", RoundFinished(together))
-    assert "60% arrived at the peers that merged" in line
+    assert "40% arrived" in line

@@ -3,21 +3,27 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import pairwise
 
 import pytest
+from rich.console import Group
 
 from p2pfl_torrent.core.user_events import (
     ChunkReceived,
+    DeadlineSet,
     Joined,
     Left,
     RoundClosed,
     RoundFinished,
     RoundStarted,
     StateProgress,
+    TrainingProgress,
 )
 from p2pfl_torrent.progress.frame import final_frame, live_frame
+from p2pfl_torrent.progress.glyphs import UNICODE
+from p2pfl_torrent.progress.peers_panel import peers_panel
 from p2pfl_torrent.progress.swarm_state import SwarmState
-from tests.progress.swarms import IDS, a_swarm, drawn, report, snapshot
+from tests.progress.swarms import IDS, a_swarm, drawn, owners, report, snapshot
 
 
 @pytest.mark.parametrize(
@@ -156,3 +162,54 @@ def test_control_characters_in_names_are_escaped() -> None:
     text = "\n".join(drawn(live_frame(swarm, 80, 24), 80))
     assert "[red]\\x1b[2J" in text
     assert "\x1b" not in text
+
+
+def test_the_last_frame_says_how_each_peer_has_ended() -> None:
+    swarm = a_swarm(3)
+    swarm.handle_event("peer-1", Left("stopped before the end", "MemoryError"))
+    swarm.handle_event("peer-2", Left("finished"))
+    swarm.handle_event("peer-3", RoundFinished(report(8)))
+    swarm.handle_event("peer-3", Left("finished"))
+    lines = drawn(final_frame(swarm, 80), 80)
+    assert "1 finished, 1 stopped, 1 left early" in lines[0]
+    assert lines[1] == "No peer runs any more, and not all have finished the run."
+    assert lines[-3:-1] == [
+        "peer-1: stopped in round 2 (its program raised MemoryError)",
+        "peer-2: left early in round 2",
+    ]
+
+
+@pytest.mark.parametrize("width", [80, 100, 120, 200])
+def test_the_columns_keep_their_places(width: int) -> None:
+    swarm = SwarmState("s", "", 8, ["peer-1", "peer-2"])
+    layered = tuple(replace(own, depth=0.1) for own in owners("complete", "complete"))
+    events = [
+        Joined("f" * 64, IDS[0], 0, 2, "reduce", choice="with chunk.compression: progressive."),
+        RoundStarted(1, "cd" * 32, 2),
+        TrainingProgress(1, 5, 10, 0.5),
+        RoundFinished(report(1, owners=layered)),
+        RoundFinished(report(2)),
+    ]
+    heads = [drawn(Group(*peers_panel(swarm, width, 9, UNICODE)), width)[0]]
+    for event in events:
+        swarm.handle_event("peer-1", event)
+        heads.append(drawn(Group(*peers_panel(swarm, width, 9, UNICODE)), width)[0])
+    swarm.mark_failed("peer-2", "no memory")
+    heads.append(drawn(Group(*peers_panel(swarm, width, 9, UNICODE)), width)[0])
+    assert all(later.startswith(earlier) for earlier, later in pairwise(heads)), heads
+
+
+@pytest.mark.parametrize("width", range(20, 60, 3))
+def test_a_line_is_shortened_by_whole_words(width: int) -> None:
+    sentence = "Each peer fetches the others' updates, chunk by chunk."
+    shown = drawn(live_frame(a_swarm(), width, 24), width)[1]
+    assert shown == sentence or sentence.startswith(shown.removesuffix("..."))
+    assert shown.endswith((" ...", "chunk."))
+
+
+def test_a_time_out_that_stands_for_never_is_not_shown() -> None:
+    swarm = a_swarm()
+    for place, label in enumerate(swarm.peers):
+        assert not swarm.handle_event(label, DeadlineSet(2, 604_800.0, "quorum", True))
+        swarm.update_statistics(label, replace(snapshot(place), deadline_in=604_799.0))
+    assert "closes within" not in "".join(drawn(live_frame(swarm, 80, 24), 80))

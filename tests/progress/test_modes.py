@@ -6,7 +6,7 @@ from p2pfl_torrent.progress.event_text import describe_round
 from p2pfl_torrent.progress.frame import live_frame
 from p2pfl_torrent.progress.result_tables import rounds_table
 from p2pfl_torrent.statistics import Joined, RoundFinished
-from tests.progress.swarms import IDS, a_swarm, drawn, owners, report, snapshot
+from tests.progress.swarms import IDS, a_swarm, drawn, owners, report, run_of, snapshot
 
 
 def swarm_in(mode, chunks="..++####", **values):
@@ -135,12 +135,12 @@ def test_line_and_view_say_whether_the_average_was_exact():
     facts = "lossy average, updates counted with 9.0% of their bytes"
     assert facts in said[-1]
     assert view(swarm)[2] == f"Round 2: {facts}."
-    assert "9.0% of bytes" in drawn(rounds_table([(2, [lossy])]), 100)[1]
+    assert "9.0% of bytes" in drawn(rounds_table(run_of([lossy])), 100)[1]
 
 
 def test_a_round_takes_one_line_in_80_columns() -> None:
     layered = tuple(replace(own, depth=0.09) for own in owners("complete", "complete"))
     lossy = report(2, owners=layered, is_exact=False, expected=10, completeness=0.9)
-    _, row = drawn(rounds_table([(2, [lossy] * 10)]), 80)
+    _, row = drawn(rounds_table(run_of([lossy] * 10)), 80)
     assert "9.0% of bytes" in row
     assert row.rstrip().endswith("equal on 10")

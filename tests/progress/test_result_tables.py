@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import replace
 
 from p2pfl_torrent.progress import result_tables
-from tests.progress.swarms import drawn, owners, report
+from tests.progress.swarms import drawn, owners, report, run_of
 
 
 def test_the_table_of_rounds_shows_whether_the_models_are_equal() -> None:
-    rows = [(1, [report(1), report(1)]), (2, [report(2), report(2, "cd"), report(2)])]
+    rows = run_of([report(1), report(1)], [report(2), report(2, "cd"), report(2)])
     lines = drawn(result_tables.rounds_table(rows), 100)
     assert "abababab equal on 2" in lines[1]
     assert "abababab x2, cdcdcdcd x1" in lines[2]
@@ -18,29 +18,31 @@ def test_the_table_of_rounds_shows_whether_the_models_are_equal() -> None:
 
 def test_the_table_of_rounds_counts_the_peers_with_a_viable_round() -> None:
     short = report(1, completeness=0.5)
-    rows = [(1, [report(1, viable=True), short, replace(short, viable=True)])]
+    rows = run_of([report(1, viable=True), short, replace(short, viable=True)])
     header, line = (text.split() for text in drawn(result_tables.rounds_table(rows), 100)[:2])
     assert line[header.index("viable")] == "2/3"
 
 
 def test_a_round_without_an_exchange_is_not_shown_as_incomplete() -> None:
     solo = report(1, completeness=0.0, viable=False, closed_by="solo")
-    header, line = drawn(result_tables.rounds_table([(1, [solo])]), 100)[:2]
+    header, line = drawn(result_tables.rounds_table(run_of([solo])), 100)[:2]
     assert "viable" not in header
     assert "%" not in line
 
 
 def test_the_table_of_rounds_counts_merged_updates_if_some_are_missing() -> None:
     lacking = report(1, owners=owners("complete", "complete", "absent"), expected=3)
-    header, line = (t.split() for t in drawn(result_tables.rounds_table([(1, [lacking])]), 100)[:2])
+    header, line = (
+        t.split() for t in drawn(result_tables.rounds_table(run_of([lacking])), 100)[:2]
+    )
     assert line[header.index("counted")] == "2/3"
     whole = report(1, owners=owners("complete", "complete"), expected=2)
-    assert "counted" not in drawn(result_tables.rounds_table([(1, [whole])]), 100)[0]
+    assert "counted" not in drawn(result_tables.rounds_table(run_of([whole])), 100)[0]
 
 
 def test_without_scores_a_round_shows_the_training_loss() -> None:
     unscored = dict.fromkeys(("accuracy_before", "accuracy_after", "loss_before", "loss_after"))
-    rows = [(1, [report(1, metrics={"loss": 0.25}, **unscored)])]
+    rows = run_of([report(1, metrics={"loss": 0.25}, **unscored)])
     header, line = drawn(result_tables.rounds_table(rows), 100)[:2]
     assert header.index("loss") == line.index("0.250")
     assert "->" not in line
@@ -59,13 +61,13 @@ def test_the_comparison_ends_with_the_means_and_the_accuracy_on_all_data() -> No
 def test_the_table_of_rounds_shows_a_range_if_the_peers_have_merged_different_updates() -> None:
     statuses = ("complete", "missing")
     reports = [report(1, owners=owners("complete", each), expected=2) for each in statuses]
-    assert "1-2/2" in drawn(result_tables.rounds_table([(1, reports)]), 100)[1]
+    assert "1-2/2" in drawn(result_tables.rounds_table(run_of(reports)), 100)[1]
 
 
 def test_a_round_without_a_validation_shows_no_training_loss_among_test_losses() -> None:
     unscored = dict.fromkeys(("accuracy_before", "accuracy_after", "loss_before", "loss_after"))
     trained = replace(report(1), metrics={"loss": 9.125}, **unscored)
     validated = replace(trained, round=2, loss_before=0.5, loss_after=0.25)
-    text = "".join(drawn(result_tables.rounds_table([(1, [trained]), (2, [validated])]), 100))
+    text = "".join(drawn(result_tables.rounds_table(run_of([trained], [validated])), 100))
     assert "0.250" in text
     assert "9.125" not in text

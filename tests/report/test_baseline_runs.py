@@ -13,7 +13,7 @@ from p2pfl_torrent.report.load_run import load_run
 from p2pfl_torrent.report.round_plots import plot_learning, plot_round_times
 from p2pfl_torrent.report.timeline_plot import plot_timeline
 from p2pfl_torrent.runlog import RunLogWriter
-from tests.progress.swarms import IDS, drawn, report
+from tests.progress.swarms import IDS, drawn, report, run_of
 
 SOLO = report(1, closed_by="solo", completeness=0.0, accuracy_after=None, loss_after=None)
 
@@ -57,7 +57,7 @@ def test_all_means_are_weighted_by_the_test_samples(tmp_path):
     assert "Accuracy was 0.500" in highlights(run)[0]
     assert ">0.500<" in html_page(run, [])
     assert any("to 0.500" in line for line in lines)
-    assert "-> 0.500" in drawn(rounds_table([(1, reports)]), 100)[1]
+    assert "-> 0.500" in drawn(rounds_table(run_of(reports)), 100)[1]
 
 
 @pytest.mark.parametrize(("samples", "words"), [(3, "weighted by"), (0, "equal weights")])

@@ -140,7 +140,10 @@ def test_a_missing_run_or_an_invalid_output_directory_is_an_error(
 def test_the_report_of_the_mode_reduce_is_about_averages(tmp_path: Path) -> None:
     run = load_run(write_demo(tmp_path, Written(mode="reduce")))
     captions = {plot.name: plot.caption for plot in create_plots(run)}
-    assert captions["completeness"] == "Every peer received the average of every chunk."
+    assert (
+        captions["completeness"]
+        == "Every peer received the average of every chunk, with all updates in it."
+    )
     assert captions["connections"].startswith("The peers opened 6 edges in all")
     assert "arrival" not in captions
     page = html_page(run, [])

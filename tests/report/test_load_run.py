@@ -131,7 +131,8 @@ def test_missing_members_are_in_the_headline_and_the_table(tmp_path: Path) -> No
     run = Written(peers=8, rounds=4, cut_off=frozenset({(2, 4), (2, 5), (3, 4)}))
     run_summary = load_run(write_demo(tmp_path, run))
     assert headline(run_summary) == (
-        "4 rounds by 8 peers: 6 of 8 counted in round 2 (without peer-4 and peer-5); "
+        "4 rounds by 8 peers, 82.1% of the updates' bytes arrived in time: "
+        "6 of 8 counted in round 2 (without peer-4 and peer-5); "
         "7 of 8 counted in round 3 (without peer-4)."
     )
     assert attendance_rows(rounds_by_member(run_summary, round_attendance(run_summary)))[2:5] == [
@@ -169,7 +170,8 @@ def test_the_headline_names_the_worst_of_many_rounds(tmp_path: Path) -> None:
     cut_off = frozenset({(n, n) for n in range(1, 5)} | {(5, 1), (5, 2)})
     run_summary = load_run(write_demo(tmp_path, Written(peers=5, rounds=6, cut_off=cut_off)))
     assert headline(run_summary) == (
-        "6 rounds by 5 peers: not all counted in 5 of them, fewest: "
+        "6 rounds by 5 peers, 61.7% of the updates' bytes arrived in time: "
+        "not all counted in 5 of them, fewest: "
         "3 of 5 counted in round 5 (without peer-1 and peer-2)."
     )
 

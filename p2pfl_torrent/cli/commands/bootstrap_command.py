@@ -40,5 +40,6 @@ def run(arguments: Namespace) -> int:
         ready,
         tuple(arguments.announce or ()),
         arguments.relay_rate * BYTES_PER_MEGABIT,
+        lambda text: print(f"warning: {text}", file=sys.stderr),
     )
     return 0

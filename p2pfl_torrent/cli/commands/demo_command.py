@@ -66,7 +66,7 @@ def run(arguments: Namespace) -> int:
             seconds = time.monotonic() - began
             baselines = _wait_for_baselines(processes, console, deadline, len(labels))
     peers = list(swarm.peers.values())
-    print_results(console, peers, baselines)
+    print_results(console, swarm, baselines)
     write_json(arguments.json, json_result(peers, baselines, seconds))
     why = failure_reason(peers, rounds)
     if why is not None:

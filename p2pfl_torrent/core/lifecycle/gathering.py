@@ -146,6 +146,7 @@ class Gatherer:
         is_restart: the run starts again, because this peer has waited together with others that had
             finished some rounds, while no member was in one.
         has_joined_before: whether the run may have begun, although this peer has finished no round.
+        on_asked: called with ``furthest`` before each decision.
     """
 
     def __init__(
@@ -167,6 +168,7 @@ class Gatherer:
         self.furthest = 0
         self.is_restart = False
         self.has_joined_before = False
+        self.on_asked: Callable[[int], None] = lambda furthest: None
         self._asked_at = -math.inf
         self._is_answered = False
         self._none_has_begun = False  # whether all that were last asked are in no round
@@ -188,6 +190,7 @@ class Gatherer:
         """Decide what to do next. ``own_round`` is ``Gathering.own``."""
         gathering = self.here(own_round)
         self.furthest = await self._ask(gathering)
+        self.on_asked(self.furthest)
         # Members may have left during the wait for answers; those that came were not asked.
         gathering = min(gathering, self.here(own_round), key=lambda each: each.here)
         now = self._runtime.now()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from p2pfl_torrent.core.errors import JoinError, P2PFLError
 from p2pfl_torrent.core.exchange.sampling import draw_members
 from p2pfl_torrent.core.exchange.state_votes import ASK_PATIENCE
@@ -20,6 +22,8 @@ class JoinProcedure:
         damage: the error if its stored weights are damaged. Other members may still have them.
         has_bootstrap: whether this peer has addresses at which to look for other members.
         has_joined_before: whether an earlier start of this peer was in the swarm.
+        on_round_known: gets the swarm's round, or 0, before this peer reports a wait or a round.
+            It may be called several times.
     """
 
     def __init__(
@@ -30,6 +34,7 @@ class JoinProcedure:
         *,
         has_bootstrap: bool,
         has_joined_before: bool = False,
+        on_round_known: Callable[[int], None] = lambda round: None,
     ) -> None:
         self._life = life
         self._runtime = life.runtime
@@ -38,6 +43,7 @@ class JoinProcedure:
         self._damage = damage
         self._has_bootstrap = has_bootstrap
         self._has_joined_before = has_joined_before
+        self._on_round_known = on_round_known
         self._has_announced_catching_up = False
         self._was_ready = False  # before the others began, so that they count on this peer
 
@@ -50,11 +56,14 @@ class JoinProcedure:
         """
         life = self._life
         if not life.is_networked:
+            self._report_round()
             return await self._begin_alone()
         if self._own is not None and self._own.round > life.total:
+            self._report_round()
             return self._resume(self._own)
         await self._doubt_many_deaths()
         gatherer = life.gatherer(life.pace.longest_wait(Reason.MEMBERS))
+        gatherer.on_asked = self._report_round
         gatherer.has_joined_before = self._has_joined_before or life.pace.absences.is_restored
         while (step := await self._next_step(gatherer)) is Step.WAIT:
             await self._use_waiting_time(gatherer)
@@ -68,6 +77,10 @@ class JoinProcedure:
             return await self._take_over(gatherer.furthest, is_expected=gatherer.is_restart)
         assert self._own is not None  # only a peer with weights resumes
         return self._resume(self._own)
+
+    def _report_round(self, furthest: int = 0) -> None:
+        """Pass on the round of the others or, if they are in none, the one that is resumed."""
+        self._on_round_known(furthest or (self._own_round if self._own_round > 1 else 0))
 
     async def _doubt_many_deaths(self) -> None:
         """Wait briefly if most former members count as dead: the rest may have been cut off."""

@@ -237,9 +237,12 @@ def validate_topology(terms: TopologyTerms, client_num: int) -> None:
     for position, others in terms.custom_graph:
         for number in (position, *others):
             if not 1 <= number <= size:
+                highest = max(max(each, *near, 0) for each, near in terms.custom_graph)
+                may_grow = number > size and not terms.members and highest <= MAX_MEMBERS
+                other_way = f"set federate.client_num to {highest}, or " if may_grow else ""
                 raise ConfigError(
                     f"topology.custom_graph names member {number}, but {source} {size}: "
-                    f"use numbers from 1 to {size}"
+                    f"{other_way}use numbers from 1 to {size}"
                 )
         if position in others:
             raise ConfigError(

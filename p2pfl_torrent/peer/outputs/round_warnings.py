@@ -20,6 +20,8 @@ def round_warnings(
     live: Mapping[PeerId, int],
     num_chunks: int,
     stuck: Collection[PeerId] = (),
+    *,
+    is_new: bool = False,
 ) -> Iterator[WarningIssued]:
     """Yield the warnings of a finished round.
 
@@ -27,6 +29,7 @@ def round_warnings(
         live: the live members, with the round from which each is waited for. One of them that has
             no update had no data, which is no fault.
         stuck: the members whose programs give no sign of work.
+        is_new: whether this is the peer's first round in the swarm.
     """
     for member in sorted(stuck):
         message = (
@@ -35,6 +38,13 @@ def round_warnings(
         )
         yield WarningIssued(f"{member} is stuck", message)
     report = replace(report, owners=tuple(o for o in report.owners if o.owner not in stuck))
+    if is_new and report.late and live.get(local, 0) > report.round:
+        message = (
+            f"This peer joined during round {report.round}, so the others did not wait for its "
+            f"update. They wait for it from round {live[local]} on."
+        )
+        yield WarningIssued("late return", message)
+        report = replace(report, late=False)
     for topic, problem in _problems(report, terms, local, live, num_chunks):
         yield WarningIssued(topic, f"In round {report.round}, {problem}")
 

@@ -1,10 +1,12 @@
-"""Tells by a module's name which clock and which randomness its code gets in a virtual fleet."""
+"""Tells for each module which clock and which randomness its code gets in a virtual fleet."""
 
 from __future__ import annotations
 
 import enum
+import os
 import sys
 from collections.abc import Collection, Iterable
+from pathlib import Path
 
 PEER_PACKAGES = ("p2pfl_torrent", "testnet", "libp2p", "trio", "anyio")
 
@@ -29,7 +31,9 @@ REAL_CLOCK = (
     # They make names that must differ between runs.
     "tempfile", "uuid",
 )  # fmt: skip
-"""Libraries that deal with the world outside the fleet."""
+"""Libraries that deal with the world outside the fleet. A user's files may have the same names."""
+
+INSTALLED = frozenset({"site-packages", "dist-packages"})
 
 SECRET_MAKERS = ("secrets", "random", "nacl", "cryptography", "Crypto", "coincurve", "noise")
 """Packages that draw random bytes for their callers, which may be the peer or the program."""
@@ -51,16 +55,35 @@ class Callers(dict[str, Caller]):
     """
 
     def __init__(self, real_clock: Iterable[str] = ()) -> None:
-        self._real_clock = (*REAL_CLOCK, *real_clock)
+        self._real_clock = tuple(real_clock)
 
     def __missing__(self, module: str) -> Caller:
         if is_within(module, PEER_PACKAGES):
             self[module] = Caller.PEER
-        elif is_within(module, self._real_clock):
+        elif is_within(module, self._real_clock) or (
+            is_within(module, REAL_CLOCK) and not _is_users_file(module)
+        ):
             self[module] = Caller.OUTSIDE
         else:
             self[module] = Caller.PROGRAM
         return self[module]
+
+
+def _is_users_file(module: str) -> bool:
+    """Return whether a module was loaded from outside Python's library and installed packages."""
+    file = getattr(sys.modules.get(module), "__dict__", {}).get("__file__")
+    if not isinstance(file, str) or not os.path.isabs(file):
+        return False  # built in, or made by a library
+    path = Path(file)
+    if path.is_relative_to(Path(os.__file__).parent) or INSTALLED.intersection(path.parts):
+        return False
+    depth = module.count(".") + (path.stem == "__init__")
+    root = path.parents[min(depth, len(path.parents) - 1)]
+    # `pip install --target` puts a library anywhere, beside a record that lists its files.
+    line = f"\n{path.relative_to(root)},".encode()
+    return not any(
+        line in b"\n" + record.read_bytes() for record in root.glob("*.dist-info/RECORD")
+    )
 
 
 def is_within(module: str, packages: Collection[str]) -> bool:

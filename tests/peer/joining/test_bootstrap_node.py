@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import base64
 import logging
+import socket
 import string
+from functools import partial
 from pathlib import Path
 
 import base58
@@ -108,3 +110,29 @@ async def test_listed_peers_are_admitted_although_their_first_answers_come_too_l
         await all_done(members)
         nursery.cancel_scope.cancel()
     assert [len(member.reports) for member in members] == [2, 2]
+
+
+async def started(state_dir: Path, warnings: list[str]) -> str:
+    """Start a node, stop it again, and return its address."""
+    found: list[str] = []
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(
+            partial(serve_bootstrap, LOOPBACK, state_dir, found.extend, warn=warnings.append)
+        )
+        await until(lambda: bool(found))
+        nursery.cancel_scope.cancel()
+    return found[0]
+
+
+@pytest.mark.real_time
+async def test_a_node_keeps_the_port_that_it_has_chosen_or_says_why_not(tmp_path: Path) -> None:
+    warnings: list[str] = []
+    first = await started(tmp_path, warnings)
+    assert await started(tmp_path, warnings) == first
+    assert not warnings
+    port = int(first.split("/")[4])
+    with socket.create_server(("127.0.0.1", port)):
+        second = await started(tmp_path, warnings)
+    assert await started(tmp_path, warnings) == second != first
+    [warning] = warnings
+    assert warning.startswith(f"Port {port}, which this node had before, is taken.")

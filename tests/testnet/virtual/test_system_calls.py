@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -115,6 +117,24 @@ def test_times_locks_and_generators_repeat_but_secrets_do_not(tmp_path):
 )
 def test_a_module_has_the_clock_of_its_package(module, kind):
     assert Callers(["lab.storage"])[module] is kind
+
+
+@pytest.mark.parametrize(
+    ("name", "file", "kind"),
+    [
+        ("datasets", "project/datasets.py", Caller.PROGRAM),
+        ("datasets.coco", "project/datasets/coco.py", Caller.PROGRAM),
+        ("datasets", "project/.venv/lib/site-packages/datasets/__init__.py", Caller.OUTSIDE),
+        ("zarr", "project/zarr/__init__.py", Caller.OUTSIDE),  # by pip install --target
+        ("storage", "project/storage.py", Caller.OUTSIDE),  # by real_clock
+    ],
+)
+def test_a_users_file_is_not_taken_for_a_library(name, file, kind, tmp_path, monkeypatch):
+    record = tmp_path / "project/zarr-3.0.dist-info/RECORD"
+    record.parent.mkdir(parents=True)
+    record.write_text("zarr/__init__.py,sha256=0,1\n")
+    monkeypatch.setitem(sys.modules, name, SimpleNamespace(__file__=str(tmp_path / file)))
+    assert Callers(["storage"])[name] is kind
 
 
 @pytest.mark.parametrize(

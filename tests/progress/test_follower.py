@@ -1,0 +1,27 @@
+"""The view follows a folder of logs, and notices when they stand still."""
+
+from __future__ import annotations
+
+import io
+import os
+
+from rich.console import Console
+
+from p2pfl_torrent.cli.commands.watch_command import create_view
+from p2pfl_torrent.runlog import STATISTICS, RunLogWriter
+from tests.progress.swarms import snapshot
+from tests.report.written_runs import Written, write_demo
+
+
+def test_a_killed_peer_is_shown_as_silent_until_it_writes_again(tmp_path):
+    write_demo(tmp_path, Written(peers=2, killed={2: 2}))
+    with RunLogWriter(tmp_path / "peer-2") as log:
+        log.write_statistics(snapshot(1))
+        os.utime(tmp_path / "peer-2" / STATISTICS, (0, 0))
+        display, follower = create_view(tmp_path, Console(file=io.StringIO()))
+        follower.poll()
+        follower.poll()
+        assert display.swarm.peers["peer-2"].phase == "silent"
+        log.write_statistics(snapshot(1))
+        follower.poll()
+    assert display.swarm.peers["peer-2"].phase == "exchanging"
