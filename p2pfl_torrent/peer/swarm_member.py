@@ -68,6 +68,7 @@ from p2pfl_torrent.peer.network.swarm_connection import SwarmConnection
 from p2pfl_torrent.peer.outputs.departures import Departures, describe_open_round, farewell_after
 from p2pfl_torrent.peer.outputs.participation import participation
 from p2pfl_torrent.peer.outputs.round_warnings import round_warnings
+from p2pfl_torrent.peer.outputs.shallow_updates import ShallowUpdates
 from p2pfl_torrent.peer.outputs.snapshot import changed_settings, take_statistics
 from p2pfl_torrent.peer.peer_runtime import PeerRuntime
 from p2pfl_torrent.peer.weights.checkpoint_source import CheckpointSource
@@ -180,6 +181,7 @@ class SwarmMember:
         self._accountant = PrivacyAccountant(local, plan, exchange.disk_writer)
         self._reviews = [self._accountant.review]  # each adds what it knows to a round's report
         self._outliers = OutlierCheck(local, plan, self.checkpoints)
+        self._shallow_updates = ShallowUpdates(local.id, layout, genesis.terms.rounds)
         sums = None
         if genesis.terms.secure_sums is not None:
             secure_sums = SecureSums(local, genesis, layout, self.connection)
@@ -552,6 +554,8 @@ class SwarmMember:
             for warning in round_warnings(
                 report, state.terms, local.id, state.joined, state.num_chunks, stuck, is_new=is_new
             ):
+                local.feed.emit(warning)
+            for warning in self._shallow_updates.warnings(report):
                 local.feed.emit(warning)
             if message := outgrown_warning(local.config, report.members):
                 local.feed.emit(WarningIssued("outgrown", message))

@@ -12,6 +12,7 @@ KBIT = 125  # bytes per second
 FAST = 20_000 * KBIT
 LEAST_SHARE = 0.04  # of every update, which a link must carry in a round for its site to take part
 USUAL_SECONDS = 20  # stand for the deadline when the links of a run without one are drawn
+DEVICE_SHARE = 0.2  # of the seeds
 ROUTES = {
     "reduce": {},
     "ring": {"topology.type": "ring"},
@@ -50,6 +51,7 @@ class LearningCase:
             have alike data.
         width: of the model's two hidden layers.
         training: seconds of each site's training.
+        first_training: those of the first site, if it is slower.
         settings: keys for all sites, beside ``federate.mode: auto``.
         false_downlink: the bytes per second that site 1 claims for its downlink, if it lies.
         label: describes how the links were drawn.
@@ -59,6 +61,7 @@ class LearningCase:
     rare_sites: int = 1
     width: int = 128
     training: float = 2.0
+    first_training: float = 0.0
     settings: dict[str, Any] = field(default_factory=dict)
     rounds: int = ROUNDS
     false_downlink: int = 0
@@ -87,6 +90,13 @@ def model_bytes(width: int) -> int:
 
 def draw_learning_case(seed: int) -> LearningCase:
     """Return the case of a seed."""
+    if (device_rng := random.Random(f"device {seed}")).random() < DEVICE_SHARE:
+        return _draw_device_case(device_rng, seed)
+    return draw_slow_links_case(seed)
+
+
+def draw_slow_links_case(seed: int) -> LearningCase:
+    """Return a case on any route, in which some or all links are slow."""
     rng = random.Random(f"learning {seed}")
     sizes = range(4, 11)
     [sites] = rng.choices(sizes, [size**-3 for size in sizes])  # large swarms take long
@@ -109,6 +119,20 @@ def draw_learning_case(seed: int) -> LearningCase:
         settings=ROUTES[route] | ({"bittorrent.timeout": deadline} if deadline else {}),
         seed=seed,
         label=f"{route}, {pattern}",
+    )
+
+
+def _draw_device_case(rng: random.Random, seed: int) -> LearningCase:
+    """Draw a run in the mode reduce, in which a device needs seconds to send 4 % of its update."""
+    deadline = rng.choice((20, 30, None, None))
+    pattern = rng.choice(("once", "always"))
+    device = Link(512 * KBIT, _draw_cut(rng, pattern), 128 * KBIT, downlink_factor=4)
+    return LearningCase(
+        (*[Link()] * rng.choice((3, 4, 5)), device),
+        width=round(_draw_between(rng, 400, 670)),
+        settings={"bittorrent.timeout": deadline} if deadline else {},
+        seed=seed,
+        label=f"device, {pattern}",
     )
 
 

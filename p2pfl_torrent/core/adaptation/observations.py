@@ -80,6 +80,7 @@ class Arrival:
         began: when the lead began to fetch it.
         first: when its first file was here.
         ended: when all its layers were here.
+        depth: of the deepest file that is here.
     """
 
     manifest: Manifest
@@ -88,6 +89,7 @@ class Arrival:
     began: float
     first: float = math.inf
     ended: float = math.inf
+    depth: int = 0
 
     @property
     def has_ended(self) -> bool:

@@ -285,7 +285,6 @@ def order_delegates(members: Sequence[PeerId], uplinks: Mapping[PeerId, int]) ->
 # --- what an owner offers to leads ---------------------------------------------------------------
 
 DEPTH_MARGIN = 2  # layers more and fewer than counted last; each about doubles the bytes
-SLOW_UPLINKS = "the uplinks would not carry more by the deadline"
 SAFE_SHARE = EXACT_SHARE / 10  # of the time until a deadline that an update must not miss
 
 
@@ -335,6 +334,24 @@ def sendable_depth(layout: Layout, uplink: float, timeout: float) -> int:
     return depth
 
 
+def depth_worth_offering(
+    seen: Observations, layout: Layout, uplink: float, training_seconds: float
+) -> int:
+    """Return the most layers that an owner offers beside members with faster uplinks.
+
+    Leads wait for ``MIN_AVERAGE_DEPTH`` even on a far slower uplink. Further layers for one lead
+    would then be in the way of those that another lead waits for.
+    """
+    if layout.compression.progressive_share:
+        return layout.num_layers
+    shares = layout.compression.layers.shares
+    usual_uplink = median_low(seen.uplinks.values() or [uplink])
+    usual = shares[USUAL_DEPTH] * exact_bytes(layout) / usual_uplink
+    needed = shares[MIN_AVERAGE_DEPTH] * exact_bytes(layout) / uplink
+    is_far_slower = needed > FAR_SLOWER * max(spare_seconds(training_seconds), usual)
+    return MIN_AVERAGE_DEPTH if is_far_slower else layout.num_layers
+
+
 def choose_layers(
     seen: Observations, layout: Layout, round: int, last: LastRound | None, most: int = EXACT
 ) -> Choice[Sequence[int]]:
@@ -344,7 +361,7 @@ def choose_layers(
 
     Args:
         last: None before the last round.
-        most: the lesser of ``affordable_depth`` and the owner's ``sendable_depth``.
+        most: the least of ``affordable_depth``, ``sendable_depth`` and ``depth_worth_offering``.
     """
     counted = seen.counted_depths
     is_asked = bool(layout.compression.progressive_share)
@@ -361,7 +378,7 @@ def choose_layers(
     if is_asked:  # leads wait for all layers
         return Choice(sorted({*depths, layout.num_layers}), choose_layers, ASKED)
     if most < layout.num_layers:
-        reason = SLOW_UPLINKS
+        reason = "more layers would take the uplinks too long"
     elif not counted:
         reason = "it has not seen yet what the links deliver"
     elif median_low(counted) == EXACT and seen.was_exact_slow:
@@ -399,6 +416,7 @@ QUICK_SLACK = 2.0  # exact files may arrive this many times as fast as the small
 EXACT_PATIENCE = 2 * QUICK_SLACK  # times the allowed seconds; giving up wastes what has arrived
 SLOW_DOWNLOAD = 3.0  # times the seconds of collecting, in which all members should get the averages
 FOLLOW_SECONDS = 0.5  # after an update's first file; some round trips, which its other layers need
+SHALLOW_PATIENCE = 10.0  # seconds for ``MIN_AVERAGE_DEPTH``; as long as the training, if longer
 ASKED = "chunk.progressive_share asks for that"
 
 
@@ -415,13 +433,18 @@ class ExactFiles(NamedTuple):
 
 
 def layers_end(chunk: ChunkArrivals, seen: Observations) -> float:
-    """Return when a lead stops waiting for layers. It waits for the first file of every update."""
+    """Return when a lead stops waiting for layers. It waits for the first file of every update.
+
+    It waits longer for an update that is still so shallow that it would teach the model little.
+    """
     slow = [each for each in chunk.all if not each.has_ended]
     if not slow:
         return -math.inf
     if chunk.layout.compression.progressive_share or any(each.first == math.inf for each in slow):
         return math.inf
     patience = max(spare_seconds(chunk.training_seconds), FAR_SLOWER * _usual_seconds(chunk))
+    if any(each.depth < MIN_AVERAGE_DEPTH for each in slow):
+        patience = max(patience, SHALLOW_PATIENCE, chunk.training_seconds)
     # A busy processor alone can delay layers by as long as their coding took.
     allowed = max(each.began for each in slow) + max(patience, seen.coding_seconds)
     # After a short outage, the first file is late, but the others are just behind it.
@@ -569,7 +592,8 @@ def choose_average_depth(chunk: ChunkArrivals, spread_seconds: float, most: int)
         while depth > MIN_AVERAGE_DEPTH and compression.layers.shares[depth] * exact > allowed:
             depth -= 1
     if most < depth:
-        return Choice(most, choose_average_depth, SLOW_UPLINKS)
+        reason = "the uplinks would not carry more by the deadline"
+        return Choice(most, choose_average_depth, reason)
     reason = "a member's downlink would hold up the round with more" if depth < usual else ""
     return Choice(depth, choose_average_depth, reason)
 

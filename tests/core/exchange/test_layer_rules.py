@@ -4,8 +4,9 @@ import math
 
 import pytest
 
+from p2pfl_torrent.config import combine_sources
 from p2pfl_torrent.core.adaptation.observations import Arrival, ChunkArrivals, Observations
-from p2pfl_torrent.core.adaptation.rules import choose_layers, layers_end
+from p2pfl_torrent.core.adaptation.rules import choose_layers, depth_worth_offering, layers_end
 from p2pfl_torrent.core.model.chunking import cut_evenly
 from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
@@ -14,9 +15,9 @@ LAYOUT = cut_evenly(ModelSpec((TensorSpec("w", "F32", (50, 50)),)), num_chunks=1
 BEGAN = 100.0
 
 
-def arrival(first, last):
+def arrival(first, last, depth=5):
     """Return an update whose first and last layers have taken these seconds."""
-    return Arrival(None, (), LAYOUT.num_layers, BEGAN, BEGAN + first, BEGAN + last)
+    return Arrival(None, (), LAYOUT.num_layers, BEGAN, BEGAN + first, BEGAN + last, depth)
 
 
 def wait_for(slow, *, usual=0.1, training=0.0, coding=0.0):
@@ -37,6 +38,26 @@ def wait_for(slow, *, usual=0.1, training=0.0, coding=0.0):
 )
 def test_the_longest_allowance_counts(seconds, expected):
     assert wait_for(arrival(0.1, math.inf), **seconds) == pytest.approx(expected)
+
+
+@pytest.mark.parametrize(
+    ("seconds", "expected"), [({}, 10), ({"training": 200}, 200), ({"usual": 8}, 12)], ids=str
+)
+def test_a_lead_waits_longer_for_the_fifth_layer(seconds, expected):
+    assert wait_for(arrival(0.1, math.inf, depth=4), **seconds) == pytest.approx(expected)
+
+
+@pytest.mark.parametrize(
+    ("others", "training", "is_limited"),
+    [([100, 100], 0, True), ([3, 3], 0, False), ([100], 0, False), ([100, 100], 200, False)],
+    ids=["far slower", "a little slower", "one of two", "a long training"],
+)
+def test_only_a_far_slower_owner_offers_five_layers(others, training, is_limited):
+    layout = combine_sources({"federate.mode": "auto"}).plan_layout(LAYOUT.spec)
+    uplink = layout.spec.nbytes / 100  # five layers take four seconds
+    seen = Observations(uplinks=dict(enumerate(uplink * each for each in [1, *others])))
+    depth = depth_worth_offering(seen, layout, uplink, training)
+    assert depth == (5 if is_limited else 7)
 
 
 def test_the_first_layer_is_always_awaited():

@@ -8,7 +8,14 @@ from dataclasses import replace
 import pytest
 
 from tests.virtual.learning import MEAN_OTHERS_LOSS, MOST_RARE_LOSS, others_loss, rare_loss
-from tests.virtual.learning_cases import KBIT, ROUTES, LearningCase, Link, draw_learning_case
+from tests.virtual.learning_cases import (
+    KBIT,
+    ROUTES,
+    LearningCase,
+    Link,
+    draw_learning_case,
+    draw_slow_links_case,
+)
 
 pytestmark = pytest.mark.slow
 FAST = Link()
@@ -74,6 +81,23 @@ def test_an_owner_offers_no_more_layers_than_its_uplink_sends_in_time(seed, run)
     assert all(depths(outcome, round).keys() == {"s0", "s1", "s2", "s3"} for round in (1, 2, 3))
 
 
+@pytest.mark.first_level
+def test_leads_wait_for_four_percent_of_a_devices_update_and_not_for_more(run):
+    device = Link(512 * KBIT, downlink_factor=4)
+    outcome = run(case_with(device, route="reduce", deadline=None, width=512, rounds=5))
+    assert [depths(outcome, round)["s3"] for round in range(1, 6)] == [4] * 5
+    assert outcome.figures["exchange seconds"] < 7  # the device sends 4 % in 3 s, and 10 % in 8 s
+    assert "shallow updates" not in "".join(outcome.log)
+
+
+def test_sites_warn_of_a_device_that_is_too_slow_for_four_percent(run):
+    device = Link(256 * KBIT, downlink_factor=8)
+    outcome = run(case_with(device, route="reduce", deadline=None, width=670, rounds=5))
+    warnings = [each for each in outcome.log if " s0 " in each and "shallow updates" in each]
+    assert "updates of s3" in warnings[0]
+    assert "chunk.progressive_share" in warnings[0]
+
+
 def test_fast_sites_send_four_percent_beside_a_slow_one(run):
     outcome = run(case_with(Link(64 * KBIT), route="mesh", sites=5, deadline=None, rounds=6))
     assert all(4 <= depths(outcome, 5)[f"s{site}"] < 100 for site in range(4))
@@ -102,7 +126,7 @@ def test_sites_on_equally_slow_links_keep_their_deadline(run):
 
 @pytest.mark.first_level
 def test_a_slow_site_merges_what_its_neighbour_has_merged_and_not_all_that_it_holds(run):
-    case = replace(draw_learning_case(101), rounds=13)
+    case = replace(draw_slow_links_case(101), rounds=13)
     assert run(case).figures["rounds with one model"] == 13
 
 

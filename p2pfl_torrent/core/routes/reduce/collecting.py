@@ -115,7 +115,8 @@ class LayerCollector(Collector):
                 depths = manifest.offered_depths(chunk), manifest.deepest_layer(chunk)
                 self._arrivals[update] = Arrival(manifest, *depths, began=now)
             arrival = self._arrivals[update]
-            if arrival.first == math.inf and state.held_depths(update, chunk):
+            arrival.depth = max(state.held_depths(update, chunk), default=0)
+            if arrival.first == math.inf and arrival.depth:
                 arrival.first = now
             if not arrival.has_ended and state.holds(update, chunk, arrival.last_layer):
                 arrival.ended = now

@@ -101,7 +101,11 @@ class Planner:
         # A member whose layers have all counted has the uplink for them, whatever its estimate.
         if min(seen.counted_depths, default=0) < exchange.layout.num_layers:
             uplink = self.uplinks.reported(exchange.round).get(exchange.local, math.inf)
-            most = min(most, rules.sendable_depth(exchange.layout, uplink, _timeout(exchange)))
+            most = min(
+                most,
+                rules.sendable_depth(exchange.layout, uplink, _timeout(exchange)),
+                rules.depth_worth_offering(seen, exchange.layout, uplink, now - exchange.opened_at),
+            )
         layers = rules.choose_layers(seen, exchange.layout, exchange.round, last, most)
         text = " or ".join(map(describe_depth, [*layers.value[-1:], EXACT]))
         exchange.choices.add(exchange.round, "update", text, layers)
