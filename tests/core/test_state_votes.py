@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
-from p2pfl_torrent.core.exchange.state_votes import Claim, quorum_round, rank_states
+from p2pfl_torrent.core.exchange.state_votes import (
+    Claim,
+    quorum_round,
+    rank_neighbours_states,
+    rank_states,
+)
 from p2pfl_torrent.core.peers import PeerId
 
 MEMBERS = [PeerId(f"member {number:02}") for number in range(20)]
@@ -24,6 +29,16 @@ def test_one_members_word_moves_nothing() -> None:
     assert not any(attested for _, _, attested in found)
     assert quorum_round(claims(999_999, own_model=True), 0.5) == 999_999  # there is nobody else
     assert quorum_round({}, 0.5) == 0
+
+
+def test_of_own_models_only_those_of_neighbours_are_taken() -> None:
+    found = rank_neighbours_states(claims(5, 6, 9, 9, 9, own_model=True), 5, MEMBERS[:2], 0.5)
+    assert [(round, attested) for round, _, attested in found] == [(6, False), (5, False)]
+
+
+def test_one_neighbour_cannot_send_a_peer_to_a_round_that_nobody_else_has_reached() -> None:
+    found = rank_neighbours_states(claims(999, 6, 7, 7, own_model=True), 5, MEMBERS[:2], 0.5)
+    assert [round for round, _, _ in found] == [6]
 
 
 def test_attested_weights_come_before_those_of_later_rounds() -> None:

@@ -11,6 +11,7 @@ from tests.virtual.checks import INVARIANTS
 from tests.virtual.deadline_cases import DEADLINE_INVARIANTS, draw_deadline_case
 from tests.virtual.healthy_cases import draw_healthy_case
 from tests.virtual.runner import open_runner
+from tests.virtual.unused_deadlines import draw_case_without_deadline, run_twice
 
 
 def main() -> int:
@@ -22,24 +23,31 @@ def main() -> int:
     kinds = parser.add_mutually_exclusive_group()
     kinds.add_argument("--deadlines", action="store_true", help="draw slow links and a deadline")
     kinds.add_argument("--healthy", action="store_true", help="draw swarms in which nothing fails")
+    kinds.add_argument(
+        "--unused-deadline",
+        action="store_true",
+        help="run such swarms without a deadline, and with one that never passes",
+    )
     parser.add_argument("--no-holds", action="store_true", help="hold no task back")
     options = parser.parse_args()
     if options.seeds < 1:
         parser.error("--seeds must be 1 or more")
     failed, drawn, missed = [], 0, 0
     exemptions = []
+    is_healthy = options.healthy or options.unused_deadline
+    draw_healthy = draw_case_without_deadline if options.unused_deadline else draw_healthy_case
     draw = draw_deadline_case if options.deadlines else draw_case
     with open_runner() as run:
         for seed in range(options.seed, options.seed + options.seeds):
-            if options.healthy:
-                case = draw_healthy_case(seed)
-                summary = f"{len(case.sites)} sites"
+            if is_healthy:
+                case = draw_healthy(seed)
+                summary = f"{len(case.sites)} sites, {case.settings.get('federate.mode', 'auto')}"
             else:
                 case = draw(seed) if options.no_holds else with_holds(draw(seed))
                 case = with_new_key(case)
                 summary = f"{len(case.trainings)} sites, {case.program}"
                 drawn += len(case.faults)
-            outcome = run(case)
+            outcome = run_twice(run, case) if options.unused_deadline else run(case)
             exemptions.append(outcome.exemptions)
             if options.log:
                 print(case, *outcome.log, sep="\n")
@@ -56,7 +64,7 @@ def main() -> int:
             missed += len(outcome.missed)
             if outcome.problems:
                 failed.append(seed)
-    if not options.healthy:
+    if not is_healthy:
         invariants = DEADLINE_INVARIANTS if options.deadlines else INVARIANTS
         print(*describe_exemptions(invariants, exemptions), sep="\n")
         print(f"{drawn - missed} of {drawn} faults were injected.")
@@ -64,6 +72,7 @@ def main() -> int:
     if failed and not options.log:
         kind = " --deadlines" if options.deadlines else ""
         kind += " --healthy" if options.healthy else ""
+        kind += " --unused-deadline" if options.unused_deadline else ""
         kind += " --no-holds" if options.no_holds else ""
         print(f"To see the events: {parser.prog}{kind} --seed {failed[0]} --log")
     return 1 if failed else 0

@@ -13,6 +13,7 @@ DRIFT = 3.0  # a link's best rate divided by its worst
 LEAST_RATE = 32_000  # bytes per second
 USUAL_SECONDS = 20  # stand for the deadline when the links of a run without one are drawn
 MOST_SITE_SECONDS = 1800  # of training in a round, at all sites together; idle peers cost time too
+LONGEST_RUN = 4000.0  # seconds
 LAYERS = {"chunk.compression": "progressive"}
 ROUTES = (
     *[{}] * 3,

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+import hashlib
 import math
 import time
 import zlib
-from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 import numpy as np
 import trio
 
+from p2pfl_torrent import RoundReport
 from p2pfl_torrent.config import combine_sources
 from p2pfl_torrent.core import user_events as events
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
@@ -23,7 +25,7 @@ from p2pfl_torrent.peer.peer_identity import identity_of
 from p2pfl_torrent.peer.peer_runner import run_peer
 from tests.virtual.cases import Outcome
 from tests.virtual.checks import ACCUSATIONS
-from tests.virtual.healthy_cases import HealthyCase
+from tests.virtual.healthy_cases import LONGEST_RUN, HealthyCase
 from tests.virtual.network import Machine
 from tests.virtual.swarm import PORT, describe_event, serve_node
 from tests.virtual.timeline import PROCESS, Process
@@ -33,8 +35,8 @@ from tests.virtual.world import network, timeline
 LONGEST_PAUSE = 10.0  # seconds
 EXTENDED = 1.5  # times the deadline
 ROUNDING = 1.0  # seconds, of a printed limit
-LONGEST_RUN = 4000.0  # seconds
 TIMELY_SHARE = 0.25  # of the deadline; an update that is published later may not arrive in time
+FRAGMENT_SHARE = 0.25  # the default
 OWN_MODELS = ("neighbour", "fragment")
 # The topics of the warnings that are true if a site trains too long for the deadline.
 OF_STRAGGLERS = {"slow members", "late update", "last round", "rebased updates"}
@@ -43,12 +45,17 @@ OF_OTHER_MODELS = {"other model", "other final model"}
 
 @dataclass(frozen=True)
 class Call:
-    """A call of ``exchange``, with the round that it has reported and its model's checksum."""
+    """A call of ``exchange``, with its model's checksum, and the site's neighbours before it."""
 
-    round: int
+    report: RoundReport
     model: int
+    neighbours: set[str]
     began_at: float
     ended_at: float
+
+    @property
+    def round(self) -> int:
+        return self.report.round
 
 
 class Program:
@@ -57,7 +64,7 @@ class Program:
     Attributes:
         history: the peer's events, with their times.
         final: the weights with which it has left.
-        traffic: the bytes and writes of its sockets, by phase.
+        costs: the bytes and writes of its sockets, and the seconds without training, by phase.
     """
 
     def __init__(self, number: int, case: HealthyCase) -> None:
@@ -66,7 +73,8 @@ class Program:
         self.history: list[tuple[float, object]] = []
         self.calls: list[Call] = []
         self.final = b""
-        self.traffic: dict[str, np.ndarray] = {}
+        self.costs: dict[str, np.ndarray] = {}
+        self._trained = 0.0
         self._case = case
         self._site = site = case.sites[number]
         self._rng = np.random.default_rng([case.seed, number])
@@ -98,8 +106,9 @@ class Program:
         self.final = peer.final_weights.weights["w"].tobytes()
 
     def _end_phase(self, name: str) -> None:
-        totals = np.array([self.machine.bytes_written, self.machine.writes])
-        self.traffic[name] = totals - sum(self.traffic.values())
+        seconds = timeline.now - self._trained
+        totals = np.array([self.machine.bytes_written, self.machine.writes, seconds])
+        self.costs[name] = totals - sum(self.costs.values())
 
     async def _train(self, peer: ArrayPeer) -> None:
         weights = peer.start_weights()
@@ -108,12 +117,14 @@ class Program:
             change = 0.01 * self._rng.standard_normal(weights["w"].size, np.float32)
             weights = {"w": weights["w"] + change}
             await trio.sleep(self._site.training)
+            self._trained += self._site.training
             began_at = timeline.now
+            neighbours = {each.peer for each in peer.statistics().neighbours}
             result = await peer.exchange(weights, 100, {})
             peer.finished(result.report)
             weights = result.weights or weights
             model = zlib.crc32(weights["w"].tobytes())
-            self.calls.append(Call(result.report.round, model, began_at, timeline.now))
+            self.calls.append(Call(result.report, model, neighbours, began_at, timeline.now))
             self._end_phase(f"round {round}")
 
 
@@ -150,16 +161,20 @@ class HealthySwarm:
             seconds=timeline.now,
             cpu_seconds=time.process_time(),
             trace=network.trace.hexdigest()[:16],
-            figures=self._mean_traffic(),
+            figures=self._figures(),
         )
 
-    def _mean_traffic(self) -> dict[str, float]:
-        means: Counter[str] = Counter()
-        for program in self._programs:
-            for phase, (size, writes) in program.traffic.items():
-                means[f"{phase} bytes"] += int(size) / len(self._programs)
-                means[f"{phase} writes"] += int(writes) / len(self._programs)
-        return dict(means)
+    def _figures(self) -> dict[str, float]:
+        """Return the costs of each phase, over the sites that have had it."""
+        figures = {}
+        for phase in dict.fromkeys(phase for each in self._programs for phase in each.costs):
+            costs = (each.costs[phase].tolist() for each in self._programs if phase in each.costs)
+            sizes, writes, seconds = zip(*costs, strict=True)
+            figures[f"{phase} mean_bytes"] = fmean(sizes)
+            figures[f"{phase} mean_writes"] = fmean(writes)
+            figures[f"{phase} most_bytes"] = max(sizes)
+            figures[f"{phase} seconds"] = max(seconds)
+        return figures
 
     def _with_names(self, text: str) -> str:
         for program in self._programs:
@@ -176,7 +191,10 @@ class HealthySwarm:
             for problem in self._check_output(program):
                 yield f"{program.name} {problem}"
             for call in program.calls:
-                for problem in (*self._check_idling(call), *self._check_limits(program, call)):
+                problems = [*self._check_idling(call), *self._check_limits(program, call)]
+                if (self._case.deadline or math.inf) >= LONGEST_RUN:
+                    problems += self._check_counted(program, call)
+                for problem in problems:
                     yield f"{program.name} in round {call.round}: {problem}"
 
     def _publications(self, round: int) -> list[float]:
@@ -218,6 +236,18 @@ class HealthySwarm:
                 if overrun > ROUNDING:
                     yield f"exchange has waited {overrun:.0f} s beyond its printed limit"
 
+    def _check_counted(self, program: Program, call: Call) -> Iterator[str]:
+        """If no deadline passes, nobody is late, and a site merges all that its mode promises."""
+        report = call.report
+        if report.late:
+            yield "the site is late"
+        mode = self._case.settings.get("federate.mode")
+        expected = call.neighbours if mode in OWN_MODELS else {each.id for each in self._programs}
+        if mode == "fragment" and report.owners:
+            expected = {each for each in expected if _has_fragment(each, program.id, report)}
+        if lacking := {*expected, program.id} - set(report.counted):
+            yield f"the updates of {', '.join(sorted(lacking))} have not counted"
+
     def _has_straggler(self) -> bool:
         if self._case.deadline is None:
             return False
@@ -247,6 +277,14 @@ class HealthySwarm:
             is_split = last_line.from_other_model and not OF_OTHER_MODELS <= true_topics
             if last_line.cut_off or last_line.silent or is_split:
                 yield f"blames a link in its last line: {last_line}"
+
+
+def _has_fragment(owner: str, receiver: str, report: RoundReport) -> bool:
+    """Whether the draw in docs/specs/membership.md gives a receiver any chunk of an update."""
+    start = f"fragment 0 {report.round} {owner} {receiver} ".encode()
+    chunks = range(report.owners[0].total)
+    draws = (hashlib.sha256(start + chunk.to_bytes(4, "big")).digest()[:8] for chunk in chunks)
+    return any(int.from_bytes(draw, "big") < FRAGMENT_SHARE * 2**64 for draw in draws)
 
 
 def _tap_relay() -> list[float]:

@@ -20,6 +20,7 @@ from p2pfl_torrent.peer.array_peer import ArrayPeer
 from p2pfl_torrent.peer.peer_identity import identity_of
 from p2pfl_torrent.peer.peer_runner import run_peer
 from tests.virtual.cases import Outcome
+from tests.virtual.healthy_swarm import OWN_MODELS
 from tests.virtual.learning_cases import FAST, LearningCase
 from tests.virtual.learning_task import JUDGED_ROUNDS, Scores, Task, mean_scores
 from tests.virtual.network import Machine
@@ -87,11 +88,12 @@ class LearningSite:
     async def _train(self, peer: ArrayPeer) -> None:
         case = self._swarm.case
         task = self._swarm.task
+        training = max(case.training, case.first_training if self.number == 0 else 0)
         weights = peer.start_weights()
         for round in peer.rounds():
             self._swarm.begin_round(round)
             weights = task.train(weights, self.number, round)
-            await trio.sleep(case.training)
+            await trio.sleep(training)
             if case.false_downlink and self.number == 1:
                 _claim_downlink(peer, case.false_downlink)
             result = await peer.exchange(weights, len(task.samples[self.number]), {})
@@ -144,8 +146,9 @@ class LearningSwarm:
 
     def _problems(self) -> Iterator[str]:
         [(common, _)] = Counter(site.final_hash for site in self._sites).most_common(1)
+        has_own_models = self.case.settings.get("federate.mode") in OWN_MODELS
         for site in self._sites:
-            if site.final_hash != common:
+            if site.final_hash != common and not has_own_models:
                 last = [warning.message for warning in site.warnings[-1:]]
                 yield f"{site.name} has left with another model; its last warning: {last}"
             for warning in site.warnings:

@@ -312,7 +312,7 @@ class ExchangeMachine:
         if missed and not has_result:
             if self.inbox.is_left_behind() or not self.route.should_merge_late():
                 return [self._miss_round(now)]
-            self._leaves_out_late = True
+            self._leaves_out_late = self.route.has_common_model
             self.merges_missed_round = True
         self.state.phase = "exchanging"
         self.downloader.set_awaiting_state(False)

@@ -7,7 +7,7 @@ wrong or lie, so only a round that a quorum has reached is accepted.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
 from p2pfl_torrent.core.peers import PeerId
@@ -52,10 +52,9 @@ def rank_states(
 ) -> list[tuple[int, bytes, bool]]:
     """Rank the weights to take over, the best first, as (round, hash, is_attested).
 
-    Weights are attested if a quorum claims to have them, which never happens in modes in which
-    every peer has its own model. Attested weights come first, then those of rounds that a quorum
-    has reached. Of equals, those of later rounds come first, then those with more claims, then
-    those of the member that comes first in ``asked``.
+    Weights are attested if a quorum claims to have them. Attested weights come first, then those of
+    rounds that a quorum has reached. Of equals, those of later rounds come first, then those with
+    more claims, then those of the member that comes first in ``asked``.
 
     Args:
         at_least: the lowest round to consider.
@@ -72,3 +71,20 @@ def rank_states(
             states.append((attested, round, len(holders), -first, base_hash))
     states.sort(reverse=True)
     return [(round, base_hash, attested) for attested, round, _, _, base_hash in states]
+
+
+def rank_neighbours_states(
+    claims: Mapping[PeerId, Claim], at_least: int, neighbours: Collection[PeerId], quorum: float
+) -> list[tuple[int, bytes, bool]]:
+    """As ``rank_states``, where each peer has a model of its own, so that none is attested.
+
+    Only the neighbours' weights are ranked, the latest first. The other claims keep one neighbour
+    from sending this peer to a round that nobody else has reached.
+    """
+    furthest = max(quorum_round(claims, quorum), confirmed_round(claims, len(claims)))
+    states = {claim for peer, claim in claims.items() if peer in neighbours}
+    return [
+        (round, base_hash, False)
+        for round, base_hash in sorted(states, reverse=True)
+        if at_least <= round <= furthest
+    ]

@@ -7,16 +7,19 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
 from p2pfl_torrent.core.exchange.state_votes import (
     ASK_PATIENCE,
+    MAX_ASKED,
+    Claim,
     Derivation,
     confirmed_round,
     quorum_round,
+    rank_neighbours_states,
     rank_states,
 )
 from p2pfl_torrent.core.exchange.waiting import (
@@ -190,10 +193,10 @@ class Lifecycle:
         self, at_least: int, patience: float, until: float
     ) -> TakenState | None:
         """Ask the members for their weights once, and download the best ones that are provided."""
-        runtime, quorum = self.runtime, self.round_terms.quorum
-        asked = sorted(runtime.others())  # so that all peers choose the same of two equal states
+        runtime = self.runtime
+        asked = self._members_to_ask()
         claims = await runtime.ask_claims(asked, patience)
-        for round, base_hash, attested in rank_states(claims, at_least, asked, quorum):
+        for round, base_hash, attested in self._rank_states(claims, at_least, asked):
             holders = [peer for peer, claim in claims.items() if claim == (round, base_hash)]
             arrays, contained = None, self.contained_at(holders)
             runtime.feed(ev.FetchingState(is_fetching=True))
@@ -215,11 +218,12 @@ class Lifecycle:
         A peer that is still behind then misses its round, and downloads again while the others wait
         for it. No round would wait at the end of the run, so there it downloads again at once.
         """
-        runtime, terms, last_gap = self.runtime, self.round_terms, math.inf
+        runtime = self.runtime
+        last_gap = math.inf
         while taken.round <= self.total:
-            asked = sorted(runtime.others())
+            asked = self._members_to_ask()
             claims = await runtime.ask_claims(asked, CATCH_UP_PATIENCE)
-            ranked = rank_states(claims, taken.round + 1, asked, terms.quorum)
+            ranked = self._rank_states(claims, taken.round + 1, asked)
             furthest = confirmed_round(claims, len(asked))  # a quorum can be a single member
             later = [state for state in ranked if state[0] <= furthest]
             if not later:
@@ -241,6 +245,28 @@ class Lifecycle:
                 return replace(taken, behind=gap)
             taken, last_gap = TakenState(round, base_hash, arrays, attested, contained), gap
         return taken
+
+    def followed_members(self) -> list[PeerId]:
+        """Return the members with whose rounds and weights this peer catches up.
+
+        Without a common model, these are its neighbours. A peer that is joining has none yet.
+        """
+        neighbours = [] if self.machine.route.has_common_model else self.runtime.neighbours()
+        return neighbours or self.runtime.others()
+
+    def _members_to_ask(self) -> list[PeerId]:
+        others = self.runtime.others()
+        if self.followed_members() != others:
+            return others[:MAX_ASKED]  # a random sample could lack the neighbours
+        return sorted(others)  # so that all peers choose the same of two equal states
+
+    def _rank_states(
+        self, claims: Mapping[PeerId, Claim], at_least: int, asked: Sequence[PeerId]
+    ) -> list[tuple[int, bytes, bool]]:
+        quorum = self.round_terms.quorum
+        if self.machine.route.has_common_model:
+            return rank_states(claims, at_least, asked, quorum)
+        return rank_neighbours_states(claims, at_least, self.followed_members(), quorum)
 
     def contained_at(self, holders: Iterable[PeerId]) -> tuple[bytes, ...]:
         """The short ids of the recent updates in the weights that these members have claimed.

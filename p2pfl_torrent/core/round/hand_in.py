@@ -90,7 +90,7 @@ class HandIn:
     async def _others_round(self) -> int:
         """Ask the members for their round. A few silent ones must not make this peer later."""
         runtime = self._life.runtime
-        others = runtime.others()
+        others = self._life.followed_members()
         claims = await runtime.ask_claims(others, CATCH_UP_PATIENCE)
         if 2 * len(claims) < min(len(others), MAX_ASKED):
             claims = await runtime.ask_claims(others, ASK_PATIENCE)

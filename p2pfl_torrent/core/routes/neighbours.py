@@ -46,14 +46,22 @@ class PartialRoute(EverybodyRoute):
         return owner == self.local or owner in self._neighbours_of(self.local, round)
 
     def observed_members(self) -> Iterable[Collection[PeerId]]:
-        """Without a deadline only the neighbours, since distant members can be rounds ahead."""
+        """Only the neighbours, since distant members can be rounds ahead."""
         exchange = self.exchange
-        if exchange.round_terms.has_deadline:
-            return super().observed_members()
         # If the graph changes, only the next round's neighbours cannot get two rounds ahead.
         upcoming = self._neighbours_of(self.local, exchange.round + 1)
         neighbours = upcoming or self._neighbours_of(self.local, exchange.round)
         return (exchange.live.keys() & neighbours,)
+
+    def should_merge_late(self) -> bool:
+        """Keep this peer's model, unless a neighbour has trained the next round already.
+
+        A peer that has waited for a slow neighbour until one deadline can just miss the next.
+        """
+        round = self.exchange.round
+        neighbours = self._neighbours_of(self.local, round)
+        is_behind = not neighbours.isdisjoint(self.registry.publishers(round + 1))
+        return not is_behind and not neighbours.isdisjoint(self.registry.publishers(round))
 
     def chunks_fetched_by(self, peer: PeerId, owner: PeerId, round: int) -> Bitfield:
         is_fetched = peer == owner or owner in self._neighbours_of(peer, round)

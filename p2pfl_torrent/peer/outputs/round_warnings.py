@@ -8,6 +8,7 @@ from dataclasses import replace
 from p2pfl_torrent.core.genesis import Terms
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round_report import RoundReport
+from p2pfl_torrent.core.routes import MODES
 from p2pfl_torrent.core.secure_sums.fixed_point import Rounding
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.wording import describe_unsummed, named, some_of
@@ -115,7 +116,7 @@ def _problems(
             f"{terms.aggregator} had too few updates to keep out those of federate.byzantine "
             "dishonest members. Keep more members running.",
         )
-    if report.attested is False:
+    if report.attested is False and MODES[terms.mode].has_common_model:
         yield (
             "unconfirmed weights",
             "this peer caught up with weights that no quorum of the members has confirmed. "

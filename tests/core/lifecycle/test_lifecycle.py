@@ -106,7 +106,7 @@ def lifecycle(runtime: Any) -> Lifecycle:
         local=PeerId("e"),
         round_terms=rounds,
         merges_missed_round=False,
-        route=SimpleNamespace(review_downlink=lambda now: 0),
+        route=SimpleNamespace(review_downlink=lambda now: 0, has_common_model=True),
         layout=SimpleNamespace(is_masked=False),
         state=SimpleNamespace(pace=Pace(PeerId("e"), rounds), terms=genesis("run").terms),
     )

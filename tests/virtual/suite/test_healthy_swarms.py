@@ -7,6 +7,11 @@ import re
 import pytest
 
 from tests.virtual.healthy_cases import HealthyCase, HealthySite, draw_healthy_case
+from tests.virtual.unused_deadlines import (
+    draw_case_without_deadline,
+    ring_with_slow_trainer,
+    run_twice,
+)
 
 pytestmark = pytest.mark.slow
 MBIT = 125_000  # bytes per second
@@ -29,7 +34,18 @@ def test_a_seed_passes(seed, problems_of):
     assert not problems_of(draw_healthy_case(seed))
 
 
-@pytest.mark.xfail(reason="without a common model, no quorum can confirm a neighbour's weights")
+@pytest.mark.parametrize("seed", range(2))
+def test_a_seed_passes_with_a_deadline_that_never_passes(seed, run):
+    assert not run_twice(run, draw_case_without_deadline(seed)).problems
+
+
+@pytest.mark.parametrize(
+    "mode", [pytest.param("neighbour", marks=pytest.mark.first_level), "fragment", "auto"]
+)
+def test_distant_sites_do_not_leave_the_neighbours_of_a_slow_trainer_behind(mode, run):
+    assert not run_twice(run, ring_with_slow_trainer(mode, 10)).problems
+
+
 def test_a_late_site_with_its_own_model_is_not_advised_to_compare_models(problems_of):
     assert not problems_of(draw_healthy_case(92044))
 
