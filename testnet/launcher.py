@@ -225,7 +225,9 @@ class FleetLauncher:
         )
         job, federate = self.job, self.job.config.federate
         about = ("", 0) if job.workload.program else (job.topology, federate.total_round_num)
-        self._fleet = FleetFile(plan.run, *about, seats, plan.seed, job.settings, job.training)
+        self._fleet = FleetFile(
+            plan.run, *about, seats, plan.seed, job.settings, job.training, plan.congestion
+        )
         self._origin = find_origin(job.command, plan, job.workload)
         self.state = FleetState(plan.run, *about, seats)
         self._supervisor = Supervisor(job.start_timeout)

@@ -91,6 +91,8 @@ def shaped_namespaces(
     Raises:
         NetworkError: this user may not create namespaces, or tools are missing.
     """
+    # A namespace can have only some controls as its default, but any for a route.
+    is_allowed = congestion == CONGESTION or congestion in inspect_machine().congestion
     where = run_addresses.subnet_addresses(run_addresses.BLOCK, len(wanted))
     peers = [
         PeerPlan(number, f"peer-{number}", "link", address, 0, link, Limits())
@@ -99,7 +101,7 @@ def shaped_namespaces(
     plan = Plan(
         run=process_run_name(PREFIX, os.getpid()), fleet="links", backend="netns", seed=0,
         peers=tuple(peers), bootstrap=where.bootstrap, bootstrap_port=0, shaping=_shaping(wanted),
-        congestion=congestion,
+        congestion=congestion if is_allowed else CONGESTION,
     )  # fmt: skip
     with tempfile.TemporaryDirectory(prefix="p2pfl-links-") as directory:
         backend = NetnsBackend(plan, Path(directory))
@@ -111,6 +113,11 @@ def shaped_namespaces(
             for cable in cables.values():
                 batch("ip", cable.enter_node, [f"link set {cable.device} {PACKETS}"])
                 batch("ip", cable.enter_switch, [f"link set {cable.switch_device} {PACKETS}"])
+                if not is_allowed:
+                    routes = (
+                        f"route add {to} dev {DEVICE} congctl {congestion}" for to in where.peers
+                    )
+                    batch("ip", cable.enter_node, list(routes))
             yield [
                 NetworkNamespace(peer.name, peer.address, peer.link, cables[peer.name].enter_node)
                 for peer in peers

@@ -23,6 +23,8 @@ from tempfile import TemporaryDirectory
 
 from benchmarks.harness.results_output import create_parser, format_table, write
 from p2pfl_torrent.fleetlog import RUNS_VARIABLE
+from testnet.machine import inspect_machine
+from testnet.virtual.congestion import WINDOWS
 
 PROGRAM = Path(__file__).parents[1] / "harness" / "fleet_program.py"
 COMMON = """\
@@ -109,11 +111,17 @@ def main(argv: Sequence[str]) -> int:
         "Time and share that arrives on the back end virtual, beside netns.",
         ("--fleets", ",".join(FLEETS), "NAMES", f"some of {', '.join(FLEETS)}"),
         ("--repeats", 1, "N", "seeds of each setting"),
+        ("--congestion", "bbr", "NAME", f"TCP's congestion control: {' or '.join(WINDOWS)}"),
         ("--runs", "", "DIR", "keep the runs here, and use those that have finished"),
     )
     args = parser.parse_args(argv)
     if unknown := set(args.fleets.split(",")) - FLEETS.keys():
         parser.error(f"there is no fleet {min(unknown)}: use {', '.join(FLEETS)}")
+    if args.congestion not in WINDOWS.keys() & inspect_machine().congestion:
+        parser.error(
+            f"--congestion must be {' or '.join(WINDOWS)}, and be listed in this machine's "
+            "net.ipv4.tcp_allowed_congestion_control"
+        )
     rows: list[dict[str, object]] = []
     with TemporaryDirectory() as temporary:
         runs = Path(args.runs or temporary).absolute()
@@ -126,6 +134,8 @@ def main(argv: Sequence[str]) -> int:
                     **case.other,
                 }
             for label, keys in settings.items():
-                rows.append({"fleet": label, **compare(runs, label, case, keys, args.repeats)})
+                with_tcp = {**keys, "congestion": args.congestion}
+                found = compare(runs, f"{label}-{args.congestion}", case, with_tcp, args.repeats)
+                rows.append({"fleet": label, "congestion": args.congestion, **found})
     write(args.json, {"fleets": rows}, format_table(rows))
     return 0

@@ -6,13 +6,16 @@
 It needs root and iproute2. Sites add noise instead of training, so all of the time is the
 library's. The bound is the least time in which the links can carry the start weights that differ,
 the usual layers in each round, and the exact values in the last. A server has the first site's
-link. One of its rounds is timed and counts for all, and its start counts as no time.
+link. One of its rounds is timed and counts for all, and its start counts as no time. Between
+institutions, plain TCP carries the bytes of exact rounds too, with one and with eight connections
+from each site to each other one.
 """
 
 from __future__ import annotations
 
 import subprocess
 import sys
+from argparse import Namespace
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict
@@ -23,8 +26,9 @@ from typing import Any
 
 import yaml
 
-from benchmarks.harness import central_server
+from benchmarks.harness import central_server, plain_tcp
 from benchmarks.harness.link_namespaces import (
+    CONGESTION,
     DEVICE,
     LinkRates,
     NetworkError,
@@ -38,6 +42,7 @@ from benchmarks.speed.links import MBIT, devices_of
 from p2pfl_torrent import ConfigError
 from p2pfl_torrent.config import combine_sources
 from p2pfl_torrent.peer.peer_identity import identity_of
+from p2pfl_torrent.wording import counted
 
 LINKS = {
     "equal": "all sites have --mbit up",
@@ -48,8 +53,16 @@ LINKS = {
     "distant": "as equal, but the first site has five times that, and a round trip of 160 ms",
     "burst": "as equal, but the first site's link lets 5 MB pass at once",
     "shared": "as equal, but the first two sites share one link",
+    "institutions": "100 Mbit/s both ways, or --mbit; round trips of 80 ms, 0.05 % loss, and cubic",
 }
+INSTITUTIONS_MBIT = 100.0
+PLAIN_CONNECTIONS = (1, 8)
 SETTLED_FROM = 3  # the first round whose work is shared by what the links have delivered
+
+
+def congestion_of(links: str) -> str:
+    """Return TCP's congestion control on these links."""
+    return "cubic" if links == "institutions" else CONGESTION
 
 
 @contextmanager
@@ -66,7 +79,9 @@ def places_of(links: str, sites: int, mbit: float) -> Iterator[list[NetworkNames
         rates = [LinkRates(up=mbit * MBIT, delay=0.015, loss=0.005)] * sites
     elif links == "distant":
         rates[0] = LinkRates(up=5 * mbit * MBIT, delay=0.08)
-    with shaped_namespaces(rates) as places:
+    elif links == "institutions":
+        rates = [LinkRates(mbit * MBIT, mbit * MBIT, delay=0.02, loss=0.00025)] * sites
+    with shaped_namespaces(rates, congestion_of(links)) as places:
         if links == "burst":
             bucket = f"add dev {DEVICE} root tbf rate {mbit}mbit burst 5mb latency 50ms"
             for change in f"del dev {DEVICE} root", bucket:
@@ -138,6 +153,21 @@ def time_servers(workload: Workload, places: Sequence[NetworkNamespace]) -> list
     ]
 
 
+def time_plain_tcp(
+    workload: Workload, places: Sequence[NetworkNamespace]
+) -> Iterator[dict[str, Any]]:
+    """Yield the rows of plain connections that carry the bytes of exact rounds."""
+    for count in PLAIN_CONNECTIONS:
+        seconds = plain_tcp.measure(places, round(workload.megabytes * 1e6), count)
+        way = f"plain TCP, {counted(count, 'connection')}"
+        yield {
+            "way": way,
+            "seconds": workload.rounds * seconds,
+            "round": seconds,
+            "last_round": seconds,
+        }
+
+
 def _keep_busy() -> None:
     while True:
         pass
@@ -162,7 +192,11 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--true-uplinks", action="store_true", help="also with network.uplink set")
     parser.add_argument("--exact", action="store_true", help="also without layers")
     parser.add_argument("--no-server", action="store_true")
-    args = parser.parse_args(argv)
+    args = parser.parse_args(argv, Namespace(mbit=None))  # stays None unless it is given
+    if args.mbit is None:
+        args.mbit = (
+            INSTITUTIONS_MBIT if args.links == "institutions" else parser.get_default("mbit")
+        )
     if args.sites < 2 or min(args.rounds, args.repeats) < 1:
         parser.error("give at least two sites, one round and one repeat")
     if not 0 <= args.draw <= args.rounds:
@@ -193,12 +227,17 @@ def main(argv: Sequence[str]) -> int:
                     runs[way].append(time_run(workload, list(zip(places, sites, strict=True))))
                 logs = ""
             rows = [{"way": way, **summarize(each)} for way, each in runs.items()]
-            rows.append({"way": "bound", "seconds": bound_seconds(workload, rates)})
+            exact = average_bound(workload.megabytes * 1e6, rates).seconds
+            rows.append(
+                {"way": "bound", "seconds": bound_seconds(workload, rates), "last_round": exact}
+            )
+            rows += time_plain_tcp(workload, places) if args.links == "institutions" else []
             rows += [] if args.no_server else time_servers(workload, places)
     except NetworkError as error:
         print(error, file=sys.stderr)
         return 1
     details = {way: list(map(asdict, each)) for way, each in runs.items()}
     result = {"links": args.links, **asdict(workload), "rows": rows, "runs": details}
+    result["congestion"] = congestion_of(args.links)
     write(args.json, result, [*format_table(rows), *runs[name][0].picture.splitlines()])
     return 0

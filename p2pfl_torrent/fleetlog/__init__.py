@@ -14,7 +14,7 @@ import dataclasses
 import os
 import re
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import islice
@@ -35,6 +35,7 @@ from p2pfl_torrent.runlog import (
     read_statistics,
 )
 from p2pfl_torrent.system.files import replace, try_lock
+from p2pfl_torrent.wording import joined
 
 FLEET = "fleet.json"
 FLEET_EVENTS_FILE = "fleet.jsonl"
@@ -103,6 +104,7 @@ class FleetFile:
         settings: all else that defines the run, as text by key.
         training: its kind, in a sweep with baselines. ``ALONE`` and ``POOLED`` have the settings
             of their federated run.
+        congestion: the congestion control of TCP, real or simulated; empty if it is not known.
     """
 
     name: str
@@ -112,6 +114,7 @@ class FleetFile:
     seed: int | None = None
     settings: Mapping[str, str] = field(default_factory=dict, hash=False)
     training: str = ""
+    congestion: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,6 +155,14 @@ def describe_simulated_time(settings: Mapping[str, str]) -> str:
         if key.endswith("step_time") or (key.endswith("round_time") and not value.startswith("0 "))
     ]
     return f"All times are simulated, with {', '.join(charges)} on one core."
+
+
+def describe_congestion(names: Iterable[str]) -> str:
+    """Return a sentence on the ``FleetFile.congestion`` of some runs; "" if none is known."""
+    known = sorted(set(filter(None, names)))
+    if len(known) > 1:
+        return f"The runs differ in TCP's congestion control: {joined(known)}."
+    return "".join(f"TCP had the congestion control {name}." for name in known)
 
 
 def runs_root(environment: Mapping[str, str] = os.environ) -> Path:

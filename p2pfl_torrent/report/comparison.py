@@ -16,6 +16,7 @@ from p2pfl_torrent.fleetlog import (
     POOLED,
     SERVER,
     NoRunError,
+    describe_congestion,
     describe_simulated_time,
     read_run,
     read_varied,
@@ -72,6 +73,7 @@ class RunCurve:
         varied: its values of the names that its sweep has varied.
         arrived: the result of ``arrived_in_run``.
         method: says how its costs were computed, if they are those of a server.
+        congestion: as in ``FleetFile``.
     """
 
     name: str
@@ -88,6 +90,7 @@ class RunCurve:
     arrived: float | None = None
     origin: RunOrigin | None = None
     method: str = ""
+    congestion: str = ""
 
     @property
     def is_baseline(self) -> bool:
@@ -220,6 +223,7 @@ def compare_runs(
         )
     notes += describe_mixture([run.origin for run in runs])
     notes += _simulated_times(runs)
+    notes += filter(None, [describe_congestion(run.congestion for run in runs)])
     notes += dict.fromkeys(run.method for run in runs if run.method)
     # A server has no graph, mode or deadline, which would otherwise be listed as differences.
     servers = [run for run in runs if run.training == SERVER]
@@ -290,6 +294,7 @@ def _read_curve(directory: Path, name: str, source: str) -> RunCurve:
         name, fleet.seed, settings, rounds, is_complete, source, fleet.training, fleet.settings,
         sites, {peer.label: peer.peer for peer in peers if peer.peer},
         arrived=arrived_in_run(run), origin=run.origin, method=server.method if server else "",
+        congestion=fleet.congestion,
     )  # fmt: skip
 
 

@@ -10,7 +10,7 @@ from statistics import median
 
 from p2pfl_torrent.core.exchange.exchange_time import least_timeout
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.fleetlog import SERVER
+from p2pfl_torrent.fleetlog import SERVER, describe_congestion
 from p2pfl_torrent.fleetlog.run_history import average_kind, count_models, score
 from p2pfl_torrent.report.plotting import format_bit_rate
 from p2pfl_torrent.report.round_attendance import (
@@ -136,6 +136,7 @@ def highlights(run: RunSummary) -> list[str]:
         *_secure_sums(run),
         *_slowest_uplink(run, links),
         *_links(run, links),
+        *filter(None, [describe_congestion([run.congestion])]),
         *_relayed(run),
         *_absent(run, links),
         *_late(run),

@@ -175,7 +175,7 @@ class RunSummary(RunHistory[PeerSummary]):
         unreadable_lines: number of log lines that could not be read.
         is_running: whether the run has not ended yet.
         simulated_time: a sentence if the run was on virtual time; else "".
-        training: as in ``FleetFile``.
+        training, congestion: as in ``FleetFile``.
         origin: what has made the run; None unless a testnet has recorded it.
     """
 
@@ -187,6 +187,7 @@ class RunSummary(RunHistory[PeerSummary]):
         self.is_running = is_running
         self.simulated_time = describe_simulated_time(fleet.settings)
         self.training = fleet.training
+        self.congestion = fleet.congestion
         self.origin: RunOrigin | None = None
 
     @property

@@ -31,6 +31,7 @@ from testnet.runs.simulation_summary import SimulationSummary
 from testnet.testnet_errors import BackendError
 from testnet.virtual import stack_dump
 from testnet.virtual.conductor import Conductor, NodeHangs, Seat
+from testnet.virtual.congestion import simulated
 from testnet.virtual.links import MIN_DELAY
 from testnet.virtual.messages import NodeRequest, SetClockOffset, SetCores, Terminate
 from testnet.virtual.node import task_order
@@ -77,7 +78,7 @@ class VirtualBackend:
         self.patience = START_TIMEOUT
         self.planned_kills: set[str] = set()
         self._run = RunDir(self.run_dir)
-        self._conductor = Conductor(plan.seed, self._collect)
+        self._conductor = Conductor(plan.seed, self._collect, simulated(plan.congestion))
         self.clock: Clock = VirtualClock(self._conductor, self)
         self._server: ServerProcess | None = None
         self._pids: dict[str, int] = {}

@@ -27,7 +27,7 @@ SHAPINGS = {
     "netem": "rates by htb, delay and loss by netem",
     "queue": "rates by htb, delay and loss by a queue in user space",
     "rates": "rates by htb",
-    "simulated": "simulated, with slow start and loss roughly as under bbr",
+    "simulated": "simulated",
     "none": "not shaped",
 }
 

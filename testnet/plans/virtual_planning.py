@@ -12,6 +12,7 @@ from testnet.plans import run_addresses
 from testnet.plans.description import Fleet
 from testnet.plans.plan import VIRTUAL, GpuShare, Limits, LinkShape, PeerPlan, Plan
 from testnet.profiles import Profile
+from testnet.virtual.congestion import WINDOWS, simulated
 
 
 def plan_virtual(fleet: Fleet, run: str, gpus: Mapping[int, GpuShare]) -> Plan:
@@ -44,7 +45,7 @@ def plan_virtual(fleet: Fleet, run: str, gpus: Mapping[int, GpuShare]) -> Plan:
         bootstrap=where.bootstrap,
         bootstrap_port=where.port,
         shaping="simulated",
-        congestion="",
+        congestion=simulated(fleet.congestion),
         not_enforced=tuple(_left_out(fleet, [fleet.profiles[name] for name, _ in fleet.devices])),
         packages=fleet.packages,
         real_clock=fleet.real_clock,
@@ -81,5 +82,5 @@ def _left_out(fleet: Fleet, used: list[Profile]) -> Iterator[str]:
             "A device with a site accepts no connections, so two of them use the relay. NAT, hole "
             "punching, blocked ports and IPv6 are not simulated."
         )
-    if fleet.congestion not in ("", "bbr"):
+    if fleet.congestion not in ("", *WINDOWS):
         yield f"Loss slows TCP roughly as under bbr: {fleet.congestion} is not simulated."

@@ -17,6 +17,7 @@ from testnet.plans.plan import VIRTUAL
 from testnet.programs.program_sources import program_source
 from testnet.runs.origin import directory_id
 
+LATER_PROFILES = ("institution",)
 NAME_LENGTH = 31  # of the sweep's name in that of a run, which has up to 40 characters
 
 
@@ -35,6 +36,11 @@ def fingerprint(fleet: Fleet, role: str = "") -> str:
     """Return a fleet's hash. With virtual keys, it is the same in every user's folder."""
     workload = fleet.workload
     program = program_source(workload.program) if workload.program else b""
+    # A profile that the package has gained must not rename the runs of sweeps that have begun.
+    unused = set(LATER_PROFILES).difference(name for name, _ in fleet.devices)
+    fleet = replace(
+        fleet, profiles={k: each for k, each in fleet.profiles.items() if k not in unused}
+    )
     text = repr(replace(fleet, start_timeout=0.0, tolerance=0.0))  # these do not change a result
     if fleet.has_virtual_keys:
         text = f"virtual keys {_with_relative_paths(text, Path(workload.directory))}"
@@ -42,6 +48,8 @@ def fingerprint(fleet: Fleet, role: str = "") -> str:
     if fleet.backend == VIRTUAL:
         of_devices = [(each.step_time, each.round_time) for each in fleet.profiles.values()]
         text += repr([(fleet.step_time, fleet.round_time), *of_devices, *fleet.real_clock])
+        if fleet.congestion == "cubic":
+            text += "simulated"  # earlier versions have accepted it, and simulated bbr
     if workload.placeholders:
         text += repr(sorted(workload.placeholders.items()))
     return hashlib.sha256(text.encode(errors="replace") + program).hexdigest()[:8]

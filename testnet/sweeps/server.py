@@ -23,6 +23,7 @@ from testnet.plans.plan import VIRTUAL, LinkShape
 from testnet.runs.run_directory import RunDir
 from testnet.testnet_errors import DescriptionError
 from testnet.virtual.central_rounds import Client, play_rounds
+from testnet.virtual.congestion import simulated
 
 # A program may set a deadline itself, so these keys move it out of reach.
 EXACT_AVERAGES = {
@@ -46,11 +47,12 @@ SUPPORTED_VALUES = {
 
 @dataclass(frozen=True, slots=True)
 class ServerPlan:
-    """The device whose link the server has, that link, and those of the clients."""
+    """The device whose link the server has, that link, the clients' links, and their TCP."""
 
     device: str
     link: LinkShape
     clients: tuple[LinkShape, ...]
+    congestion: str
 
 
 def matters_to_server(name: str) -> bool:
@@ -76,9 +78,10 @@ def plan_server(fleet: Fleet, device: str) -> ServerPlan:
     used = [fleet.device(number) for number in range(1, fleet.peers + 1)]
     device = device or min(used, key=lambda name: _slowness(fleet.profiles[name].link))
     link = profiles.look_up(device, fleet.profiles, f"--server {device}").link
+    congestion = simulated(fleet.congestion)
     if not fleet.network_simulation:
-        return ServerPlan(device, LinkShape(), (LinkShape(),) * fleet.peers)
-    return ServerPlan(device, link, tuple(fleet.profiles[name].link for name in used))
+        return ServerPlan(device, LinkShape(), (LinkShape(),) * fleet.peers, congestion)
+    return ServerPlan(device, link, tuple(fleet.profiles[name].link for name in used), congestion)
 
 
 def with_exact_averages(fleet: Fleet) -> Fleet:
@@ -113,7 +116,9 @@ def write_server_costs(directory: RunDir, server: ServerPlan, seed: int) -> None
     ]
     update = max(peer.update_bytes for peer in peers)
     sends_start = peers[0].settings.get("federate.start_weights") != "same"
-    ends = play_rounds(server.link, clients, update, seed, sends_start=sends_start)
+    ends = play_rounds(
+        server.link, clients, update, seed, sends_start=sends_start, congestion=server.congestion
+    )
     start_bytes = len(peers) * update if sends_start else 0
     rounds = {}
     for number, times in zip(numbers, ends, strict=True):
@@ -124,9 +129,10 @@ def write_server_costs(directory: RunDir, server: ServerPlan, seed: int) -> None
         "The server is computed. Its scores and training times are those of a swarm with exact "
         f"averages ({aggregator}) and no deadline. In each round, every device uploads "
         f"{size(update)} without compression, and downloads the average once all updates have "
-        "arrived. These transfers are played on the same simulated links, where loss slows TCP "
-        f"only a little. The server is an extra machine with the link of {server.device}. "
-        "Only weights count as its bytes, and encryption and averaging take no time."
+        "arrived. These transfers are played on the same simulated links, with the congestion "
+        f"control {server.congestion}. The server is an extra machine with the link of "
+        f"{server.device}. Only weights count as its bytes, and encryption and averaging take no "
+        "time."
     )
     encoded = msgspec.json.encode(ServerCosts(method, rounds))
     directory.write(directory.path / SERVER_FILE, msgspec.json.format(encoded))

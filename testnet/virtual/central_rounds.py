@@ -13,7 +13,8 @@ from dataclasses import dataclass
 from functools import partial
 
 from testnet.plans.plan import LinkShape
-from testnet.virtual.links import FIRST_WINDOW, Agenda, Flow, Host
+from testnet.virtual.congestion import DEFAULT, FIRST_WINDOW
+from testnet.virtual.links import Agenda, Flow, Host
 from testnet.virtual.messages import Credit, Data, ToNode
 
 
@@ -26,7 +27,13 @@ class Client:
 
 
 def play_rounds(
-    server: LinkShape, clients: Sequence[Client], size: int, seed: int, *, sends_start: bool
+    server: LinkShape,
+    clients: Sequence[Client],
+    size: int,
+    seed: int,
+    *,
+    sends_start: bool,
+    congestion: str = DEFAULT,
 ) -> list[list[float]]:
     """Return when each client has each round's average, in seconds since the first began to train.
 
@@ -34,8 +41,9 @@ def play_rounds(
         size: bytes of an update, and of a model.
         seed: decides which packets are lost.
         sends_start: whether the clients have to download the start weights.
+        congestion: the congestion control of all; one of ``WINDOWS``.
     """
-    arrivals = _Star(server, clients, size, seed).play(sends_start=sends_start)
+    arrivals = _Star(server, clients, size, seed, congestion).play(sends_start=sends_start)
     starts, *rounds = zip(*arrivals, strict=True)
     began = min(starts)
     return [[end - began for end in ends] for ends in rounds]
@@ -62,7 +70,10 @@ class _Transfers:
 
 
 class _Star:
-    def __init__(self, server: LinkShape, clients: Sequence[Client], size: int, seed: int) -> None:
+    def __init__(
+        self, server: LinkShape, clients: Sequence[Client], size: int, seed: int, congestion: str
+    ) -> None:
+        self._congestion = congestion
         self._agenda = Agenda()
         self._clients = clients
         self._size = size
@@ -94,7 +105,7 @@ class _Star:
         return self._arrivals
 
     def _host(self, link: LinkShape) -> Host:
-        host = Host("", "", self._deliver)
+        host = Host("", "", self._deliver, congestion=self._congestion)
         host.shape(link)
         return host
 

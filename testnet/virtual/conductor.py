@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from typing import cast
 
 from testnet.testnet_errors import TestnetError
+from testnet.virtual.congestion import DEFAULT
 from testnet.virtual.links import Agenda, Host
 from testnet.virtual.messages import (
     Channel,
@@ -112,6 +113,7 @@ class Conductor:
 
     Args:
         on_end: called with the name of a node whose process ends by itself.
+        congestion: the congestion control of all nodes.
 
     Attributes:
         now: the virtual time up to which all nodes have run.
@@ -119,7 +121,8 @@ class Conductor:
         trace: a hash of the time and size of every segment so far.
     """
 
-    def __init__(self, seed: int, on_end: Callable[[str], None]) -> None:
+    def __init__(self, seed: int, on_end: Callable[[str], None], congestion: str = DEFAULT) -> None:
+        self._congestion = congestion
         self.now = 0.0
         self.network = Network(seed, Agenda())
         self.seats: dict[str, Seat] = {}
@@ -133,7 +136,9 @@ class Conductor:
     def add(self, name: str, address: str, end: socket.socket) -> Seat:
         """Add a process that starts now, and waits for its first turn at the other end."""
         seat = Seat(Channel(end, Report | Pause), self.now)
-        seat.host = Host(name, address, lambda message: self.post(seat, message))
+        seat.host = Host(
+            name, address, lambda message: self.post(seat, message), congestion=self._congestion
+        )
         self.network.add(seat.host)
         self.seats[name] = seat
         self._list_running()

@@ -15,20 +15,17 @@ import random
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 from testnet.plans.plan import LinkShape
+from testnet.virtual.congestion import DEFAULT, FIRST_WINDOW, MIN_RETRANSMISSION, PAYLOAD, WINDOWS
 from testnet.virtual.messages import Credit, Data, Failed, ToNode
 
-PAYLOAD = 1448  # bytes in a full packet
 HEADERS = 66  # bytes of Ethernet, IP and TCP in each packet
-FIRST_WINDOW = 10 * PAYLOAD
-MAX_WINDOW = 4 << 20  # Linux's largest send buffer
 MAX_SEGMENT = 44 * PAYLOAD  # as with segmentation offload
 SEGMENT_SECONDS = 0.02  # how long a segment of several packets may occupy a link
 UNLIMITED_RATE = 10e9  # bit/s
 MIN_DELAY = 0.0005  # seconds; nodes can run side by side only within the delays of their links
-MIN_RETRANSMISSION = 0.2  # seconds that Linux adds to a round trip before it repeats a lone packet
 FAST_RETRANSMISSION = 1.25  # round trips after which later packets reveal a loss
 CREDIT_STEP = 2048  # bytes; less than the smallest credit, so that no sender waits for ever
 UNANSWERED_TIMEOUT = 60.0  # seconds after which peers let TCP give up
@@ -84,6 +81,7 @@ class Host:
         inbound: the ``errno`` of a connection from outside: 0 if there is no firewall, ETIMEDOUT if
             that drops it.
         blocked: names of the nodes that it is cut off from.
+        congestion: the congestion control of what it sends; one of ``WINDOWS``.
     """
 
     name: str
@@ -98,6 +96,7 @@ class Host:
     listening: set[int] = field(default_factory=set)
     flows: dict[int, Flow] = field(default_factory=dict)  # that it sends, by connection
     is_gone: bool = False
+    congestion: str = DEFAULT
 
     def shape(self, link: LinkShape) -> None:
         """Set the properties of its link."""
@@ -117,6 +116,19 @@ class Host:
     def path_loss(self, other: Host) -> float:
         """Return the share of packets that are lost between two hosts."""
         return 1 - (1 - self.loss) * (1 - other.loss)
+
+
+class _Segment(NamedTuple):
+    """A segment in flight.
+
+    Attributes:
+        lateness: seconds by which lost packets delay it.
+    """
+
+    answered_at: float
+    sent_at: float
+    size: int
+    lateness: float
 
 
 class Flow:
@@ -159,9 +171,9 @@ class Flow:
         self._free_at = 0.0  # when the last segment has left
         self._sent = 0
         self._limit = FIRST_WINDOW
-        self._window = FIRST_WINDOW
+        self._window = WINDOWS[source.congestion]()
         self._in_flight = 0
-        self._acknowledgements: deque[tuple[float, int]] = deque()
+        self._segments: deque[_Segment] = deque()
 
     def write(self, now: float, data: bytes) -> None:
         """Send bytes; no bytes end the flow."""
@@ -205,34 +217,45 @@ class Flow:
         if self._has_ended:
             return
         round_trip = self.source.round_trip(self.target)
-        self._count_acknowledged(now)
+        self._count_acknowledged(now, round_trip)
         is_cut = not self.source.reaches(self.target)
         if is_cut and waited >= UNANSWERED_TIMEOUT:
             self.fail(now, errno.ETIMEDOUT)
         elif is_cut:
+            if waited:
+                self._window.note_timeout(now)
             pause = min(waited + round_trip + MIN_RETRANSMISSION, UNANSWERED_TIMEOUT - waited)
             self._agenda.call_at(now + pause, self._send, waited + pause)
         elif self.reverse.is_closed and self._unsent and not self.reverse._is_sending:
             self.fail(now + 2 * self.target.delay, errno.ECONNRESET)
-        elif self._in_flight >= self._window:
-            self._agenda.call_at(self._acknowledgements[0][0], self._send)
+        elif now < self._window.closed_until:
+            self._agenda.call_at(self._window.closed_until, self._send)
+        elif self._in_flight >= self._window.size:
+            self._agenda.call_at(self._segments[0].answered_at, self._send)
         else:
             self._send_segment(now, round_trip)
 
-    def _count_acknowledged(self, now: float) -> None:
-        """Widen the window by what has arrived, if it was in use: TCP's slow start."""
-        is_used = 2 * self._in_flight >= self._window
-        while self._acknowledgements and self._acknowledgements[0][0] <= now:
-            _, size = self._acknowledgements.popleft()
+    def _count_acknowledged(self, now: float, round_trip: float) -> None:
+        """Tell the window what has arrived and what was lost. It grows only if it was in use."""
+        window = self._window
+        is_used = 2 * self._in_flight >= window.size
+        while self._segments and self._segments[0].answered_at <= now:
+            answered_at, sent_at, size, lateness = self._segments.popleft()
             self._in_flight -= size
+            if lateness > 2 * FAST_RETRANSMISSION * round_trip + MIN_RETRANSMISSION:
+                window.note_timeout(sent_at + lateness)  # the repetitions were lost too
+            elif lateness:
+                window.note_loss(answered_at, sent_at)
             if is_used:
-                self._window = min(MAX_WINDOW, self._window + size)
+                window.grow(answered_at, sent_at, size, round_trip)
 
     def _send_segment(self, now: float, round_trip: float) -> None:
         source = self.source
         target = self.target
+        if not self._segments:
+            self._window.resume(now - self._free_at, round_trip)
         fitting = int(SEGMENT_SECONDS * min(source.up.rate, target.down.rate))
-        room = min(MAX_SEGMENT, fitting, self._window - self._in_flight)
+        room = min(MAX_SEGMENT, fitting, int(self._window.size) - self._in_flight)
         data = bytes(self._unsent[: max(PAYLOAD, room - room % PAYLOAD)])
         del self._unsent[: len(data)]
         packets = max(1, math.ceil(len(data) / PAYLOAD))
@@ -246,7 +269,7 @@ class Flow:
         if not self.reverse.is_closed:
             target.post(Data(self._last_arrival, self._far_end, data))
         self._in_flight += len(data)
-        self._acknowledgements.append((self._free_at + round_trip, len(data)))
+        self._segments.append(_Segment(self._free_at + round_trip, now, len(data), lateness))
         self._sent += len(data)
         self._grant_credit(now, len(data))
         self._has_ended = not data
@@ -256,15 +279,13 @@ class Flow:
             self._set_sending(False)
 
     def _draw_losses(self, packets: int, round_trip: float) -> tuple[int, float]:
-        """Return how many packets are repeated, and by how many seconds that delays the segment.
-
-        As under BBR, a loss does not lower the rate.
-        """
+        """Return how many packets are repeated, and by how many seconds that delays the segment."""
         loss = self.source.path_loss(self.target)
+        is_narrow = self._window.size < 3 * PAYLOAD  # too few packets follow to reveal a loss
         repeats = 0
         lateness = 0.0
         for number in range(packets if loss else 0):
-            is_last = number == packets - 1 and not self._unsent
+            is_last = is_narrow or (number == packets - 1 and not self._unsent)
             pause = round_trip + MIN_RETRANSMISSION if is_last else FAST_RETRANSMISSION * round_trip
             waited = 0.0
             while waited < UNANSWERED_TIMEOUT and self._chance.random() < loss:
@@ -280,7 +301,7 @@ class Flow:
         down = self.target.down
         share = min(up.rate / up.flows, down.rate / down.flows)
         needed = 3 * self.source.delay * share + 2 * max(PAYLOAD, segment)
-        limit = self._sent + int(min(self._window, needed))
+        limit = self._sent + int(min(self._window.backlog, needed))
         if limit >= self._limit + CREDIT_STEP and not self.is_closed:
             self._limit = limit
             self.source.post(Credit(now + self.source.delay, self._connection, limit))

@@ -63,3 +63,16 @@ def test_a_small_run_ends_with_one_model_and_not_before_its_bound(tmp_path):
     assert picture == run["picture"].splitlines()
     assert ours["models_equal"]
     assert ours["seconds"] > bound["seconds"]
+
+
+@pytest.mark.slow
+@pytest.mark.netns
+@pytest.mark.skipif(bool(reason()), reason=reason())
+def test_institutions_have_cubic_and_plain_tcp_is_no_faster_than_their_links():
+    with whole_run.places_of("institutions", 2, 100) as places:
+        route = [*places[0].enter_command, "ip", "route", "get", places[1].address]
+        default = [*places[0].enter_command, "cat", "/proc/sys/net/ipv4/tcp_congestion_control"]
+        assert b"cubic" in subprocess.check_output(route) + subprocess.check_output(default)
+        rows = list(whole_run.time_plain_tcp(Workload(0.5, 2, "same"), places))
+    assert [row["way"] for row in rows] == ["plain TCP, 1 connection", "plain TCP, 8 connections"]
+    assert all(row["last_round"] > 0.5 * 8 / 100 for row in rows)

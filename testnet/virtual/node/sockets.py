@@ -13,7 +13,7 @@ from typing import Any, Protocol
 import trio
 from trio.lowlevel import Task
 
-from testnet.virtual.links import FIRST_WINDOW
+from testnet.virtual.congestion import FIRST_WINDOW
 from testnet.virtual.messages import (
     Accepted,
     Address,

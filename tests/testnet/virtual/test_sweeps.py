@@ -17,6 +17,8 @@ from p2pfl_torrent import cli
 from p2pfl_torrent.fleetlog import RUNS_VARIABLE, find_sweep
 from p2pfl_torrent.fleetlog.run_origin import CHANGING, ORIGIN
 from p2pfl_torrent.overlay.virtual_keys import PEER_IDS
+from p2pfl_torrent.report.comparison import compare_runs
+from p2pfl_torrent.report.highlights import highlights
 from p2pfl_torrent.report.load_run import load_run
 from p2pfl_torrent.report.run_figures import round_costs
 from p2pfl_torrent.runlog import read_statistics
@@ -200,6 +202,22 @@ def test_a_server_waits_for_the_weak_uplink_and_the_plan_names_the_centre(capsys
     centre = max(peers, key=lambda peer: len(peer.bytes_by_sender))
     assert main(["plan", "two.toml", "mine.py", "--seed", "1"]) == 0
     assert f"the centre of the star is {centre.label} (" in capsys.readouterr().out
+
+
+@pytest.mark.slow
+def test_cubic_slows_the_swarm_and_the_server_on_a_lossy_link_and_the_pages_name_it():
+    link = 'profiles.far = { delay = "50 ms", loss = "4 %" }'
+    Path("two.toml").write_text(f'backend = "virtual"\nrounds = 2\ndevices.far = 2\n{link}')
+    Path("mine.py").write_text(SCORES_ITSELF)
+    options = "--server --set congestion=cubic --set chunk.compression=none"
+    assert main(f"{SWEEP} {options} -- {{part}}".split()) == 0
+    runs = find_sweep("two-sweep")
+    comparison = compare_runs(runs)
+    swarm, server = (run.rounds[2]["seconds"] for run in comparison.runs)
+    assert min(swarm, server) > 5, "with bbr, both take about 3 s"
+    assert any(note.startswith("Times are medians") for note in comparison.notes)
+    for sentences in (comparison.notes, highlights(load_run(runs[0]))):
+        assert "TCP had the congestion control cubic." in sentences
 
 
 @pytest.mark.slow

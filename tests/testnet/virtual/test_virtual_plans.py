@@ -103,3 +103,15 @@ def test_a_sweep_repeats_its_runs_after_a_change_to_a_module_that_the_program_im
     assert len(set(names)) == 3
     for unused in ("plots.py", "numpy/notes.py"):
         assert name_after_writing(unused, "size = 4") == names[-1]
+
+
+@pytest.mark.parametrize(
+    ("given", "simulated"), [("bbr", "bbr"), ("cubic", "cubic"), ("reno", "bbr")]
+)
+def test_the_plan_names_the_simulated_congestion_control(given, simulated, capsys):
+    plan = plan_of("two.toml", f"--set=congestion={given}", "--set=devices.institution=1")
+    printed = capsys.readouterr().out
+    assert plan["congestion"] == simulated
+    assert f"TCP by {simulated}" in printed
+    assert (f"{given} is not simulated" in printed) == (given != simulated)
+    assert plan["peers"][-1]["link"]["up"] == 1e9
