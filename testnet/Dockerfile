@@ -4,7 +4,7 @@
 #   python -m testnet image context | docker build --tag p2pfl-torrent:mine -
 #
 # Uses no features of buildx, which not every client has. Downloads only from package indexes and
-# Debian's archive; with wheels in the wheelhouse it downloads nothing.
+# Debian's archive; with wheels in the wheelhouse, it needs neither.
 ARG BASE_IMAGE=python:3.11-slim
 
 FROM ${BASE_IMAGE} AS build
@@ -28,6 +28,17 @@ RUN python3 -m venv /opt/venv; \
     fi && { /opt/venv/bin/python -m compileall -q -j 0 /opt/venv/lib >/dev/null || true; }
 
 FROM ${BASE_IMAGE}
+# On a GPU, torch builds Triton's driver while it runs, with a C compiler and Python's headers.
+ARG CUDA=no
+RUN [ "$CUDA" = no ] || { \
+    headers=$(python3 -c 'import sysconfig; print(sysconfig.get_paths()["include"])'); \
+    missing=$(command -v gcc >/dev/null || echo gcc libc6-dev; \
+        [ -e "$headers/Python.h" ] || echo python3-dev); \
+    [ -z "$missing" ] \
+    || { apt-get update && apt-get install -y --no-install-recommends $missing; } \
+    || echo "Warning: this image lacks" $missing "and apt failed, so some models cannot train" \
+        "on a GPU. Give --base an image that has these packages."; \
+    rm -rf /var/lib/apt/lists/*; }
 COPY --from=build /opt/venv /opt/venv
 ENV PATH=/opt/venv/bin:/usr/local/bin:/usr/bin:/bin PYTHONPATH=/opt/p2pfl-torrent \
     PYTHONUNBUFFERED=1 HOME=/tmp

@@ -35,6 +35,8 @@ SOURCES_LABEL = "org.p2pfl.testnet.sources"
 DISTRIBUTION = "p2pfl-torrent"
 EXTRAS = ("demo",)  # scikit-learn, for the digits
 CUDA_INDEX = "https://pypi.org/simple"  # its torch for Linux has CUDA
+CUDA_ARGUMENTS = {"TORCH_INDEX": CUDA_INDEX, "CUDA": "yes"}  # of the Dockerfiles
+WARNING = "Warning: this image"  # begins a line of the Dockerfile's that must stay visible
 DOCKERFILE = Path(__file__).with_name("Dockerfile")
 PACKAGES_DOCKERFILE = Path(__file__).with_name("packages.Dockerfile")
 STEP = re.compile(r"Step (\d+)/(\d+) : (.*)")
@@ -48,7 +50,7 @@ class Recipe:
     Attributes:
         base: image with Python 3.10 to 3.13; "" for the Dockerfile's default.
         wheelhouse: folder of wheels to install from, instead of a package index.
-        cuda: install torch with CUDA.
+        cuda: install torch with CUDA, and the C compiler that it needs.
         packages: what to add to the base, which must then be an image of this package.
     """
 
@@ -113,6 +115,8 @@ def build(client: Any, recipe: Recipe, console: Console) -> str:
             if (done := BUILT.match(line)) is not None:
                 with engine_errors("The engine does not know what it built"):
                     return str(client.images.get(done[1]).id)
+            if line.startswith(WARNING):
+                console.print(line, markup=False, highlight=False, soft_wrap=True)
             if (step := STEP.match(line)) is None:
                 progress.update(task, line=escape(line[:60]))
                 continue
@@ -126,7 +130,6 @@ def build(client: Any, recipe: Recipe, console: Console) -> str:
 
 def build_output(client: Any, recipe: Recipe) -> Generator[str, None, None]:
     """Build the image and yield the engine's output. Closing the iterator cancels the build."""
-    arguments = {"BASE_IMAGE": recipe.base, "TORCH_INDEX": CUDA_INDEX if recipe.cuda else ""}
     last = ""
     with tempfile.TemporaryFile() as file:
         write_context(
@@ -138,7 +141,7 @@ def build_output(client: Any, recipe: Recipe) -> Generator[str, None, None]:
                 fileobj=file,
                 custom_context=True,
                 tag=recipe.tag,
-                buildargs={key: value for key, value in arguments.items() if value},
+                buildargs={"BASE_IMAGE": recipe.base} if recipe.base else {},
                 rm=True,
                 forcerm=True,
                 decode=True,
@@ -175,10 +178,19 @@ def write_context(
             for wheel in sorted(wheelhouse.glob("*.whl")):
                 tar.add(wheel, f"wheelhouse/{wheel.name}", filter=_anonymous)
         for name, content in sorted(texts.items()):
-            content = content + label if name == "Dockerfile" else content
+            if name == "Dockerfile":
+                content = (_for_cuda(content) if cuda else content) + label
             entry = tarfile.TarInfo(name)
             entry.size = len(content)
             tar.addfile(_anonymous(entry), io.BytesIO(content))
+
+
+def _for_cuda(dockerfile: bytes) -> bytes:
+    """Return a Dockerfile with the defaults for CUDA, so that a build by hand gets them too."""
+    text = dockerfile.decode()
+    for name, value in CUDA_ARGUMENTS.items():
+        text = re.sub(rf"(?m)^ARG {name}=.*", f"ARG {name}={value}", text)
+    return text.encode()
 
 
 def _texts() -> Mapping[str, bytes]:

@@ -54,6 +54,7 @@ class Machine:
         congestion: TCP congestion controls that a network namespace may use.
         own_congestion: the system's default, "" if it is none of these.
         gpus: those in CUDA_VISIBLE_DEVICES, or all that ``nvidia-smi`` lists.
+        fleets: how many fleets run at a time, and share these GPUs.
         mps: whether NVIDIA's MPS daemon is running.
         subnets: parts of 198.18.0.0/15 that are in use.
         why_no_sites: why devices cannot be put behind NAT and firewalls; "" if they can.
@@ -78,6 +79,7 @@ class Machine:
     congestion: tuple[str, ...] = ()
     own_congestion: str = ""
     gpus: tuple[Gpu, ...] = ()
+    fleets: int = 1
     mps: bool = False
     subnets: tuple[str, ...] = ()
     why_no_sites: str = ""
@@ -141,7 +143,8 @@ def read_gpus(table: str, listing: str, visible: str | None = None) -> tuple[Gpu
     """Parse the output of ``nvidia-smi``.
 
     Args:
-        table: index, name and memory in MiB, separated by commas.
+        table: index, name and memory in MiB, separated by commas. A GPU that shares the
+            machine's memory has a text such as ``[N/A]`` in place of the figure.
         listing: output of ``nvidia-smi -L``, which contains MIG slices.
         visible: the value of CUDA_VISIBLE_DEVICES; None if it is not set.
     """
@@ -160,14 +163,14 @@ def read_gpus(table: str, listing: str, visible: str | None = None) -> tuple[Gpu
     gpus: list[Gpu] = []
     for row in table.splitlines():
         cells = [cell.strip() for cell in row.split(",")]
-        if len(cells) == 3 and cells[0].isdecimal() and cells[2].isdecimal():
+        if len(cells) == 3 and cells[0].isdecimal():
             index = int(cells[0])
-            memory = int(cells[2]) << 20
+            memory = int(cells[2]) << 20 if cells[2].isdecimal() else None
             uuid = uuids.get(cells[0], "")
             gpus.append(Gpu(index, cells[1], memory, tuple(slices.get(index, ())), uuid))
     if visible is not None:
         gpus = _visible_gpus(gpus, visible)
-    return tuple(gpu for gpu in gpus if gpu.memory)
+    return tuple(gpu for gpu in gpus if gpu.memory != 0)
 
 
 def _visible_gpus(gpus: Sequence[Gpu], visible: str) -> list[Gpu]:

@@ -65,12 +65,16 @@ def try_devices(kind: str) -> dict[str, str]:
 
 
 def reserved_gpu_memory() -> int | None:
-    """Return the bytes that this process has reserved on all GPUs; None if it has used none.
+    """Return the bytes that this process has reserved on all GPUs, or None.
 
-    Includes memory that torch keeps for reuse, but not CUDA's own context. This function imports
-    neither CUDA nor torch, which a peer that does not train can do without.
+    None means that it has used no GPU, or that its allocator has no statistics. The figure includes
+    memory that torch keeps for reuse, but not CUDA's own context. This function imports neither
+    CUDA nor torch, which a peer that does not train can do without.
     """
     torch = sys.modules.get("torch")
     if torch is None or not torch.cuda.is_initialized():
         return None
-    return sum(int(torch.cuda.memory_reserved(gpu)) for gpu in range(torch.cuda.device_count()))
+    try:
+        return sum(int(torch.cuda.memory_reserved(gpu)) for gpu in range(torch.cuda.device_count()))
+    except RuntimeError:  # from a pluggable allocator, such as RMM
+        return None

@@ -38,7 +38,6 @@ USER = 10001
 LONGEST_PREFIX = 24
 
 LOG_OPTIONS = {"max-size": "1m", "max-file": "1"}  # small: peers log to the run directory
-TEMPORARY = {"/tmp": "size=64m,mode=1777"}
 SHARED_MEMORY = "2g"  # at most; the workers of a DataLoader pass their batches through it
 SIGNALLED = 128
 
@@ -84,13 +83,19 @@ def settings(plan: Plan, node: str, *, image: str, user: str, congestion: str) -
         "cap_drop": ["ALL"],
         "security_opt": ["no-new-privileges"],
         "read_only": True,
-        "tmpfs": TEMPORARY,
+        "tmpfs": {"/tmp": temporary_options(plan, node)},
         "shm_size": SHARED_MEMORY,
         "sysctls": {"net.ipv4.tcp_congestion_control": congestion} if congestion else {},
         "log_config": {"Type": "json-file", "Config": LOG_OPTIONS},
         **_memory(limits_of(plan, node)),
         "pids_limit": limits_of(plan, node).pids,
     }
+
+
+def temporary_options(plan: Plan, node: str) -> str:
+    """Return the mount options of /tmp. On a GPU, torch loads code that it has compiled there."""
+    has_gpu = node not in (BOOTSTRAP, PROBE) and plan.peer(node).gpu is not None
+    return "size=64m,mode=1777" + (",exec" if has_gpu else "")
 
 
 def limits_of(plan: Plan, node: str) -> Limits:

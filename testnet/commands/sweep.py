@@ -111,6 +111,9 @@ def _run_side_by_side(trials: Sequence[Trial], arguments: Namespace) -> list[str
         return []
     largest = max(pending.values(), key=least_memory)
     jobs = min(arguments.jobs, len(pending))
+    notes = (note for plan in pending.values() for note in plan.not_enforced)
+    for note in dict.fromkeys(note for note in notes if "GPU" in note):
+        print(note, flush=True)  # the workers' own output is not shown
     with ray_cluster.named_cluster() as cluster:
         if cluster:
             check_memory(largest, max(machine.memory for machine in cluster) or sys.maxsize)

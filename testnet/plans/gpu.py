@@ -20,7 +20,7 @@ WHOLE = 1000
 LEAST = 10  # thousandths: shares are not reduced further, since training needs more
 CONTEXT_BYTES = 500_000_000  # that a process needs on a GPU before it allocates anything
 MOST_GPUS = 1000  # more than any machine has
-PRETENDED_BYTES = 24_000_000_000  # memory of each GPU with `plan --gpus`
+PRETENDED_BYTES = 24_000_000_000  # memory of each GPU with `plan --gpus`, or if it is unknown
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,21 +43,21 @@ class Gpu:
 
     Attributes:
         index: in the order of the PCI bus.
-        memory: bytes.
+        memory: bytes; None if it is not known.
         slices: made by MIG. If there are any, processes can only use these.
         uuid: "" if it is not known.
     """
 
     index: int
     name: str
-    memory: int
+    memory: int | None
     slices: tuple[MigSlice, ...] = ()
     uuid: str = ""
 
     @property
     def context(self) -> int:
         """Return the thousandths that a process needs besides its share."""
-        return math.ceil(WHOLE * CONTEXT_BYTES / self.memory)
+        return _context_in(self.memory or PRETENDED_BYTES)
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,16 +87,19 @@ def simulated_gpus(count: int) -> tuple[Gpu, ...]:
 
 
 def allocate_gpus(
-    wanted: Mapping[int, int], gpus: Sequence[Gpu], enforced: Enforcement
+    wanted: Mapping[int, int], gpus: Sequence[Gpu], enforced: Enforcement, fleets: int = 1
 ) -> GpuAllocation:
     """Assign shares to peers: MIG slices if there are any, else parts of whole GPUs.
 
     Args:
         wanted: thousandths, from 1 to 1000, by peer number.
         enforced: what limits a peer to its part of a whole GPU.
+        fleets: how many run at a time. Each gets an equal part of every GPU and slice.
     """
     slices = [each for gpu in gpus for each in gpu.slices]
-    return _by_slices(wanted, slices) if slices else _by_parts(wanted, gpus, enforced)
+    if slices:
+        return _by_slices(wanted, slices, fleets)
+    return _by_parts(wanted, gpus, enforced, fleets)
 
 
 def first_fit_decreasing(
@@ -139,11 +142,16 @@ def environment(share: GpuShare | None) -> dict[str, str]:
     return variables
 
 
+def _context_in(memory: int) -> int:
+    return math.ceil(WHOLE * CONTEXT_BYTES / memory)
+
+
 def _by_parts(
-    wanted: Mapping[int, int], gpus: Sequence[Gpu], enforced: Enforcement
+    wanted: Mapping[int, int], gpus: Sequence[Gpu], enforced: Enforcement, fleets: int
 ) -> GpuAllocation:
     peers = list(wanted)
-    rooms, each = [WHOLE] * len(gpus), [gpu.context for gpu in gpus]
+    rooms = [WHOLE // fleets] * len(gpus)
+    each = [gpu.context for gpu in gpus]
 
     def packed(scale: int) -> dict[int, GpuShare]:
         sizes = [max(1, wanted[peer] * scale // WHOLE) for peer in peers]
@@ -168,12 +176,14 @@ def _by_parts(
 def _part(gpu: Gpu, size: int, enforced: Enforcement) -> GpuShare:
     # The clients of an MPS daemon count only its GPUs, so an index may mean another one.
     device = gpu.uuid if enforced == "mps" and gpu.uuid else str(gpu.index)
-    return GpuShare(device, size, size / WHOLE, enforced, gpu.memory * size // WHOLE)
+    memory = None if gpu.memory is None else gpu.memory * size // WHOLE
+    return GpuShare(device, size, size / WHOLE, enforced, memory)
 
 
-def _by_slices(wanted: Mapping[int, int], slices: Sequence[MigSlice]) -> GpuAllocation:
+def _by_slices(wanted: Mapping[int, int], slices: Sequence[MigSlice], fleets: int) -> GpuAllocation:
     """Give each peer, largest share first, the smallest free slice that is large enough."""
-    free = sorted(slices, key=lambda each: each.thousandths)
+    usable = (each for each in slices if _memory_share(each, fleets) >= LEAST)
+    free = sorted(usable, key=lambda each: each.thousandths)
     shares: dict[int, GpuShare] = {}
     for peer in sorted(wanted, key=lambda peer: (-wanted[peer], peer)):
         if not free:
@@ -181,7 +191,17 @@ def _by_slices(wanted: Mapping[int, int], slices: Sequence[MigSlice]) -> GpuAllo
         fitting = [each for each in free if each.thousandths >= wanted[peer]]
         chosen = fitting[0] if fitting else free[-1]
         free.remove(chosen)
+        part = _memory_share(chosen, fleets)
         shares[peer] = GpuShare(
-            chosen.uuid, min(wanted[peer], chosen.thousandths), 1.0, "mig", chosen.memory
+            chosen.uuid,
+            min(wanted[peer], max(1, chosen.thousandths // fleets)),
+            part / WHOLE,
+            "mig" if fleets == 1 else "cooperative",
+            chosen.memory * part // WHOLE,
         )
     return GpuAllocation(shares, WHOLE, tuple(peer for peer in wanted if peer not in shares))
+
+
+def _memory_share(mig: MigSlice, fleets: int) -> int:
+    """Return the thousandths of a slice's memory that one peer may allocate."""
+    return WHOLE if fleets == 1 else WHOLE // fleets - _context_in(mig.memory)

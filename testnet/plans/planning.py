@@ -246,7 +246,8 @@ class _Planner:
             }
             made = placement.allocate_gpus(demands, self.cluster)
         else:
-            made = gpu.allocate_gpus(wanted, self.machine.gpus, self._gpu_enforcement())
+            enforced = self._gpu_enforcement()
+            made = gpu.allocate_gpus(wanted, self.machine.gpus, enforced, self.machine.fleets)
         self._note_gpus(wanted, made)
         return made.shares
 
@@ -280,6 +281,11 @@ class _Planner:
         return "cooperative"
 
     def _note_gpus(self, wanted: Mapping[int, int], made: gpu.GpuAllocation) -> None:
+        if (fleets := self.machine.fleets) > 1:
+            self.note(
+                f"{fleets} fleets run at a time (--jobs), so each gets {1 / fleets:.0%} of every "
+                "GPU."
+            )
         if made.scale < gpu.WHOLE:
             self.note(
                 f"Shares of GPUs are reduced to {made.scale / gpu.WHOLE:.0%}: the peers ask for "

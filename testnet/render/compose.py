@@ -9,7 +9,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from testnet.backends.containers import SHARED_MEMORY
+from testnet.backends.containers import SHARED_MEMORY, temporary_options
 from testnet.plans.plan import Limits, PeerPlan
 from testnet.programs.inputs import container_user
 from testnet.render import fleet_objects
@@ -53,7 +53,7 @@ def _bootstrap(fleet: RenderedFleet) -> dict[str, Any]:
         **_common(fleet, BOOTSTRAP, fleet.image),
         "command": _shell(fleet_objects.BOOTSTRAP),
         "environment": {KEY_VARIABLE: fleet.key},
-        "tmpfs": _tmpfs(None),
+        "tmpfs": _tmpfs(fleet, BOOTSTRAP, None),
         **_network(fleet, BOOTSTRAP),
     }
 
@@ -69,7 +69,7 @@ def _peer(fleet: RenderedFleet, peer: PeerPlan) -> dict[str, Any]:
             {"source": Path(name).stem, "target": f"{CONFIG}/{name}"}
             for name in fleet.files_of(peer.name)
         ],
-        "tmpfs": _tmpfs(peer.limits.disk, user),
+        "tmpfs": _tmpfs(fleet, peer.name, peer.limits.disk, user),
         "stop_grace_period": "15s",
         "deploy": {"resources": _resources(peer)},
     }
@@ -158,9 +158,14 @@ def _limits(limits: Limits) -> dict[str, Any]:
     return found
 
 
-def _tmpfs(disk: int | None, user: tuple[int, int] = (USER, USER)) -> list[str]:
+def _tmpfs(
+    fleet: RenderedFleet, node: str, disk: int | None, user: tuple[int, int] = (USER, USER)
+) -> list[str]:
     size = STATE_BYTES if disk is None else disk
-    return ["/tmp:size=64m,mode=1777", f"{STATE}:size={size},mode=0700,uid={user[0]},gid={user[1]}"]
+    return [
+        f"/tmp:{temporary_options(fleet.plan, node)}",
+        f"{STATE}:size={size},mode=0700,uid={user[0]},gid={user[1]}",
+    ]
 
 
 def _labels(fleet: RenderedFleet, node: str) -> dict[str, str]:

@@ -79,10 +79,22 @@ def plan_sweep(arguments: Namespace) -> tuple[str, list[Trial]]:
     name = from_arguments.run_name(arguments, fleets[-1]) + ("" if arguments.name else "-sweep")
     if _has_begun_with_rehearsal_keys(name, fleets, arguments):
         variants = [(values, _with_rehearsal_keys(fleet)) for values, fleet in variants]
+    jobs = arguments.jobs or 1
+    trials = _plan_trials(name, variants, arguments, jobs)
+    if len(trials) < jobs:  # so each has more of the GPUs
+        trials = _plan_trials(name, variants, arguments, len(trials))
+    return name, trials
+
+
+def _plan_trials(
+    name: str, variants: Sequence[tuple[dict[str, str], Fleet]], arguments: Namespace, jobs: int
+) -> list[Trial]:
+    """Plan the trials of a sweep that runs so many at a time."""
     here = None
     trials = []
     for values, fleet in variants:
         here = from_arguments.with_cluster(from_arguments.machine_for(fleet, here), fleet)
+        here = replace(here, fleets=jobs)
         for training, run, derived in _runs_of(name, fleet, arguments):
             job = _create_job(arguments, run, derived, here)
             job = replace(job, training=training, settings=describe_settings(fleet, job.plan))
@@ -90,7 +102,7 @@ def plan_sweep(arguments: Namespace) -> tuple[str, list[Trial]]:
             trials.append(Trial(_as_baseline(job) if is_baseline else job, values))
             if arguments.server is not None and not is_baseline:
                 trials.append(_server_trial(arguments, name, derived, values, here))
-    return name, list({trial.run.name: trial for trial in trials}.values())
+    return list({trial.run.name: trial for trial in trials}.values())
 
 
 def _runs_of(sweep: str, fleet: Fleet, arguments: Namespace) -> Iterator[tuple[str, str, Fleet]]:

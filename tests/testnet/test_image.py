@@ -48,6 +48,12 @@ def test_the_context_has_the_package_and_its_requirements() -> None:
     assert str(ROOT) not in "".join(files[name] for name in files if "/" not in name)
 
 
+def test_the_context_for_cuda_asks_for_its_torch_and_a_compiler() -> None:
+    arguments = {f"ARG TORCH_INDEX={image.CUDA_INDEX}", "ARG CUDA=yes"}
+    assert arguments <= set(context(cuda=True)["Dockerfile"].splitlines())
+    assert arguments.isdisjoint(context()["Dockerfile"].splitlines())
+
+
 def test_the_package_in_the_image_has_this_version(tmp_path: Path) -> None:
     for name, text in context().items():
         if name.startswith("packages/p2pfl_torrent/"):

@@ -34,7 +34,14 @@ def test_gpus_and_slices_are_read_from_nvidia_smi() -> None:
         MigSlice("MIG-0c3d", 428, 20 * 10**9), MigSlice("MIG-9e8f", 142, 5 * 10**9),
     )  # fmt: skip
     assert read_gpus("", "") == ()
-    assert read_gpus("NVIDIA-SMI has failed\n0, a, [N/A]\n", "") == ()
+    assert read_gpus("NVIDIA-SMI has failed\n", "") == ()
+
+
+def test_a_gpu_without_a_figure_for_its_memory_is_shared_too() -> None:
+    gpus = read_gpus("0, NVIDIA GB10, [N/A]\n", "")
+    share = allocate_gpus({1: 400, 2: 400}, gpus, "mps").shares[2]
+    assert (share.device, share.memory_fraction, share.memory) == ("0", 0.4, None)
+    assert "CUDA_MPS_PINNED_DEVICE_MEM_LIMIT" not in environment(share)
 
 
 def test_mps_gets_the_uuid_of_a_gpu() -> None:

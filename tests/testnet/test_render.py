@@ -124,6 +124,8 @@ def test_gpus_are_requested_and_named() -> None:
     [device] = server["deploy"]["resources"]["reservations"]["devices"]
     assert (device["capabilities"], device["device_ids"]) == (["gpu"], ["0"])
     assert 0.3 < float(server["environment"]["P2PFL_TORRENT_GPU_FRACTION"]) < 0.5
+    assert server["tmpfs"][0].endswith(",exec")  # for Triton's cache
+    assert "exec" not in services["bootstrap"]["tmpfs"][0]
     assert server["environment"]["CUDA_VISIBLE_DEVICES"] == "0"
     [job] = [
         each for each in objects(made("docker-4", gpus=1)) if "edge" in each["metadata"]["name"]

@@ -11,9 +11,12 @@ import pytest
 
 from p2pfl_torrent.fleetlog import find_sweep
 from testnet import ray_cluster
+from testnet.arguments import parse
 from testnet.entry import main
+from testnet.plans.gpu import Gpu, MigSlice
 from testnet.runs.run_directory import RunDir
 from testnet.sweeps.side_by_side import PendingRun, describe_progress
+from testnet.sweeps.trials import plan_sweep
 from testnet.sweeps.workers import run_on_cluster
 from tests.testnet.machines import a_machine
 
@@ -68,6 +71,28 @@ def test_a_task_of_ray_has_the_result_of_a_local_run(tmp_path, monkeypatch):
     [there], [here] = summaries("there"), summaries("here")
     assert there["simulation"]["trace"] == here["simulation"]["trace"]
     assert there["by_peer"] == here["by_peer"]
+
+
+@pytest.mark.parametrize("slices", [(), (MigSlice("MIG-a", 428, 20 * 10**9),) * 2], ids=len)
+def test_the_jobs_share_the_gpus(slices, monkeypatch):
+    Path("mine.py").write_text(COUNTS)
+    Path("gpu.toml").write_text("devices = { pc = 2 }\nprofiles.pc = { gpu = 0.45 }\n")
+    machine = a_machine(gpus=(Gpu(0, "a card", 48 * 10**9, slices),))
+    monkeypatch.setattr("testnet.machine.inspect_resources", lambda: machine)
+
+    def plan(*options):
+        words = ["sweep", "gpu.toml", "mine.py", "--backend=virtual", "--seeds=2", *options]
+        return plan_sweep(parse(words))[1][0].job.plan
+
+    alone = plan("--jobs=1")
+    shared = plan("--jobs=2")
+    assert plan("--jobs=8") == shared  # there are only two runs
+    whole = 1 if slices else 0.45
+    assert [peer.gpu.memory_fraction for peer in alone.peers] == [whole, whole]
+    users = 2 if slices else 4  # of one slice, or of the GPU
+    assert all(0.9 < users * peer.gpu.memory_fraction < 1 for peer in shared.peers)
+    assert "each gets 50% of every GPU" in shared.not_enforced[0]
+    assert not any("--jobs" in sentence for sentence in alone.not_enforced)
 
 
 def test_a_machine_without_the_shared_folder_says_so(tmp_path):
