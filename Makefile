@@ -1,8 +1,8 @@
 # `make demo` and `make test` are all that a fresh clone needs; each installs what it needs into .venv.
 
 # The first supported Python. If there is none, check_machine.py says how to get one.
-SUITS := -c 'import sys; sys.exit(not (3, 10) <= sys.version_info[:2] <= (3, 14))'
-PYTHON ?= $(shell for one in python3 python3.13 python3.12 python3.11 python3.10 python3.14; do \
+SUITS := -c 'import sys; sys.exit(not (3, 10) <= sys.version_info[:2] <= (3, 15))'
+PYTHON ?= $(shell for one in python3 python3.13 python3.12 python3.11 python3.10 python3.14 python3.15; do \
 	$$one $(SUITS) 2>/dev/null && echo $$one && exit; done; echo python3)
 VENV := .venv
 BIN := $(VENV)/bin
@@ -68,7 +68,7 @@ test-slow: setup
 test-alone: setup
 	$(PYTEST) -m "$(ALONE)" $(ARGS) $(OR_NONE)
 
-test-environments: setup  ## chosen tests with the oldest versions, Python 3.14, Wine, ARM and the recipes (ARGS=oldest for one)
+test-environments: setup  ## chosen tests with the oldest versions, Python 3.15, Wine, ARM and the recipes (ARGS=oldest for one)
 	$(BIN)/python -m tests.environments $(ARGS)
 
 check: setup  ## lint, format and types

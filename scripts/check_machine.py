@@ -10,9 +10,9 @@ import sys
 def what_is_missing() -> "str | None":
     """Return a sentence that says what to do, or None if nothing is missing."""
     version = "{}.{}".format(*sys.version_info[:2])
-    if not (3, 10) <= sys.version_info[:2] <= (3, 14):
+    if not (3, 10) <= sys.version_info[:2] <= (3, 15):
         return (
-            f"p2pfl_torrent needs Python 3.10 to 3.14, but {sys.executable} is {version}: "
+            f"p2pfl_torrent needs Python 3.10 to 3.15, but {sys.executable} is {version}: "
             "get one, for example with `uv python install 3.13`, and run make again. If it is not "
             "on the PATH, name it: `make setup PYTHON=/path/to/python`."
         )

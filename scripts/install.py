@@ -1,8 +1,8 @@
 """Installs packages into this Python's environment, at the versions in constraints.txt.
 
 Takes the arguments of ``pip install``, but uses uv, which is several times faster. libp2p pins
-fastecdsa, which must be built, and coincurve, which has no wheel for Python 3.14. Where that would
-fail, uv overrides these pins (overrides.txt).
+fastecdsa, which must be built, and needs packages that have no wheels for Python 3.14 or 3.15.
+Where that would fail, uv overrides these requirements (overrides.txt).
 """
 
 from __future__ import annotations

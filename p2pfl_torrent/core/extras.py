@@ -6,6 +6,8 @@ The package is not published on an index, so a command must list the packages th
 
 from __future__ import annotations
 
+import sys
+
 EXTRAS = {
     "demo": ("scikit-learn>=1.4",),
     "docker": ("docker>=7.1",),
@@ -20,7 +22,13 @@ EXTRAS = {
 }
 """The extras in pyproject.toml that messages to users mention."""
 
+NEWEST_PYTHON = {"ray": (3, 14)}
+"""The extras that have no wheels for later Pythons."""
+
 
 def install_command(extra: str) -> str:
     """Return the command that installs the packages of an extra."""
-    return f"pip install {' '.join(repr(package) for package in EXTRAS[extra])}"
+    command = f"pip install {' '.join(repr(package) for package in EXTRAS[extra])}"
+    if extra in NEWEST_PYTHON and sys.version_info[:2] > NEWEST_PYTHON[extra]:
+        return "{}, with Python {}.{} or older".format(command, *NEWEST_PYTHON[extra])
+    return command

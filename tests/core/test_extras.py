@@ -2,8 +2,10 @@ from __future__ import annotations
 
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
-from p2pfl_torrent.core.extras import EXTRAS, install_command
+from p2pfl_torrent.core import extras
+from p2pfl_torrent.core.extras import EXTRAS, NEWEST_PYTHON, install_command
 
 if sys.version_info >= (3, 11):
     import tomllib
@@ -15,9 +17,17 @@ PYPROJECT = Path(__file__).resolve().parents[2] / "pyproject.toml"
 
 def test_extras_match_pyproject() -> None:
     listed = tomllib.loads(PYPROJECT.read_text("utf-8"))["project"]["optional-dependencies"]
-    assert {name: list(packages) for name, packages in EXTRAS.items()} == {
-        name: listed[name] for name in EXTRAS
-    }
+    for name, packages in EXTRAS.items():
+        newest = NEWEST_PYTHON.get(name)
+        marker = " ; python_version <= '{}.{}'".format(*newest) if newest else ""
+        assert listed[name] == [package + marker for package in packages]
+
+
+def test_the_command_names_the_python_that_an_extra_needs(monkeypatch) -> None:
+    monkeypatch.setattr(extras, "sys", SimpleNamespace(version_info=(3, 14, 2)))
+    assert install_command("ray") == "pip install 'ray>=2.52'"
+    monkeypatch.setattr(extras, "sys", SimpleNamespace(version_info=(3, 15, 0)))
+    assert install_command("ray") == "pip install 'ray>=2.52', with Python 3.14 or older"
 
 
 def test_the_command_lists_the_packages_of_an_extra() -> None:

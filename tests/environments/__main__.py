@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import re
 import sys
 import time
 from collections.abc import Sequence
@@ -43,7 +44,7 @@ def run_tests(name: str, arguments: Sequence[str] = ()) -> Outcome:
     with environment(name).start(*PYTEST, *(arguments or SELECTED[name])) as process:
         output, _ = process.communicate()
     print(f"--- {name} ---\n{output}", flush=True)
-    counts = [line for line in output.splitlines() if " in " in line][-1:] or ["no result"]
+    counts = re.findall(r"(?m)^.* in \d.*$", output)[-1:] or ["no result"]
     return Outcome(name, "FAILED" if process.returncode else "passed", counts[0])
 
 

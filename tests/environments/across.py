@@ -164,10 +164,11 @@ def test_the_demo_runs_on_windows(tmp_path: Path) -> None:
     assert output.count("equal on 2") == 2, output
 
 
-def test_the_program_of_the_readme_runs_on_windows(tmp_path: Path) -> None:
+@pytest.mark.parametrize("system", ["windows", "conda"])
+def test_the_program_of_the_readme_runs(system: str, tmp_path: Path) -> None:
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
     (tmp_path / "mine.py").write_text(re.findall(r"```python\n(.*?)```", readme, re.DOTALL)[0])
-    command("windows", "run", "--peers", 2, "--run-dir", "logs", "mine.py", cwd=tmp_path)
+    command(system, "run", "--peers", 2, "--run-dir", "logs", "mine.py", cwd=tmp_path)
     hashes = [
         [each["model_hash"] for each in json.loads(file.read_bytes())["rounds"]]
         for file in tmp_path.glob("logs/peer-*/metrics.json")

@@ -113,7 +113,7 @@ def _check_libraries(built: Environment) -> None:
     """Raise BuildError unless the libraries work, whatever is wrong with this package."""
     program = "import numpy, pytest, trio; trio.run(trio.sleep, 0)"
     program += "" if built.name == "arm" else "; import torch; torch.ones(2).numpy()"
-    # On Python 3.14, libp2p can only be imported through this package.
+    # From Python 3.14 on, libp2p can only be imported through this package.
     program += "" if built.name in ("arm", "conda") else "; import libp2p"
     _run(*built.python, "-c", program, variables=built.variables)
 
@@ -177,9 +177,9 @@ def _build_oldest(folder: Path) -> None:
 
 
 def _build_conda(folder: Path) -> None:
-    """The newest supported Python, with a NumPy that is newer than the pinned one."""
-    _conda(folder, "linux-64", "python=3.14", "pytorch=2.10=cpu*", "numpy=2.5")
-    _install_pinned(*_beside_conda(folder))
+    """The newest supported Python. conda-forge has no torch for it, so that comes with CUDA."""
+    _conda(folder, "linux-64", "python=3.15")
+    _install_pinned("--python", folder / "bin" / "python")
 
 
 def _build_recipes(folder: Path) -> None:

@@ -31,6 +31,10 @@ def _nothing(*args, **kwargs):
 class _IdleQueue(contextlib.nullcontext):
     """Stands for streams and events: each operation is over when its call returns."""
 
+    stream_id = 0
+    device_index = 0
+    device_type = int(torch._C._autograd.DeviceType.PrivateUse1)
+
     def __init__(self, *args, **kwargs):
         super().__init__()
 
