@@ -10,7 +10,7 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from p2pfl_torrent.config import PeerConfig
@@ -568,6 +568,11 @@ class ExchangeSchedule(ABC):
             peer, self._peer = self._peer, None
             cause = cause or sys.exc_info()[1] or SystemExit()
             peer.__exit__(type(cause), cause, None)
+
+    def _release_optimizer(self) -> None:
+        """Keep no optimizer alive after the training, also not through its scheduler."""
+        self._peer_plan = None
+        self._training = replace(self._training, optimizer=None, skip=lambda steps: None)
 
     def _at_exit(self, process: int, end: ProgramEnd) -> None:
         if process == os.getpid():  # a forked child would wait for a thread that it lacks

@@ -151,6 +151,7 @@ class LoopSchedule(ExchangeSchedule):
 
     def begin(self, training: Training) -> None:
         super().begin(training)
+        self._release_optimizer()  # the peer has it, until it ends
         self._link.set_phase(TrainerPhase.NONE)  # the calling line identifies a sum
         if not self.is_over:
             self._check_changed_total()

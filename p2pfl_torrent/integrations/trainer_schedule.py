@@ -248,6 +248,7 @@ class TrainerSchedule(ExchangeSchedule):
                     peer.__exit__(None, None, None)
         finally:
             self.close()
+            self._release_optimizer()
 
     def _warn_of_early_end(self, how_to_resume: str, *, is_away: bool) -> None:
         advice = STOP_TOGETHER

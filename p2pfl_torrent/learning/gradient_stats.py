@@ -28,7 +28,11 @@ from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.importance import GradientMoments
 from p2pfl_torrent.learning.gradient_sums import DeviceSums, ParameterSlice, moment_sums, widen_half
-from p2pfl_torrent.learning.optimizers import call_before_updates, gradient_scale
+from p2pfl_torrent.learning.optimizers import (
+    call_before_updates,
+    gradient_scale,
+    records_cuda_graph,
+)
 from p2pfl_torrent.learning.sample_gradients import LossFunction, SampleGradients, Weights
 from p2pfl_torrent.learning.wrappers import parameters_by_name, unwrap_model
 
@@ -173,7 +177,8 @@ class GradientStats:
             return
         if self._method == "fisher" and step // STEP_INTERVALS["fisher"] >= self._max_steps:
             return
-        if not self._observe(gradient_scale(optimizer)):
+        # A graph's replays would add to this round's sums after they are freed.
+        if records_cuda_graph() or not self._observe(gradient_scale(optimizer)):
             self._step = step  # use the next step instead
 
     @torch.no_grad()  # only here, because it costs more than all else in a step that is not used

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
-from typing import Any
+from typing import Any, TypeVar, cast
 
 import torch
 from torch import optim
@@ -16,6 +17,8 @@ from p2pfl_torrent.learning.wrappers import unwrap_optimizer
 Optimizers = optim.Optimizer | Sequence[optim.Optimizer]
 """One optimizer, or all of a model that has several."""
 
+_T = TypeVar("_T")
+
 OWN_RATE_CLASSES = re.compile("Prodigy|DAdapt|DoW?G|COCOB|Mechanic|Momo")
 OWN_RATE_OPTIONS = {"d0", "growth_rate", "reps_rel"}  # of Prodigy, D-Adaptation and DoG
 
@@ -23,20 +26,21 @@ OWN_RATE_OPTIONS = {"d0", "growth_rate", "reps_rel"}  # of Prodigy, D-Adaptation
 def all_optimizers(given: object) -> list[Any]:
     """Return the given optimizers, and those inside them, as in ``ZeroRedundancyOptimizer``."""
     found: dict[int, Any] = {}
-
-    def visit(optimizer: object) -> None:
-        if id(optimizer) not in found:
-            found[id(optimizer)] = optimizer
-            for value in getattr(optimizer, "__dict__", {}).values():
-                for inner in filter(_is_optimizer, _members(value)):
-                    visit(inner)
-
     if isinstance(given, Mapping):
         given = list(given.values())
     if given is not None:
         for each in given if is_sequence(given) else [given]:
-            visit(each)
+            _collect(each, found)
     return list(found.values())
+
+
+def _collect(optimizer: object, found: dict[int, Any]) -> None:
+    # As a nested function, this would be a cycle that keeps the optimizers alive.
+    if id(optimizer) not in found:
+        found[id(optimizer)] = optimizer
+        for value in getattr(optimizer, "__dict__", {}).values():
+            for inner in filter(_is_optimizer, _members(value)):
+                _collect(inner, found)
 
 
 def stepping_optimizers(given: object) -> list[Any]:
@@ -81,18 +85,17 @@ def has_state(optimizer: object) -> bool:
     return isinstance(getattr(optimizer, "state", None), MutableMapping)
 
 
-def reset_optimizers(given: object) -> None:
-    """Give all optimizers the state that they had when they were created."""
-    optimizers = list(filter(has_state, all_optimizers(given)))
-    # Adagrad's steps expect its state to exist. A wrapper may offer that state as its own.
-    adagrads = {id(each.state): each for each in optimizers if isinstance(each, optim.Adagrad)}
-    for optimizer in optimizers:
-        if (adagrad := adagrads.get(id(optimizer.state))) is None:
-            optimizer.state.clear()
-            continue
-        for state in adagrad.state.values():
-            state["step"].zero_()
-            state["sum"].fill_(adagrad.defaults["initial_accumulator_value"])
+def uncompiled(hook: Callable[..., _T]) -> Callable[..., _T]:
+    """Return a hook that ``torch.compile`` leaves out of a compiled step."""
+    if "torch._dynamo" not in sys.modules:  # then nothing is compiled, and importing is slow
+        return hook
+    return cast("Callable[..., _T]", torch.compiler.disable(hook))  # type: ignore[no-untyped-call]
+
+
+def records_cuda_graph() -> bool:
+    """Whether this thread's operations are being captured, to be replayed on the same memory."""
+    has_gpu = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
+    return bool(has_gpu and torch.cuda.is_current_stream_capturing())
 
 
 def call_before_updates(optimizer: Any, function: Callable[[Any], object]) -> RemovableHandle:

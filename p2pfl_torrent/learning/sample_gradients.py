@@ -100,12 +100,12 @@ class SampleGradients:
         return self._loss(output, targets)
 
     def _batch_gradients(
-        self, weights: Weights, inputs: torch.Tensor, targets: torch.Tensor
+        self, weights: Weights, inputs: torch.Tensor, targets: torch.Tensor, method: str = "snip"
     ) -> Weights:
         weights = _trainable(weights)
         if not weights:
             return {}
-        with _explain_errors("snip"), _evaluating(self._model), torch.enable_grad():
+        with _explain_errors(method), _evaluating(self._model), torch.enable_grad():
             loss = self._loss_of({}, inputs, targets)
             found = torch.autograd.grad(loss, list(weights.values()), allow_unused=True)
         pairs: list[tuple[str, torch.Tensor | None]] = list(zip(weights, found, strict=True))
@@ -114,7 +114,9 @@ class SampleGradients:
     def _sample_gradients(
         self, weights: Weights, inputs: torch.Tensor, targets: torch.Tensor
     ) -> Weights:
-        """Compute all samples' gradients in one pass, by ``torch.func``."""
+        """Compute all samples' gradients in one pass, by ``torch.func``, if the model allows it."""
+        if any(isinstance(module, nn.RNNBase) for module in self._model.modules()):
+            return self._one_by_one(weights, inputs, targets)
         trainable = {name: weight.detach() for name, weight in _trainable(weights).items()}
 
         def loss_of_one(weights: Weights, one: torch.Tensor, target: torch.Tensor) -> torch.Tensor:
@@ -124,6 +126,14 @@ class SampleGradients:
         with _explain_errors("fisher"), _evaluating(self._model):
             found: Weights = per_sample(trainable, inputs, targets)
         return found
+
+    def _one_by_one(self, weights: Weights, inputs: torch.Tensor, targets: torch.Tensor) -> Weights:
+        samples = zip(inputs.split(1), targets.split(1), strict=True)
+        found = [self._batch_gradients(weights, *sample, method="fisher") for sample in samples]
+        return {
+            name: torch.stack([each.get(name, torch.zeros_like(weight)) for each in found])
+            for name, weight in _trainable(weights).items()
+        }
 
 
 def _trainable(weights: Weights) -> Weights:
@@ -144,12 +154,20 @@ def _explain_errors(method: str) -> Iterator[None]:
 
 @contextmanager
 def _evaluating(model: nn.Module) -> Iterator[None]:
-    """Use evaluation mode: one sample has no batch statistics, and buffers must not change."""
-    modules = [module for module in model.modules() if module.training]
-    for module in modules:
-        module.training = False
+    """Use evaluation mode: one sample has no batch statistics, and buffers must not change.
+
+    cuDNN has no backward pass in that mode, so recurrent layers only lose their dropout.
+    """
+    modes = {module: module.training for module in model.modules()}
+    dropouts = {module: module.dropout for module in modes if isinstance(module, nn.RNNBase)}
+    for module in modes:
+        module.training = module in dropouts
+    for layer in dropouts:
+        layer.dropout = 0.0
     try:
         yield
     finally:
-        for module in modules:
-            module.training = True
+        for module, is_training in modes.items():
+            module.training = is_training
+        for layer, dropout in dropouts.items():
+            layer.dropout = dropout

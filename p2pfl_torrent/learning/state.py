@@ -13,9 +13,11 @@ from fnmatch import fnmatchcase
 
 import numpy as np
 import torch
+from msgspec.structs import replace
 from torch import nn, optim
 
 from p2pfl_torrent.core.errors import ConfigError, quoted
+from p2pfl_torrent.core.model.tensor_order import reorder_spec
 from p2pfl_torrent.core.model.tensors import (
     MAX_DIMENSIONS,
     Array,
@@ -27,6 +29,7 @@ from p2pfl_torrent.core.model.tensors import (
 )
 from p2pfl_torrent.learning.norm_layers import RUNNING_STATISTICS, NormPolicy, local_tensors
 from p2pfl_torrent.learning.tensor_bytes import array_view
+from p2pfl_torrent.learning.tensor_memory import TensorMemory
 from p2pfl_torrent.learning.wrappers import name_unwrapper
 
 Module = nn.Module
@@ -75,6 +78,9 @@ def describe(
     name. They are included if any of their names is, and excluded if any is excluded or not
     exchanged by ``norm_policy``. So an excluded tensor is never sent under another name.
 
+    A buffer that several modules hold is exchanged once for each of them, because ``Module.to``
+    unties it: the spec must not depend on the device.
+
     Args:
         include: glob patterns for names in the state_dict.
         exclude: glob patterns for names to leave out of these.
@@ -92,27 +98,61 @@ def describe(
             raise ConfigError(f"{quoted(pattern)} matches no tensor{_suggestion(pattern, state)}.")
     withheld = local_names(model, norm_policy).difference(despite_policy)
     withheld |= {name for name in state if _matches(name, exclude)} | set(frozen)
-    parameters = _storage_addresses(model.parameters())
-    owned = parameters | _storage_addresses(model.buffers())
+    exchanged = {
+        name
+        for names in _tied(state)
+        if withheld.isdisjoint(names) and any(_matches(name, include) for name in names)
+        for name in names
+    }
+    owned = _storage_addresses([*model.parameters(), *model.buffers()])
+    parameters = TensorMemory(model.parameters())
+    holders = _buffer_holders(model, parameters)
     tensors = []
     aliases = []
     buffers = set()
-    for first, *others in _tied(state):
-        names = (first, *others)
-        if withheld.intersection(names) or not any(_matches(name, include) for name in names):
-            continue
+    for first, *others in _tied({n: t for n, t in state.items() if n in exchanged}, holders):
         tensors.append(_describe_tensor(first, state[first], owned))
         aliases += [(other, first) for other in others]
-        is_parameter = state[first].untyped_storage().data_ptr() in parameters
+        is_parameter = state[first] in parameters
         if not is_parameter or torch.isinf(state[first]).any():  # masks can be parameters too
             buffers.add(first)
-    trained = _storage_addresses(each for each in model.parameters() if each.requires_grad)
-    still = {t.name for t in tensors if state[t.name].untyped_storage().data_ptr() not in trained}
+    trained = TensorMemory(each for each in model.parameters() if each.requires_grad)
+    still = {tensor.name for tensor in tensors if state[tensor.name] not in trained}
     spec = ModelSpec(
         tuple(tensors), tuple(aliases), frozenset(buffers), frozen=frozenset(still - buffers)
     )
     spec.validate()
     return spec
+
+
+def describe_by_storage(
+    model: nn.Module, spec: ModelSpec, stored_ties: Iterable[tuple[str, str]] = ()
+) -> ModelSpec:
+    """Return a spec as earlier versions made it, for the swarms that they have started.
+
+    They tied all buffers with the same memory, and took every tensor in a parameter's storage for a
+    parameter.
+
+    Args:
+        spec: from ``describe``.
+        stored_ties: ``aliases`` of a stored run, whose model may have been on another device.
+    """
+    state = named_tensors(model)
+    buffers = {tensor.name: state[tensor.name] for tensor in spec.tensors}
+    buffers = {name: tensor for name, tensor in buffers.items() if name in spec.buffers}
+    ties = {other: first for first, *others in _tied(buffers) for other in others}
+    ties |= {other: first for other, first in stored_ties if {other, first} <= buffers.keys()}
+    aliases = {other: ties.get(first, first) for other, first in spec.aliases} | ties
+    parameters = _storage_addresses(model.parameters())
+    measured = frozenset(
+        name
+        for name, tensor in buffers.items()
+        if name not in ties
+        and (tensor.untyped_storage().data_ptr() not in parameters or torch.isinf(tensor).any())
+    )
+    tensors = tuple(tensor for tensor in spec.tensors if tensor.name not in ties)
+    tied = replace(spec, tensors=tensors, aliases=tuple(aliases.items()), buffers=measured)
+    return reorder_spec(tied, list(state))
 
 
 def explain_mismatch(model: nn.Module, spec: ModelSpec) -> str | None:
@@ -209,6 +249,9 @@ def _write(state: Mapping[str, torch.Tensor], spec: ModelSpec, arrays: Arrays) -
         for begin in range(0, len(array), step):
             rows = slice(begin, begin + step)
             target[rows].copy_(_to_tensor(array[rows]))
+    for alias, name in spec.aliases:
+        if _identity(alias, state[alias]) != _identity(name, state[name]):  # an untied buffer
+            state[alias].copy_(state[name])
 
 
 def named_tensors(model: nn.Module) -> dict[str, torch.Tensor]:
@@ -319,12 +362,30 @@ def _has_memory(tensor: torch.Tensor) -> bool:
     return True
 
 
-def _tied(state: Mapping[str, torch.Tensor]) -> list[list[str]]:
-    """Return groups of names for the same tensor, in state_dict order."""
+def _tied(
+    state: Mapping[str, torch.Tensor], holders: Mapping[str, object] | None = None
+) -> list[list[str]]:
+    """Return groups of names for the same tensor, in state_dict order.
+
+    Args:
+        holders: names with different values here are never in one group.
+    """
     groups: dict[object, list[str]] = {}
     for name, tensor in state.items():
-        groups.setdefault(_identity(name, tensor), []).append(name)
+        holder = holders.get(name) if holders else None
+        groups.setdefault((_identity(name, tensor), holder), []).append(name)
     return list(groups.values())
+
+
+def _buffer_holders(model: nn.Module, parameters: TensorMemory) -> dict[str, object]:
+    """Return the module and the attribute of each buffer, except for views of parameters."""
+    unwrapped = name_unwrapper(model)
+    return {
+        unwrapped(name): (id(module), name.rpartition(".")[2])
+        for path, module in model.named_modules(remove_duplicate=False)
+        for name, buffer in module.named_buffers(path, recurse=False, remove_duplicate=False)
+        if buffer not in parameters
+    }
 
 
 def _identity(name: str, tensor: torch.Tensor) -> object:
@@ -337,16 +398,18 @@ def _identity(name: str, tensor: torch.Tensor) -> object:
 
 
 def _explain_ties(state: Mapping[str, torch.Tensor], spec: ModelSpec) -> str | None:
+    """Return a difference in the ties. Those of buffers do not count: they depend on the device."""
     identities = {name: _identity(name, tensor) for name, tensor in state.items()}
     for alias, canonical in spec.aliases:
         if alias not in state:
             return f"Tensor {alias!r} is not in this model; the swarm ties it to {canonical!r}."
-        if identities[alias] != identities.get(canonical):
+        is_copy = canonical in spec.buffers and state[alias].shape == state[canonical].shape
+        if identities[alias] != identities.get(canonical) and not is_copy:
             return f"Tensor {alias!r} is not tied to {canonical!r} in this model as in the swarm."
     exchanged: dict[object, str] = {}
     for tensor in spec.tensors:
         other = exchanged.setdefault(identities[tensor.name], tensor.name)
-        if other != tensor.name:
+        if other != tensor.name and tensor.name not in spec.buffers:
             return f"Tensor {tensor.name!r} is tied to {other!r} in this model, not in the swarm."
     return None
 

@@ -10,6 +10,7 @@ from torch import nn, optim
 
 from p2pfl_torrent.core.model.tensors import ModelSpec
 from p2pfl_torrent.learning.tensor_bytes import is_sharded
+from p2pfl_torrent.learning.tensor_memory import TensorMemory
 from p2pfl_torrent.learning.wrappers import parameters_by_name
 
 COMPARED = 64  # values of each parameter
@@ -18,24 +19,22 @@ TOLERANCE = 2.0**-7  # relative; a float32 copy differs from bfloat16 weights by
 
 def not_optimized(optimizers: Sequence[Any], model: nn.Module, spec: ModelSpec) -> list[str]:
     """Return the exchanged parameters that need a gradient, and that no optimizer has."""
-    optimized, parameters = _optimized(optimizers), parameters_by_name(model)
+    optimized = TensorMemory(_parameters(optimizers))
+    parameters = parameters_by_name(model)
     exchanged = {t.name: parameters[t.name][1] for t in spec.tensors if t.name in parameters}
-    return [n for n, p in exchanged.items() if p.requires_grad and _memory(p) not in optimized]
+    return [n for n, p in exchanged.items() if p.requires_grad and p not in optimized]
 
 
 def has_foreign_tensors(optimizers: Sequence[Any], model: nn.Module) -> bool:
     """Whether an optimizer has tensors that are not the model's."""
-    return bool(_optimized(optimizers) - set(map(_memory, model.parameters())))
+    own = TensorMemory(model.parameters())
+    return any(each not in own for each in _parameters(optimizers))
 
 
 def trains_foreign_tensors(optimizers: Sequence[Any], model: nn.Module) -> bool:
     """Whether an optimizer has tensors that are not the model's, and that need a gradient."""
-    trained = {_memory(each) for each in _parameters(optimizers) if each.requires_grad}
-    return bool(trained - set(map(_memory, (*model.parameters(), *model.buffers()))))
-
-
-def _optimized(optimizers: Sequence[Any]) -> set[int]:
-    return set(map(_memory, _parameters(optimizers)))
+    own = TensorMemory([*model.parameters(), *model.buffers()])
+    return any(each.requires_grad and each not in own for each in _parameters(optimizers))
 
 
 def _parameters(optimizers: Sequence[Any]) -> list[torch.Tensor]:
@@ -58,14 +57,6 @@ def _has_state(parameter: object, state: object) -> bool:
     """Whether an entry of the state is about a parameter. Some optimizers add others."""
     is_whole = isinstance(parameter, torch.Tensor) and not is_sharded(parameter)
     return is_whole and isinstance(state, dict) and bool(state)
-
-
-def _memory(tensor: torch.Tensor) -> int:
-    """Return a number that is equal for tensors that share their values."""
-    try:
-        return tensor.untyped_storage().data_ptr() or id(tensor)
-    except (RuntimeError, ValueError):  # sharded, or without a shape yet
-        return id(tensor)
 
 
 def _is_copy(value: object, parameter: torch.Tensor) -> bool:

@@ -67,12 +67,14 @@ class ArrayPeer:
         on_address: called with each of the peer's addresses as soon as it listens.
         gradients: statistics of the training, if the importance method needs them.
         sensor: notices that the program works.
+        earlier_spec: what a swarm of an earlier version has in place of ``spec``, if that differs.
 
     Attributes:
         feed: delivers the events for the user.
         model_bytes: of the tensors that it exchanges.
         failure: what has ended the user's block, if that runs in another thread and cancels this.
         start_note: says whose weights have replaced this peer's, if any have.
+        uses_earlier_spec: whether the swarm has ``earlier_spec``.
         losses: follows the losses that the program gives.
         holds_reports: whether a report without scores waits for those of a trainer's validation.
         before_close: is awaited after the peer has left with an ``adopted`` model.
@@ -88,6 +90,7 @@ class ArrayPeer:
         architecture: Architecture | None = None,
         feed: EventFeed | None = None,
         sensor: WorkSensor | None = None,
+        earlier_spec: ModelSpec | None = None,
     ) -> None:
         self.config = config
         self.feed = feed or EventFeed()
@@ -100,14 +103,16 @@ class ArrayPeer:
         weights = continue_previous_run(config, spec, weights)
         if (metrics := metric_terms(config)) is not None:
             spec = with_metrics(spec, metrics)
+            earlier_spec = earlier_spec and with_metrics(earlier_spec, metrics)
         setup = make_setup(config, spec, architecture, weights)
-        self._search: SwarmSearch | None = SwarmSearch(config, setup)
+        self._search: SwarmSearch | None = SwarmSearch(config, setup, earlier_spec)
         self._local: LocalPeer | None = None
         self._member: SwarmMember | None = None
         self._exchanges = 0  # calls so far
         self._is_drawn: bool | None = None  # in the round that `rounds` has yielded
         self.failure: BaseException | None = None
         self.start_note = ""
+        self.uses_earlier_spec = False
         self.losses = LossCheck(config)
         self.holds_reports = False
         self.before_close: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
@@ -157,6 +162,7 @@ class ArrayPeer:
         assert self._search is not None
         await self._search.prepare_to_join(self.local, swarm)
         self.start_note = describe_start(self.local, swarm.genesis, self._search.setup)
+        self.uses_earlier_spec = self._search.uses_earlier_model
         self._member = SwarmMember(
             self.local, swarm, self._search, self._method, self._gradients, nursery
         )

@@ -27,6 +27,7 @@ from p2pfl_torrent.peer.peer_parts import PeerParts
 from p2pfl_torrent.peer.peer_runner import run_peer
 from p2pfl_torrent.peer.progress_output import EXCHANGING, JOINING, LEAVING, SUMMING
 from p2pfl_torrent.peer.sum_result import SumArguments, SumResult
+from p2pfl_torrent.peer.weak_calls import weakly
 
 
 class AsyncPeer:
@@ -72,7 +73,7 @@ class AsyncPeer:
         self._parts = PeerParts(
             config,
             model,
-            lambda: self._token,
+            weakly(self._current_token),
             evaluate=evaluate,
             optimizer=optimizer,
             calibration=calibration,
@@ -89,6 +90,9 @@ class AsyncPeer:
         self._origins = CallOrigins()
         self._stack = AsyncExitStack()
 
+    def _current_token(self) -> trio.lowlevel.TrioToken | None:
+        return self._token
+
     async def __aenter__(self) -> AsyncPeer:
         self._origins.enter_block()
         try:
@@ -100,7 +104,7 @@ class AsyncPeer:
                 "asyncio.to_thread, and end it with peer.stop()."
             ) from None
         await self._stack.__aenter__()
-        self._stack.callback(self._model.corrections.close)
+        self._stack.callback(self._parts.release)
         try:
             with self._output.shown(JOINING):
                 await self._stack.enter_async_context(run_peer(self._inner))

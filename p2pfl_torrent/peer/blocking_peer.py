@@ -35,6 +35,7 @@ from p2pfl_torrent.peer.peer_runner import run_peer
 from p2pfl_torrent.peer.progress_output import EXCHANGING, JOINING, LEAVING, SUMMING
 from p2pfl_torrent.peer.schedule_link import ScheduleLink
 from p2pfl_torrent.peer.sum_result import SumArguments, SumResult
+from p2pfl_torrent.peer.weak_calls import weakly
 from p2pfl_torrent.store import StoreError
 
 T = TypeVar("T")
@@ -115,7 +116,7 @@ class Peer:
         self._parts = PeerParts(
             config,
             model,
-            lambda: self._token,
+            weakly(self._current_token),
             self._make_local_model,
             evaluate=evaluate,
             optimizer=optimizer,
@@ -143,8 +144,11 @@ class Peer:
         self._scope = self._interruption.scope
         self._error: BaseException | None = None
         self._progress_at = 0.0
-        leave = partial(self.__exit__, None, None, None)
+        leave = partial(weakly(self.__exit__), None, None, None)
         self.schedule_link = ScheduleLink(self._parts, self._origins, leave)
+
+    def _current_token(self) -> trio.lowlevel.TrioToken | None:
+        return self._token
 
     def _make_local_model(self, config: PeerConfig, model: Module, **options: Any) -> LocalModel:
         return LocalModel(config, model, **options)
@@ -177,6 +181,7 @@ class Peer:
                     self._ready.set()
                     await self._stop.wait()
                     self._calls.cancel_scope.cancel()
+        del self  # a cancellation leaves this frame in a cycle, which would keep the model
 
     async def _run_in_nursery(
         self, function: Callable[..., Awaitable[T]], args: tuple[object, ...]
@@ -271,6 +276,7 @@ class Peer:
             raise
         if self._error is not None:
             _wait(self._ended)
+            self._parts.release()
             raise self._error
         return self
 
@@ -338,6 +344,7 @@ class Peer:
         # Not only Thread.join: on Python 3.11, the thread counts as ended if Ctrl-C interrupts it.
         _wait(self._ended)
         self._thread.join()
+        self._parts.release()
 
     @property
     def peer_id(self) -> str:
@@ -566,7 +573,7 @@ def _wait(event: _Flag) -> None:
 
 
 def _free_ended_peers() -> None:
-    """Free the models and mapped checkpoints of ended peers that the program no longer refers to.
+    """Free the buffers and mapped checkpoints of ended peers that the program no longer refers to.
 
     A peer's parts refer to each other, and Python seldom searches old objects for such cycles.
     """

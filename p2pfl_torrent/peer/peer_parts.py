@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
@@ -64,15 +65,17 @@ class PeerParts:
             self.model.spec,
             self.model.copy(),
             on_address,
-            gradients,
+            weakref.proxy(gradients) if isinstance(gradients, GradientStats) else gradients,
             self.model.architecture,
             feed,
             ProgramSensor(),
+            self.model.earlier_spec,
         )
         self.output = ProgressOutput(self.inner, token, is_on=show_progress)
         self.token = token
         self.interruption = Interruption(token)
-        self.checkpoint_round: Callable[[int], int] = lambda round: 0
+        self.checkpoint_round: Callable[[int], int] = _no_checkpoint
+        self._gradients = gradients  # `inner` has only a weak reference: see `release`
         self._has_controls = controls is not None
         self._has_kept_checkpoint = False
         self._round_after_checkpoint = 0  # a later round that starts from the checkpoint's weights
@@ -84,6 +87,8 @@ class PeerParts:
     def load_start(self) -> None:
         """Load the round's start weights, unless the training goes on from a checkpoint."""
         inner = self.inner
+        if inner.uses_earlier_spec and self.model.earlier_spec is not None:
+            self.model.use_spec(self.model.earlier_spec)
         start = inner.start_weights()
         if inner.start_note:
             self.output.print(inner.start_note)
@@ -99,6 +104,18 @@ class PeerParts:
             self._round_after_checkpoint = inner.round
         self._close_if_over()
         self.model.begin(inner.round, start, is_trained=self._has_kept_checkpoint)
+
+    def release(self) -> None:
+        """Drop what an ended peer no longer needs of the user's training.
+
+        The parts of ``inner`` refer to each other, so only Python's collector frees them, and torch
+        does not run it when a GPU is full. They must therefore not lead to the user's objects.
+        """
+        self.model.release()
+        self._gradients = None
+        self.checkpoint_round = _no_checkpoint
+        self.inner.before_close = trio.lowlevel.checkpoint
+        self.inner.failure = None
 
     def read_update(self, samples: int, loss: float | None) -> dict[str, Array]:
         """Return the tensors to exchange. If they will be shared, check them and keep the loss."""
@@ -243,3 +260,7 @@ class PeerParts:
         if self._has_controls:  # they need all steps of the round, which no checkpoint records
             return False
         return self.inner.member.has_same_start
+
+
+def _no_checkpoint(round: int) -> int:
+    return 0

@@ -36,6 +36,8 @@ def previous_models(
 ) -> Iterator[tuple[int, ModelSpec, dict[str, Array]]]:
     """Yield the round, the tensors and the values of each model that is kept, the last one first.
 
+    The values of a tied tensor are there under all its names.
+
     Args:
         before: yield only the model from before this round; 0 for all.
 
@@ -63,7 +65,8 @@ def previous_models(
     for round in sorted(files, reverse=True):
         spec = stored or spec_of_file(files[round])
         expected = recorded_hash(previous, round) if stored and round else None
-        yield round, spec, read_checkpoint(files[round], spec, expected)
+        arrays = read_checkpoint(files[round], spec, expected)
+        yield round, spec, arrays | {alias: arrays[name] for alias, name in spec.aliases}
 
 
 def inherit_account(previous: Path, state_dir: Path) -> None:

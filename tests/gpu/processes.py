@@ -72,6 +72,7 @@ def _server():
 
 def _serve(pipe):
     warnings.simplefilter("ignore")
+    os.environ["PYTORCH_NVML_BASED_CUDA_CHECK"] = "1"  # or a torch for CUDA refuses the forks
     gpu()
     import torch._dynamo  # which every optimizer imports
 

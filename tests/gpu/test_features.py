@@ -173,3 +173,26 @@ def frozen_part(folder):
 
 def test_frozen_tensors_are_checked_on_the_device_and_found_in_a_base(tmp_path):
     in_process(frozen_part, tmp_path)
+
+
+def shared_buffer(folder, moves_late):
+    def make(number):
+        weights = torch.tensor([1.0, 3.0])
+        losses = [nn.CrossEntropyLoss(weights), nn.CrossEntropyLoss(weights)]
+        model = nn.ModuleList([nn.Linear(8, 2), *losses])
+        return model.to(gpu()) if number and not moves_late else model
+
+    async def train(site, round):
+        site.model.to(gpu() if site.number else "cpu")
+        site.model[0].bias.data += site.number + 1
+
+    run = Sites(folder, 2)
+    for site in trio.run(run.run, make, train):
+        assert len(site.reports[2].counted) == 2
+        assert site.final["2.weight"].tolist() == [1, 3]
+    assert not run.warned("")
+
+
+@pytest.mark.parametrize("moves_late", [False, True])
+def test_a_buffer_that_only_the_cpu_shares_between_modules(moves_late, tmp_path):
+    in_process(shared_buffer, tmp_path, moves_late)

@@ -1,8 +1,10 @@
 """Ways to spread a model over ranks with the pretended GPU: each is exchanged, or refused truly."""
 
+import gc
 import queue
 import threading
 import warnings
+import weakref
 from datetime import timedelta
 from unittest.mock import Mock, patch
 
@@ -311,3 +313,22 @@ def pipeline_stages():
 
 def test_pipeline_stages_are_refused():
     in_ranks(2, pipeline_stages)
+
+
+def ended_peer():
+    torch.optim.SGD([torch.ones(1)])  # the first one imports modules, and that leaves cycles
+    gc.disable()
+    model = nn.Linear(8, 2).to(gpu())
+    optimizer = torch.optim.Adam(model.parameters())
+    references = weakref.ref(optimizer), weakref.ref(model)
+    with DistributedPeer(alone(federate__on_merge="reset"), model, optimizer=optimizer) as peer:
+        for _ in peer.rounds():
+            peer.exchange(1)
+    del model, optimizer
+    assert references[0]() is None
+    del peer
+    assert references[1]() is None
+
+
+def test_no_rank_needs_the_collector_to_free_an_ended_training():
+    in_ranks(2, ended_peer)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import sys
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
@@ -21,7 +20,9 @@ from p2pfl_torrent.learning.optimizers import (
     call_before_updates,
     finds_own_rate,
     gradient_scale,
+    records_cuda_graph,
     stepping_optimizers,
+    uncompiled,
 )
 from p2pfl_torrent.learning.tensor_bytes import is_sharded
 from p2pfl_torrent.learning.wrappers import parameters_by_name
@@ -144,9 +145,7 @@ class CorrectedSteps:
             self._install_hooks()
 
     def _install_hooks(self) -> None:
-        hook = self._before_step
-        if "torch._dynamo" in sys.modules:  # otherwise nothing is compiled, and importing is slow
-            hook = torch.compiler.disable(hook)  # type: ignore[no-untyped-call]
+        hook = uncompiled(self._before_step)
         self._hooks = [call_before_updates(optimizer, hook) for optimizer in self._optimizers]
 
     def drop_offsets(self) -> None:
@@ -202,7 +201,7 @@ class CorrectedSteps:
 
     @torch.no_grad()
     def _before_step(self, optimizer: Any) -> None:
-        if _records_cuda_graph():  # its replays would use these tensors after they are freed
+        if records_cuda_graph():  # its replays would use these tensors after they are freed
             return
         self._step_counts[id(optimizer)] += 1
         gradients = {p: p.grad for p in _parameters_of(optimizer) if p.grad is not None}
@@ -313,11 +312,6 @@ def _extends_a_step(kind: type) -> bool:
 
 def _parameters_of(optimizer: Any) -> Iterator[torch.Tensor]:
     return (parameter for group in optimizer.param_groups for parameter in group["params"])
-
-
-def _records_cuda_graph() -> bool:
-    has_gpu = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
-    return bool(has_gpu and torch.cuda.is_current_stream_capturing())
 
 
 def _wide(parameter: torch.Tensor) -> torch.dtype:

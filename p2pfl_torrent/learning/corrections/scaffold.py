@@ -13,7 +13,12 @@ from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.model.control_variates import CONTROL_SUFFIX
 from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.learning.demo.sgd import SGD
-from p2pfl_torrent.learning.optimizers import call_before_updates, gradient_scale, skips_step
+from p2pfl_torrent.learning.optimizers import (
+    call_before_updates,
+    gradient_scale,
+    records_cuda_graph,
+    skips_step,
+)
 from p2pfl_torrent.learning.wrappers import parameters_by_name, unwrap_optimizer
 
 
@@ -86,7 +91,8 @@ class Scaffold:
     @torch.no_grad()
     def _before_step(self, optimizer: optim.Optimizer | SGD) -> None:
         _check_plain(optimizer)  # a scheduler may have set a momentum
-        if skips_step(optimizer):
+        # A graph's replays would use this round's corrections after they are freed.
+        if records_cuda_graph() or skips_step(optimizer):
             return
         scale = gradient_scale(optimizer)
         for group in optimizer.param_groups:
@@ -112,7 +118,7 @@ class Scaffold:
                 return (
                     f"{name!r} has changed without a step of the optimizer that Scaffold was "
                     "given, so it is averaged as by fedavg. Keep one optimizer for all parameters "
-                    "and rounds, and give Scaffold that one."
+                    "and rounds, give Scaffold that one, and keep its steps out of CUDA graphs."
                 )
         return None
 

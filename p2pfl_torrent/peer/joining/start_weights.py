@@ -5,6 +5,8 @@ from __future__ import annotations
 from contextlib import suppress
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from p2pfl_torrent.config import PeerConfig, SiteNames
 from p2pfl_torrent.core.errors import ConfigError, JoinError
 from p2pfl_torrent.core.genesis import Genesis, PreviousRun
@@ -48,6 +50,7 @@ def continue_previous_run(
             f"state directories aside, and use `p2pfl-torrent next --before-round {round}`."
         )
     kept = {tensor.name: tensor for tensor in stored.tensors}
+    kept |= {alias: replace(kept[name], name=alias) for alias, name in stored.aliases}
     ours = [tensor for tensor in spec.tensors if tensor.name in weights]
     changed = [tensor.name for tensor in ours if kept.get(tensor.name, tensor) != tensor]
     new = [tensor.name for tensor in ours if tensor.name not in kept]

@@ -26,6 +26,7 @@ from p2pfl_torrent.core.membership.member_messages import (
     Welcome,
     check_terms,
 )
+from p2pfl_torrent.core.model.tensors import ModelSpec
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.plan import frozen_bits
 from p2pfl_torrent.core.user_events import StorageChanged, WarningIssued
@@ -81,13 +82,21 @@ NEW_DIRECTORY = "set a new storage.state_dir, and copy identity.key into it to k
 class SwarmSearch:
     """Finds the swarm that a peer was in before a restart, one that others know, or starts one.
 
+    Args:
+        earlier_model: what a swarm of an earlier version has in place of ``setup.model``.
+
     Attributes:
         setup: what this peer derives from the swarm's terms.
+        uses_earlier_model: whether ``setup`` has that model.
         known_members: the members' addresses from before a restart.
     """
 
-    def __init__(self, config: PeerConfig, setup: SwarmSetup) -> None:
+    def __init__(
+        self, config: PeerConfig, setup: SwarmSetup, earlier_model: ModelSpec | None = None
+    ) -> None:
         self.setup = setup
+        self.uses_earlier_model = False
+        self._earlier_model = earlier_model
         self.known_members: Mapping[PeerId, Sequence[str]] = {}
         self._config = config
         self._compared = setup.terms.compared  # before any swarm's terms are adopted
@@ -287,6 +296,10 @@ class SwarmSearch:
         theirs = theirs.with_schedule(self.setup.terms.rounds)
         model = replace(self.setup.model, compared=self._compared)
         adapted = adapt_setup(self._config, dataclasses.replace(self.setup, model=model), theirs)
+        if adapted is None and self._earlier_model is not None:
+            earlier = dataclasses.replace(self.setup, model=self._earlier_model)
+            adapted = adapt_setup(self._config, earlier, theirs)
+            self.uses_earlier_model |= adapted is not None
         if adapted is None:
             return False
         self.setup = adapted

@@ -30,12 +30,14 @@ from p2pfl_torrent.learning.input_checksum import InputChecksum
 from p2pfl_torrent.learning.measuring import measure
 from p2pfl_torrent.learning.moving_averages import outside_average
 from p2pfl_torrent.learning.norm_layers import RUNNING_STATISTICS, recalibrate, unset_ranges
-from p2pfl_torrent.learning.optimizers import Optimizers, reset_optimizers
+from p2pfl_torrent.learning.optimizer_reset import GraphWatch, reset_optimizers
+from p2pfl_torrent.learning.optimizers import Optimizers
 from p2pfl_torrent.learning.state import (
     FINAL_SHAPES,
     Module,
     changing_names,
     describe,
+    describe_by_storage,
     forgotten_names,
     load_arrays,
     local_names,
@@ -58,8 +60,10 @@ from p2pfl_torrent.peer.local.unshared_part import UnsharedPart
 from p2pfl_torrent.peer.outputs.event_logging import log_event
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 from p2pfl_torrent.peer.swarm_member import FinalWeights
+from p2pfl_torrent.peer.weak_calls import weakly
 from p2pfl_torrent.store import StoreError, load_genesis
 from p2pfl_torrent.store.spilled_arrays import copy_arrays
+from p2pfl_torrent.store.stored_model import load_spec
 from p2pfl_torrent.wording import some_of
 
 Evaluate = Callable[[Module], Mapping[str, float]]
@@ -97,6 +101,7 @@ class LocalModel:
     Attributes:
         steps: as the argument.
         corrections: for unlike data.
+        earlier_spec: what a swarm of an earlier version has in place of ``spec``, if that differs.
 
     Raises:
         ConfigError: the configuration requires an argument that is missing.
@@ -133,16 +138,19 @@ class LocalModel:
         self._exchanged = _exchanged_module(config, model)
         self._tasks = frozen_tasks(self._exchanged)
         with _explained(self._exchanged):
-            self._unshared = UnsharedPart(config, self._trained, self._exchanged, self._run)
+            self._unshared = UnsharedPart(config, self._trained, self._exchanged, weakly(self._run))
             spec, self.architecture = self._describe(config.chunk)
             compared = self._unshared.watch() + meanings(same, class_labels(self._trained, spec))
-            self.spec = msgspec.structs.replace(spec, compared=compared)
+            self.spec: ModelSpec = msgspec.structs.replace(spec, compared=compared)
+            earlier = describe_by_storage(self._exchanged, self.spec, _stored_ties(config))
+        self.earlier_spec = None if earlier == self.spec else earlier
         self._check_left_out(config.chunk)
         if empty := unused_observers(self.spec):
             warn_user(f"Quantisation will resize {empty[0]} when the model runs. {FINAL_SHAPES}")
         if optimizer is not None:
             for warning in optimizer_warnings(config, optimizer, self._trained, self.spec):
                 warn_user(warning)
+        self._config = config
         self._has_secure_sums = config.federate.secure_sums
         self._state_dir = config.storage.state_dir
         self._emit = emit
@@ -150,14 +158,22 @@ class LocalModel:
         self._test_data, self._needs_checksum = InputChecksum(), config.metrics.test_checksum
         self._optimizer = optimizer
         self._resets_optimizer = config.federate.on_merge == "reset"
+        self._graphs = GraphWatch(optimizer if self._resets_optimizer else None)
         self._calibration = calibration if config.chunk.norm_policy == "recalibrate" else None
         self._controls = controls
         self.steps = steps or CorrectedSteps(self._trained, optimizer)
-        self.corrections = SiteCorrections(config, self._trained, self.spec, self.steps, emit)
-        self._statistics = StatisticsCheck(config, self._trained, self.spec)
+        self.use_spec(self.spec)
         self._given = b""  # hash of the weights that the user last got from the peer
         self._loaded: Arrays | None = None  # the argument of that `load`
         self._replaced: list[str] = []  # buffers that joining has changed, until the first update
+
+    def use_spec(self, spec: ModelSpec) -> None:
+        """Exchange these tensors. Call this before ``begin``."""
+        self.spec = spec
+        self.corrections = SiteCorrections(
+            self._config, self._trained, spec, self.steps, self._emit
+        )
+        self._statistics = StatisticsCheck(self._config, self._trained, spec)
 
     @property
     def _trained(self) -> Module:
@@ -262,7 +278,7 @@ class LocalModel:
             is_trained: the model was trained from these weights, and keeps its own.
         """
         buffers = tuple(each for each in self.spec.tensors if each.name in self.spec.buffers)
-        own = to_arrays(self._exchanged, ModelSpec(buffers))
+        own = to_arrays(self._exchanged, ModelSpec(buffers, buffers=self.spec.buffers))
         self._replaced = replaced_buffers(self.spec, own, arrays)
         self._write(self.copy() if is_trained else arrays)  # in any case, so that all ranks agree
         self._start_from(arrays, is_resumed=is_trained or round > 1)
@@ -341,6 +357,14 @@ class LocalModel:
                 self._emit(WarningIssued("final model", DISCARDED))
         else:
             self._emit(WarningIssued("final model", CHANGED if is_changed else NOT_AVERAGED))
+
+    def release(self) -> None:
+        """Forget the optimizers, and the arguments that may refer to them. No round may follow."""
+        self.corrections.close()
+        self._graphs.close()
+        self._optimizer = None
+        self._evaluate = None
+        self._controls = None
 
     def load(self, arrays: Arrays) -> None:
         """Write weights into the model, in place; the arrays are as in ``begin``."""
@@ -427,7 +451,14 @@ class LocalModel:
 
     def _prepare_optimizer(self) -> None:
         """Clear the optimizer's state, or warn if that state would undo the average."""
-        if self._resets_optimizer:
+        if name := self._graphs.captured():
+            message = (
+                f"federate.on_merge: reset is not applied: a CUDA graph may replay the steps of "
+                f"{name}, whose state the peer cannot reset in place. Overwrite that state after "
+                "each round, or use an optimizer of torch."
+            )
+            self._emit(WarningIssued("graph", message))
+        elif self._resets_optimizer:
             self._reset_optimizer()
         for warning in state_warnings(self._optimizer):
             self._emit(warning)
@@ -476,6 +507,13 @@ def _explained(model: object) -> Iterator[None]:
             f"This {type(model).__name__} cannot be exchanged ({type(error).__name__}: "
             f"{shorten(str(error))}): give the module inside that holds the weights."
         ) from error
+
+
+def _stored_ties(config: PeerConfig) -> tuple[tuple[str, str], ...]:
+    with suppress(StoreError):  # the peer writes the file again
+        if config.storage.state_dir and (stored := load_spec(Path(config.storage.state_dir))):
+            return stored.aliases
+    return ()
 
 
 def _exchanged_module(config: PeerConfig, model: Module) -> Module:

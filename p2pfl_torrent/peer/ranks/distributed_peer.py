@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from types import TracebackType
@@ -26,6 +26,7 @@ from p2pfl_torrent.peer.ranks.rank_steps import RankSteps
 from p2pfl_torrent.peer.ranks.site_ranks import SiteRanks
 from p2pfl_torrent.peer.schedule_link import ScheduleLink
 from p2pfl_torrent.peer.sum_result import SumArguments, SumResult
+from p2pfl_torrent.peer.weak_calls import weakly
 
 T = TypeVar("T")
 
@@ -96,21 +97,26 @@ class DistributedPeer:
                         "exchanged."
                     )
                 tasks = rank_tasks(spread, evaluate, optimizer, calibration)
-                meet = self._group.meet
-                tasks["same sum"] = lambda _: meet(self._summed)
-                self._steps = steps = RankSteps(spread.model, optimizer, self._group, self._run)
+                tasks["same sum"] = weakly(self._has_same_sum)
+                self._steps = steps = RankSteps(
+                    spread.model, optimizer, self._group, weakly(self._run)
+                )
                 self._ranks = SiteRanks(self._group, tasks | steps.tasks())
                 make = partial(FirstRankPeer, self._ranks, config, spread, steps)
             self._call("DistributedPeer", create, None)
         self._is_first = self._group is None or self._group.is_first
         parts = self._peer.parts if self._is_first else None
         self.schedule_link = ScheduleLink(
-            parts, self._origins, self._leave_swarm, self._call, self._steps
+            parts, self._origins, weakly(self._leave_swarm), weakly(self._call), self._steps
         )
 
     def _run(self, task: str) -> None:
         assert self._ranks is not None
         self._ranks.run(task)
+
+    def _has_same_sum(self, _: Sequence[str]) -> bool:
+        assert self._group is not None
+        return self._group.meet(self._summed)
 
     def __enter__(self) -> DistributedPeer:
         self._origins.enter_block()
@@ -151,6 +157,13 @@ class DistributedPeer:
 
         with self._closed_on_error():
             self.schedule_link.correct_report(self._call("__exit__", leave, RoundReport | None))
+        self._release_optimizer()
+
+    def _release_optimizer(self) -> None:
+        if self._steps is not None:
+            self._steps.close()
+        if self._ranks is not None:
+            self._ranks.remove_tasks("evaluate", "reset")
 
     @contextmanager
     def _closed_on_error(self) -> Iterator[None]:
@@ -162,8 +175,7 @@ class DistributedPeer:
 
     def _close(self, error: BaseException | None) -> None:
         """Leave the swarm at once, and without the other ranks, which may be anywhere."""
-        if self._steps is not None:
-            self._steps.close()
+        self._release_optimizer()
         if self._group is not None:
             self._group.close()
         if self._is_running:

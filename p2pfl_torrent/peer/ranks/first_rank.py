@@ -17,7 +17,8 @@ from p2pfl_torrent.core.value_sums.messages import Result
 from p2pfl_torrent.learning.frozen_parameters import frozen_tasks
 from p2pfl_torrent.learning.measuring import measure
 from p2pfl_torrent.learning.norm_layers import recalibrate
-from p2pfl_torrent.learning.optimizers import Optimizers, reset_optimizers
+from p2pfl_torrent.learning.optimizer_reset import reset_optimizers
+from p2pfl_torrent.learning.optimizers import Optimizers
 from p2pfl_torrent.learning.ranks.sharding import SpreadModel
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer.blocking_peer import Peer

@@ -62,8 +62,13 @@ class SiteRanks:
 
     def __init__(self, group: RankGroup, tasks: Mapping[str, Task]) -> None:
         self._group = group
-        self._tasks = tasks
+        self._tasks = dict(tasks)
         self._task_error: BaseException | None = None
+
+    def remove_tasks(self, *names: str) -> None:
+        """Forget tasks that will not be requested again, and so the objects that they use."""
+        for name in names:
+            self._tasks.pop(name, None)
 
     def call(self, name: str, function: Callable[[], T], kind: Any) -> T:
         """Run a function at rank 0, and return its result or raise its error at every rank.
