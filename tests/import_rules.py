@@ -83,7 +83,9 @@ RULES = {
         "h11 wsproto zeroconf miniupnpc",
     ),  # libp2p uses those from base58 to google for keys, handshakes and messages
     # the only package with torch
-    "learning": may_import("core system", "torch torchvision numpy safetensors msgspec sklearn"),
+    "learning": may_import(
+        "core system", "torch torchvision numpy safetensors msgspec sklearn transformers"
+    ),
     "config": may_import("core system", "yaml msgspec"),
     "statistics": may_import("core", "msgspec"),
     "runlog": may_import("core statistics system wording", "msgspec"),

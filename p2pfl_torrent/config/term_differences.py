@@ -19,7 +19,7 @@ from p2pfl_torrent.core.genesis import (
     compression_without_cut,
     differences,
 )
-from p2pfl_torrent.core.meanings import adopt_meanings, is_meaning
+from p2pfl_torrent.core.meanings import FROZEN_HINT, adopt_meanings, is_meaning
 from p2pfl_torrent.core.membership.registered_topologies import is_registered
 from p2pfl_torrent.core.model.codecs import CODECS
 from p2pfl_torrent.core.model.tensor_order import infer_order, reorder_spec
@@ -349,17 +349,30 @@ def _frozen_differences(ours: dict[str, str], theirs: dict[str, str]) -> list[st
         f"{shorten(key)} is {ours.get(key, 'unset')} here and "
         f"{shorten(theirs.get(key, 'unset'))} there"
         for key in sorted(ours.keys() | theirs.keys())
-        if ours.get(key) != theirs.get(key)
+        if ours.get(key) != theirs.get(key) and not key.startswith(FROZEN_HINT)
     ]
     if here != there and None in (here, there):
         where = "there" if here is None else "here"
         return [f"frozen weights are compared only {where} (chunk.frozen)"]
     if here != there:
         found.append(
-            "the frozen weights differ (they need the same base model, dtype, and seed of new "
-            "layers, or chunk.frozen: send or local at every peer)"
+            f"the frozen weights differ{_first_frozen_difference(ours, theirs)} (they need the "
+            "same base model, dtype, and seed of new layers, or chunk.frozen: send or local at "
+            "every peer)"
         )
     return found
+
+
+def _first_frozen_difference(ours: dict[str, str], theirs: dict[str, str]) -> str:
+    """Return " in NAME"; nothing if either side has no hints, as in an earlier version."""
+    here = [key for key in ours if key.startswith(FROZEN_HINT)]
+    if not any(key.startswith(FROZEN_HINT) for key in theirs):
+        return ""
+    changed = [key for key in here if theirs.get(key, ours[key]) != ours[key]]
+    only_here = [key for key in here if key not in theirs]
+    for key in changed or only_here:
+        return f" in {key.removeprefix(FROZEN_HINT)}"
+    return ""
 
 
 def _as_configured(compression: str) -> str:

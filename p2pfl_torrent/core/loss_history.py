@@ -63,9 +63,13 @@ class LossHistory:
 
     @property
     def is_failing(self) -> bool:
-        """Whether the last loss is far above the lowest. A loss that can be negative never is."""
+        """Whether the last loss is far above the lowest.
+
+        That means nothing if the loss can be negative, or if it has never fallen, as the penalty
+        that reinforcement learning reports.
+        """
         lowest = self.lowest
-        if lowest is None or not self.is_comparable or lowest < 0 or self.first <= 0:
+        if lowest is None or not self.is_comparable or not 0 <= lowest < self.first:
             return False
         has_risen = self.last - lowest >= FAILING_RISE * self.first
         return has_risen and self.last >= FAILING_RATIO * lowest

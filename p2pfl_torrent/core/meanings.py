@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 Compared = tuple[tuple[str, str], ...]
 
 DECLARED = "same: "  # begins the subject of an entry of the argument ``same``
 FROM_MODEL = "the model's "  # begins the subject of labels that were found in the model
+# Begins the subject of a checksum that only serves to name a frozen tensor in a refusal. Earlier
+# versions take it for a label, and so adopt it.
+FROZEN_HINT = f"{FROM_MODEL}frozen "
+OF_ADAPTER = " of the adapter "  # stands between a setting's key and its adapter's name
 
 
 def is_meaning(subject: str) -> bool:
@@ -17,12 +23,29 @@ def adopt_meanings(ours: Compared, theirs: Compared) -> Compared:
     """Return this peer's entries as they are compared with those of an existing swarm.
 
     Meanings that the swarm began without are dropped, and labels that only the swarm's model has
-    are added. What the swarm has declared in ``same``, this peer must declare too.
+    are added. What the swarm has declared in ``same``, this peer must declare too. The
+    settings of an adapter that is private at this peer are added, since earlier versions list them.
     """
     swarm = dict(theirs)
     adopted = {subject: value for subject, value in theirs if subject.startswith(FROM_MODEL)}
-    adopted |= {each: value for each, value in ours if each in swarm or not is_meaning(each)}
+    adopted |= {each: swarm[each] for each in settings_of_other_adapters(swarm, dict(ours))}
+    binding = ((each, value) for each, value in ours if not each.startswith(FROZEN_HINT))
+    adopted |= {each: value for each, value in binding if each in swarm or not is_meaning(each)}
     return theirs if adopted == swarm else tuple(adopted.items())
+
+
+def settings_of_other_adapters(subjects: Iterable[str], known: Iterable[str]) -> list[str]:
+    """Return the subjects about adapters of which ``known`` has no setting."""
+    names = {name for each in known if (name := _adapter_in(each))}
+
+    def is_known(name: str) -> bool:  # a long subject is cut off within the name
+        return any(each.startswith(name) or name.startswith(each) for each in names)
+
+    return [each for each in subjects if (name := _adapter_in(each)) and not is_known(name)]
+
+
+def _adapter_in(subject: str) -> str:
+    return "" if is_meaning(subject) else subject.partition(OF_ADAPTER)[2]
 
 
 def not_compared(ours: Compared, theirs: Compared) -> list[str]:

@@ -13,11 +13,19 @@ from p2pfl_torrent.core.lifecycle.ending import Ending
 from p2pfl_torrent.integrations.callback_arguments import PeerSource
 from p2pfl_torrent.integrations.exchange_schedule import Training
 from p2pfl_torrent.integrations.logged_losses import LoggedLosses
+from p2pfl_torrent.integrations.reference_model import (
+    STALE_REFERENCE,
+    calling_trainer,
+    is_reference_current,
+    uses_reference,
+)
 from p2pfl_torrent.integrations.sample_counts import count_samples
 from p2pfl_torrent.integrations.sigterm_watch import SigtermWatch
 from p2pfl_torrent.integrations.trainer_schedule import TrainerSchedule
 from p2pfl_torrent.learning.lr_schedules import advance_scheduler
+from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer import DistributedPeer, Peer
+from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 
 _TIMINGS = ("_runtime", "_per_second", "_preparation_time", "_compilation_time")
 HOW_TO_SHARE = "Give the trainer an eval_strategy, and name a result of it, such as eval_loss"
@@ -120,6 +128,15 @@ class HuggingFaceCallback(TrainerCallback):
         self._schedule.begin(training)
         self._is_training = True
         control.should_training_stop |= self._schedule.is_over
+        if not training.step and not self._schedule.is_over:  # a checkpoint has later weights
+            self._check_reference(training.model)
+
+    def _check_reference(self, model: Module) -> None:
+        """Warn if the trainer's reference model is a copy from before joining changed the model."""
+        trainer = calling_trainer()
+        is_changed = uses_reference(trainer) and self.peer.schedule_link.has_other_start()
+        if is_changed and not is_reference_current(trainer, model):
+            warn_user(STALE_REFERENCE)
 
     def _is_stopping(self, args: TrainingArguments) -> bool:
         """Whether SIGTERM will end the trainer. A handler of the program's own may let it go on."""

@@ -24,7 +24,6 @@ from p2pfl_torrent.learning.tensor_bytes import (
 from p2pfl_torrent.learning.wrappers import name_unwrapper
 
 HASH_DIGITS = 16  # finds mistakes; a dishonest peer could announce any hash anyway
-MAX_SETTINGS, MAX_SETTING = 32, 64  # of adapters, and characters of each: they are in the genesis
 
 _UNUSED = ".original_module."  # PEFT's frozen copy of a module that it trains, such as a new head
 _LORA_FACTOR = re.compile(r"(\.lora(?:_embedding)?_)([AB])(?=\.)")
@@ -79,7 +78,7 @@ def hash_tensors(model: nn.Module, names: Iterable[str], *, is_earlier_run: bool
         is_earlier_run: skip offloaded values and cover idle adapters, as earlier versions did.
     """
     tensors, hasher, offloaded = named_tensors(model), hashlib.sha256(), OffloadedTensors(model)
-    used = sorted(name for name in names if _UNUSED not in f".{name}")
+    used = _used(names)
     idle = set() if is_earlier_run else _idle_factors(model, used, tensors)
     for name in used:
         tensor = tensors[name] if is_earlier_run else offloaded.load(name, tensors[name])
@@ -88,6 +87,17 @@ def hash_tensors(model: nn.Module, names: Iterable[str], *, is_earlier_run: bool
             for part in byte_parts(whole_tensor(tensor)):
                 hasher.update(array_view(part.cpu()).data)
     return hasher.hexdigest()[:HASH_DIGITS]
+
+
+def effective_names(model: nn.Module, names: Iterable[str]) -> list[str]:
+    """Return the tensors whose values ``hash_tensors`` covers. Every rank must call this too."""
+    used = _used(names)
+    idle = _idle_factors(model, used, named_tensors(model))
+    return [name for name in used if name not in idle]
+
+
+def _used(names: Iterable[str]) -> list[str]:
+    return sorted(name for name in names if _UNUSED not in f".{name}")
 
 
 def _idle_factors(
@@ -147,30 +157,7 @@ def frozen_tasks(model: nn.Module) -> dict[str, Callable[[Sequence[str]], Any]]:
     return {
         "hash": partial(hash_tensors, model),
         "earlier hash": partial(hash_tensors, model, is_earlier_run=True),
+        "effective": partial(effective_names, model),
         "watch": watch.watch,
         "changed": lambda _: watch.changed(),
     }
-
-
-def adapter_settings(model: nn.Module) -> dict[str, str]:
-    """Return the settings of PEFT's adapters that change their effect but not their tensors.
-
-    Those that are off are left out, because other versions of PEFT may lack them.
-    """
-    found = {}
-    for module in model.modules():
-        configs = vars(module).get("peft_config")
-        if isinstance(configs, dict):
-            for adapter, config in configs.items():
-                for key, value in getattr(config, "__dict__", {}).items():
-                    if value and ("alpha" in key or "scaling" in key or key == "use_rslora"):
-                        found[f"{key} of the adapter {adapter!r}"[:MAX_SETTING]] = _as_text(value)
-    return dict(sorted(found.items())[:MAX_SETTINGS])
-
-
-def _as_text(value: object) -> str:
-    if isinstance(value, dict):
-        text = ", ".join(f"{key}: {_as_text(each)}" for key, each in sorted(value.items()))
-    else:
-        text = str(value).removesuffix(".0")
-    return text if len(text) <= MAX_SETTING else hashlib.sha256(text.encode()).hexdigest()

@@ -128,7 +128,7 @@ class SampleGradients:
         return found
 
     def _one_by_one(self, weights: Weights, inputs: torch.Tensor, targets: torch.Tensor) -> Weights:
-        samples = zip(inputs.split(1), targets.split(1), strict=True)
+        samples = zip(inputs.unsqueeze(1), targets.unsqueeze(1), strict=True)
         found = [self._batch_gradients(weights, *sample, method="fisher") for sample in samples]
         return {
             name: torch.stack([each.get(name, torch.zeros_like(weight)) for each in found])

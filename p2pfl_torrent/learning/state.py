@@ -264,6 +264,15 @@ def named_tensors(model: nn.Module) -> dict[str, torch.Tensor]:
     }
 
 
+def has_same_weights(one: nn.Module, other: nn.Module) -> bool:
+    """Whether two models are known to have equal parameters. Sharded ones are not compared."""
+    ours = list(one.parameters())
+    theirs = list(other.parameters())
+    if len(ours) != len(theirs) or any(map(_unsupported, [*ours, *theirs])):
+        return False
+    return all(torch.equal(a, b.to(a)) for a, b in zip(ours, theirs, strict=True))
+
+
 def trainable_names(model: nn.Module) -> set[str]:
     """Return all names of the parameters that need a gradient."""
     unwrapped, parameters = name_unwrapper(model), model.named_parameters(remove_duplicate=False)

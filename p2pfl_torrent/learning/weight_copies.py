@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import gc
+import re
+from collections.abc import Collection, Sequence
 from typing import Any
 
 import torch
@@ -15,6 +17,48 @@ from p2pfl_torrent.learning.wrappers import parameters_by_name
 
 COMPARED = 64  # values of each parameter
 TOLERANCE = 2.0**-7  # relative; a float32 copy differs from bfloat16 weights by half of this
+
+# These keep weights of their own, such as the first ones or slow ones, and their steps return to
+# them. Prodigy and DoG keep the first weights too, but only to measure a distance.
+KEEPING_CLASSES = re.compile(
+    "ScheduleFree|Lookahead|LookAhead|^Ranger(21|25|QH|VA|Lars)?$|MADGRAD|DAdaptSGD|COCOB|Mechanic"
+    "|AccSGD|FTRL"
+)
+KEEPING_OPTIONS = {"weight_lr_power", "lookahead_k", "lookahead_alpha"}  # of their variants
+
+
+def keeps_weights(optimizer: object) -> bool:
+    """Whether an optimizer is known to move the model towards weights in its state."""
+    options = getattr(optimizer, "defaults", None) or {}
+    if options.get("use_schedulefree") is False:
+        return False
+    return _is_keeping_class(type(optimizer)) or not KEEPING_OPTIONS.isdisjoint(options)
+
+
+def _is_keeping_class(kind: type) -> bool:
+    return any(KEEPING_CLASSES.search(base.__name__) for base in kind.__mro__)
+
+
+def find_keeping_optimizers(model: nn.Module) -> list[Any]:
+    """Return the program's optimizers of a model that are of such a class.
+
+    A model has no reference to its optimizers, so this searches the heap if such a class exists.
+    """
+    kinds = [optim.Optimizer]
+    for kind in kinds:
+        kinds += kind.__subclasses__()
+    if not (keeping := set(filter(_is_keeping_class, kinds))):
+        return []
+    if not _search(model, keeping):
+        return []
+    gc.collect()  # it may be left from an earlier training
+    return _search(model, keeping)
+
+
+def _search(model: nn.Module, kinds: Collection[type]) -> list[Any]:
+    own = TensorMemory(model.parameters())
+    found = (each for each in gc.get_referrers(*kinds) if type(each) in kinds)
+    return [each for each in found if any(tensor in own for tensor in _parameters([each]))]
 
 
 def not_optimized(optimizers: Sequence[Any], model: nn.Module, spec: ModelSpec) -> list[str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import replace
 
+import numpy as np
 import trio
 
 from p2pfl_torrent.config import PeerConfig, SiteNames
@@ -74,6 +75,8 @@ class ArrayPeer:
         model_bytes: of the tensors that it exchanges.
         failure: what has ended the user's block, if that runs in another thread and cancels this.
         start_note: says whose weights have replaced this peer's, if any have.
+        has_other_start: whether the run began with other weights than the argument.
+        is_next_run: whether it began with those of a previous run.
         uses_earlier_spec: whether the swarm has ``earlier_spec``.
         losses: follows the losses that the program gives.
         holds_reports: whether a report without scores waits for those of a trainer's validation.
@@ -100,7 +103,11 @@ class ArrayPeer:
         self._gradients = gradients
         self._sensor = sensor
         self._on_address = on_address
-        weights = continue_previous_run(config, spec, weights)
+        own = weights
+        weights = continue_previous_run(config, spec, own)
+        self._has_taken_previous = weights is not own and not all(
+            np.array_equal(own[name], array) for name, array in weights.items()
+        )
         if (metrics := metric_terms(config)) is not None:
             spec = with_metrics(spec, metrics)
             earlier_spec = earlier_spec and with_metrics(earlier_spec, metrics)
@@ -112,6 +119,8 @@ class ArrayPeer:
         self._is_drawn: bool | None = None  # in the round that `rounds` has yielded
         self.failure: BaseException | None = None
         self.start_note = ""
+        self.has_other_start = False
+        self.is_next_run = False
         self.uses_earlier_spec = False
         self.losses = LossCheck(config)
         self.holds_reports = False
@@ -162,6 +171,9 @@ class ArrayPeer:
         assert self._search is not None
         await self._search.prepare_to_join(self.local, swarm)
         self.start_note = describe_start(self.local, swarm.genesis, self._search.setup)
+        is_brought = self._search.setup.start.hash.hex() == swarm.genesis.initial_hash
+        self.has_other_start = self._has_taken_previous or not is_brought
+        self.is_next_run = swarm.genesis.previous is not None
         self.uses_earlier_spec = self._search.uses_earlier_model
         self._member = SwarmMember(
             self.local, swarm, self._search, self._method, self._gradients, nursery

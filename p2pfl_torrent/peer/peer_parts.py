@@ -42,6 +42,8 @@ class PeerParts:
 
     Attributes:
         checkpoint_round: returns the round of the user's checkpoint, or 0, given the current round.
+        has_other_start: whether the run began with a model that computes other outputs than the
+            one that this peer was given. It is set by ``load_start``.
     """
 
     def __init__(
@@ -76,6 +78,7 @@ class PeerParts:
         self.interruption = Interruption(token)
         self.checkpoint_round: Callable[[int], int] = _no_checkpoint
         self._gradients = gradients  # `inner` has only a weak reference: see `release`
+        self.has_other_start = False
         self._has_controls = controls is not None
         self._has_kept_checkpoint = False
         self._round_after_checkpoint = 0  # a later round that starts from the checkpoint's weights
@@ -104,6 +107,14 @@ class PeerParts:
             self._round_after_checkpoint = inner.round
         self._close_if_over()
         self.model.begin(inner.round, start, is_trained=self._has_kept_checkpoint)
+        self.has_other_start = inner.has_other_start and not self._has_new_adapter(start)
+
+    def _has_new_adapter(self, start: Arrays) -> bool:
+        """Whether the run began with an adapter that has no effect, whatever its random values."""
+        if not self.model.has_adapters() or self.inner.is_next_run:
+            return False
+        factors = (array for name, array in start.items() if ".lora_B." in name)
+        return self.inner.round > 1 or not any(array.any() for array in factors)
 
     def release(self) -> None:
         """Drop what an ended peer no longer needs of the user's training.
@@ -229,8 +240,9 @@ class PeerParts:
         if self.inner.round > self.inner.member.life.total:
             self.model.corrections.close()
 
-    def follow_optimizer(self, *, is_new: bool, trains: bool) -> None:
-        """As ``SiteCorrections.follow_optimizer``, and issue its warnings."""
+    def follow_optimizer(self, optimizer: object, *, is_new: bool, trains: bool) -> None:
+        """As ``SiteCorrections.follow_optimizer``, and issue the warnings."""
+        self.model.check_optimizer(optimizer)
         self.model.corrections.follow_optimizer(is_new=is_new, trains=trains)
         self.inner.feed.warnings.issue()
 

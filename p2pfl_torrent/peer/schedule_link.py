@@ -105,8 +105,14 @@ class ScheduleLink:
         """Correct the steps of a trainer's optimizers; with None, of those that the peer has."""
         is_new = self._steps is not None and self._steps.use(optimizer)
         self._ask(
-            "attach", lambda parts: parts.follow_optimizer(is_new=is_new, trains=trains), None
+            "attach",
+            lambda parts: parts.follow_optimizer(optimizer, is_new=is_new, trains=trains),
+            None,
         )
+
+    def has_other_start(self) -> bool:
+        """As ``PeerParts.has_other_start``."""
+        return self._ask("attach", lambda parts: parts.has_other_start, bool)
 
     def kept_training(self) -> KeptTraining:
         """As ``PeerParts.kept_training``."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections import deque
 from collections.abc import Callable
@@ -11,6 +12,7 @@ from p2pfl_torrent.progress.event_text import CLOSE_REASONS, NameOf, describe_sh
 from p2pfl_torrent.statistics import RoundReport
 from p2pfl_torrent.wording import describe_counted_updates, duration, rounded_up
 
+TRL_STATISTIC = re.compile(r"^eval_.*(num_tokens$|mean_token_accuracy$|rewards/|logps/)")
 WIDTH = 80  # columns
 GAP = "  "
 RECENT_ROUNDS = 9  # from which the time left is estimated
@@ -96,11 +98,14 @@ def _number(value: float) -> str:
 def _scores(report: RoundReport) -> list[str]:
     """Return the scores of the new model, and then the members' shared metrics."""
     # A line that is too long loses its last scores, and it already shows the training's loss.
-    losses_last = sorted(
-        report.scores("after").items(), key=lambda score: "loss" in score[0].lower()
+    # But TRL adds statistics that say less than the loss.
+    values = report.scores("after")
+    is_loss_first = any(map(TRL_STATISTIC.search, values))
+    ordered = sorted(
+        values.items(), key=lambda score: ("loss" in score[0].lower()) != is_loss_first
     )
     scores = [
-        f"{'test loss' if name == 'loss' else name} {_number(value)}" for name, value in losses_last
+        f"{'test loss' if name == 'loss' else name} {_number(value)}" for name, value in ordered
     ]
     scores += [f"shared {name} {_number(value)}" for name, value in report.shared_metrics.items()]
     if report.best_round is not None:

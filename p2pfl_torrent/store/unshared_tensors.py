@@ -1,4 +1,4 @@
-"""``<state>/unshared.json``: what ``export`` must know of the model beyond its checkpoints."""
+"""``<state>/unshared.json``: what ``export`` and the next run need beyond the checkpoints."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from p2pfl_torrent.store.store_errors import StoreError
 from p2pfl_torrent.store.stored_model import spec_of_file
 from p2pfl_torrent.system.files import read_file
 
+VERSION = 2
 CONSTANTS = "adapter-constants.safetensors"
 
 
@@ -47,17 +48,44 @@ class StoredAdapter(msgspec.Struct, frozen=True):
     problem: str
 
 
+class TransformersModel(msgspec.Struct, frozen=True):
+    """A model of the library transformers, which is the exchanged model or lies inside it.
+
+    Attributes:
+        path: with a final dot; empty for the whole model.
+        class_name: empty if transformers does not have that class.
+        base_prefix: its ``base_model_prefix``.
+        has_adapter: whether an adapter of PEFT changes its outputs.
+        settings: the values in its configuration that change its outputs but not its shapes.
+        version: of transformers.
+    """
+
+    path: str
+    class_name: str
+    model_type: str
+    base_prefix: str
+    has_adapter: bool
+    settings: dict[str, str]
+    version: str
+
+
 class Unshared(msgspec.Struct, frozen=True):
     """The contents of the file.
 
     Attributes:
         is_earlier_run: whether a version without this file has begun the run.
+        transformers: outer models come first. None in version 1.
+        adapter_settings: as in the genesis, but also if all frozen tensors are exchanged.
+        sent_frozen: checksums of the frozen tensors that are exchanged.
     """
 
     version: int
     tensors: tuple[UnsharedTensor, ...]
     adapters: tuple[StoredAdapter, ...]
     is_earlier_run: bool
+    transformers: tuple[TransformersModel, ...] | None = None
+    adapter_settings: dict[str, str] = {}
+    sent_frozen: dict[str, str] = {}
 
 
 def save_unshared(state_dir: Path, unshared: Unshared, constants: Arrays) -> None:

@@ -31,6 +31,7 @@ def training(*, first=2.0, lowest, last):
         (training(first=0, lowest=0, last=0), False),
         (training(lowest=0.9, last=1.6)[1:], False),
         ([(2.0, 0.5)] * 5, True),
+        ([(0.01 * round, 0.01 * round) for round in range(1, 6)], False),
     ],
     ids=[
         "far above",
@@ -41,6 +42,7 @@ def training(*, first=2.0, lowest, last):
         "no loss",
         "too few rounds",
         "undone by every average",
+        "a penalty that has never fallen",
     ],
 )
 def test_the_verdict(rounds, is_failing):

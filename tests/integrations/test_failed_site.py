@@ -55,12 +55,24 @@ def warnings_of(program, **keys):
     return [message for message in messages if message.startswith(WARNING)]
 
 
-@pytest.mark.parametrize("caller", [with_attach, with_join])
-def test_only_the_small_site_with_another_goal_is_warned(caller):
-    (message,) = warnings_of(caller([1, -9]))
-    assert "its training loss was 98 in the last round" in message
+@pytest.mark.parametrize(
+    ("caller", "goals", "loss"), [(with_attach, [1, -9], "98"), (with_join, [-1, -9], "62.7")]
+)
+def test_only_the_small_site_with_another_goal_is_warned(caller, goals, loss):
+    (message,) = warnings_of(caller(goals))
+    assert f"its training loss was {loss} in the last round" in message
     assert "standardise the inputs at each site or set federate.drift_correction: auto" in message
     assert warnings_of(caller([1, 1])) == []
+
+
+def test_a_loss_that_has_never_fallen_gives_no_warning():
+    def program(number, model, options):
+        site = attach(model, num_samples=1, steps_per_round=STEPS, **options)
+        while not site.is_finished:
+            model.learn(1)
+            site.step(0.01 * site.steps_done)  # as the penalty in reinforcement learning
+
+    assert warnings_of(program) == []
 
 
 def test_the_correction_of_drift_is_not_advised_where_it_is_refused():

@@ -69,6 +69,12 @@ def test_a_long_line_keeps_the_accuracy_rather_than_a_second_loss():
     ]
 
 
+def test_the_statistics_of_trl_come_after_the_loss():
+    scores = {"eval_loss": 0.5, "eval_entropy": 2.0, "eval_num_tokens": 800.0}
+    [line] = run_of(40, 200).describe(finished(1, scores_after=scores), str)
+    assert line.startswith("round 1/40  loss 0.412  eval_loss 0.500  ")
+
+
 def test_a_site_that_is_meant_to_train_alone_reports_no_failure():
     solo = finished(1, closed_by="solo")
     assert "nothing was merged" in RoundLines(lambda: 9).describe(solo, str)[0]

@@ -19,6 +19,7 @@ from p2pfl_torrent.store.unshared_tensors import (
 )
 from p2pfl_torrent.wording import some_of
 
+ADAPTER_FILE = "adapter_model.safetensors"  # the name under which PEFT looks for an adapter
 SAVE_IT_YOURSELF = "save it in your program, with save_pretrained"
 
 # How PEFT names the tensors of LoRA and its like in a file: without the adapter's name.

@@ -17,6 +17,7 @@ from p2pfl_torrent.core.model.tensors import FROZEN_HASH, NUMPY_DTYPES, Arrays, 
 from p2pfl_torrent.core.shared_metrics import read_standing
 from p2pfl_torrent.learning.export.base_files import WHOLE_FILE, BaseFiles
 from p2pfl_torrent.peer.export.exported_tensors import (
+    ADAPTER_FILE,
     ExportError,
     Tensors,
     adapter_tensors,
@@ -26,6 +27,7 @@ from p2pfl_torrent.peer.export.exported_tensors import (
     tensors_of_base,
 )
 from p2pfl_torrent.peer.export.model_record import NoRecordError, record_path, sealed_record
+from p2pfl_torrent.peer.export.pretrained_folder import check_folder, note_on_modules
 from p2pfl_torrent.store import check_format, load_genesis, replace_file
 from p2pfl_torrent.store.checkpoints import checkpoint_files, read_checkpoint
 from p2pfl_torrent.store.database import recorded_hash
@@ -36,7 +38,6 @@ from p2pfl_torrent.wording import NO_PRIVACY, some_of
 
 __all__ = ["ExportError", "ExportedModel", "export_model"]
 
-ADAPTER_FILE = "adapter_model.safetensors"  # the name under which PEFT looks for an adapter
 OTHER_FORMATS = (".pt", ".pth", ".bin", ".ckpt", ".pkl", ".npz", ".h5", ".onnx")
 ADD_BASE = "add --base with the model that the training began with"
 
@@ -98,6 +99,11 @@ def export_model(
     prefix = f"{prefix.removesuffix('.')}." if prefix else ""
     is_current = stored is not None and unshared is not None
     notes = [] if is_current else [_earlier_version(has_tied_names=stored is not None)]
+    if output.name == WHOLE_FILE and unshared is not None:
+        shapes = {tensor.name: tensor.shape for tensor in unshared.tensors}
+        shapes |= {name: tensor.shape for name, tensor in tensors.items()}
+        check_folder(output, unshared, shapes, prefix)
+        notes += note_on_modules(output, [name for name in tensors if not name.startswith(prefix)])
     lacking: list[str] = []
     if output.name == ADAPTER_FILE:
         if base is not None:

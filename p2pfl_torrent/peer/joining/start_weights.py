@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 
@@ -20,6 +21,7 @@ from p2pfl_torrent.peer.site_key import KEY_FILE, existing_key
 from p2pfl_torrent.store import StoreError, load_genesis
 from p2pfl_torrent.store.checkpoints import checkpoint_files
 from p2pfl_torrent.store.previous_run import doubtful_round, inherit_records, previous_models
+from p2pfl_torrent.store.unshared_tensors import Unshared, load_unshared
 from p2pfl_torrent.wording import some_of
 
 ACCOUNT_FILES = ("privacy.json", "account.pt")  # the second is that of the recipe for Opacus
@@ -64,6 +66,28 @@ def continue_previous_run(
             f"The previous run has not exchanged {some_of(new)}, so the program's values are used."
         )
     return {name: arrays.get(name, array) for name, array in weights.items()}
+
+
+def warn_of_other_base(config: PeerConfig, changes: Callable[[Unshared], Iterable[str]]) -> None:
+    """Warn if the previous run's weights will be loaded into another model than they belong to.
+
+    Args:
+        changes: describes what differs from that run, among what it has not exchanged.
+    """
+    storage = config.storage
+    if not storage.previous_dir or _has_start_weights(Path(storage.state_dir)):
+        return
+    try:
+        previous = load_unshared(Path(storage.previous_dir))
+    except StoreError:  # the run can begin without that file
+        return
+    if previous is not None and (found := list(changes(previous))):
+        warn_user(
+            f"The model differs from that of the previous run: {'; '.join(found)}. That run's "
+            "weights are loaded all the same, and may not fit: an adapter that was merged into the "
+            "base counts twice. If you do not want that, stop this run now. "
+            f"{_how_to_change_model(config)}"
+        )
 
 
 def _how_to_change_model(config: PeerConfig) -> str:

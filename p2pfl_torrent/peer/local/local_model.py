@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +22,7 @@ from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, model_has
 from p2pfl_torrent.core.round.round_runner import ExchangeResult
 from p2pfl_torrent.core.round_report import RoundReport, with_scores_after
 from p2pfl_torrent.core.user_events import WarningIssued
+from p2pfl_torrent.learning.adapter_settings import adapter_kinds
 from p2pfl_torrent.learning.architecture import architecture_of
 from p2pfl_torrent.learning.class_labels import class_labels
 from p2pfl_torrent.learning.corrections.corrected_steps import CorrectedSteps
@@ -47,7 +49,9 @@ from p2pfl_torrent.learning.state import (
 )
 from p2pfl_torrent.learning.wrappers import OPACUS_PREFIX, name_unwrapper, without_opacus
 from p2pfl_torrent.peer.inputs import check_evaluate, scores
+from p2pfl_torrent.peer.joining.start_weights import warn_of_other_base
 from p2pfl_torrent.peer.local.optimizer_checks import (
+    kept_weights_warnings,
     optimizer_warnings,
     outside_warnings,
     state_warnings,
@@ -82,6 +86,10 @@ NOT_AVERAGED = (
     "The last round has no average, so the model holds this site's own training, and differs from "
     "the other sites' models. Start all peers again. If no round is left, start them "
     f"{FOR_ROUNDS.add_round}."
+)
+PRUNED = (
+    "AdaLoRA prunes the ranks that matter least on this site's data, so each site prunes others, "
+    "and undoes a part of every average. The sites may save different models. Use LoRA instead."
 )
 
 
@@ -145,11 +153,16 @@ class LocalModel:
             earlier = describe_by_storage(self._exchanged, self.spec, _stored_ties(config))
         self.earlier_spec = None if earlier == self.spec else earlier
         self._check_left_out(config.chunk)
+        warn_of_other_base(config, partial(self._unshared.changes_since, spec=self.spec))
         if empty := unused_observers(self.spec):
             warn_user(f"Quantisation will resize {empty[0]} when the model runs. {FINAL_SHAPES}")
         if optimizer is not None:
             for warning in optimizer_warnings(config, optimizer, self._trained, self.spec):
                 warn_user(warning)
+        for warning in kept_weights_warnings(config, optimizer, self._trained):
+            warn_user(warning)
+        if config.bittorrent.enable and "ADALORA" in adapter_kinds(self._trained):
+            warn_user(PRUNED)
         self._config = config
         self._has_secure_sums = config.federate.secure_sums
         self._state_dir = config.storage.state_dir
@@ -245,6 +258,16 @@ class LocalModel:
             self._statistics.record_update(trained, self._loaded, self.steps.steps_taken)
             for warning in constant_warnings(replaced, self._loaded, trained):
                 self._emit(warning)
+
+    def check_optimizer(self, optimizer: object) -> None:
+        """Warn of a trainer's optimizer that keeps weights, unless the peer was created with it."""
+        if optimizer is not None and self._optimizer is None:
+            for message in kept_weights_warnings(self._config, optimizer, self._trained):
+                self._emit(WarningIssued("kept weights", message))
+
+    def has_adapters(self) -> bool:
+        """Whether the model has adapters of PEFT."""
+        return bool(adapter_kinds(self._trained))
 
     def check_moving_average(self) -> None:
         """Warn if the program keeps a moving average of the model that is not exchanged."""

@@ -13,7 +13,9 @@ from p2pfl_torrent.learning.optimizers import all_optimizers, has_state
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.learning.weight_copies import (
     copy_in_state,
+    find_keeping_optimizers,
     has_foreign_tensors,
+    keeps_weights,
     not_optimized,
     trains_foreign_tensors,
 )
@@ -53,6 +55,24 @@ def optimizer_warnings(
             f"The optimizer does not train {some_of(names)}, but {federate.aggregator} takes its "
             "steps there. If that is a moving average, set requires_grad=False and chunk.frozen: "
             "send. If the model has several optimizers, pass all of them as a list."
+        )
+
+
+def kept_weights_warnings(config: PeerConfig, given: object, model: Module) -> Iterator[str]:
+    """Yield a warning if an optimizer's own weights would outlast the averages.
+
+    Args:
+        given: the optimizers; with None, the program's are searched for.
+    """
+    if not config.bittorrent.enable or config.federate.on_merge == "reset":
+        return
+    optimizers = find_keeping_optimizers(model) if given is None else all_optimizers(given)
+    if (keeping := next(filter(keeps_weights, optimizers), None)) is not None:
+        passing = "" if given is not None else ", and pass the optimizer as optimizer="
+        yield (
+            f"{type(keeping).__name__} keeps weights of its own, which no average reaches. It "
+            "moves the model back towards them, so the sites may save different and poor models. "
+            f"Set federate.on_merge: reset{passing}."
         )
 
 

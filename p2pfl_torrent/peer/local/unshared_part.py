@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
 
 from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.core.meanings import settings_of_other_adapters
 from p2pfl_torrent.core.model.tensors import FROZEN_HASH, Array, ModelSpec
 from p2pfl_torrent.core.user_events import WarningIssued
+from p2pfl_torrent.learning.adapter_settings import adapter_settings, inactive_names
 from p2pfl_torrent.learning.export.peft_adapters import AdapterFile, adapter_files
-from p2pfl_torrent.learning.frozen_parameters import adapter_settings, frozen_names
+from p2pfl_torrent.learning.export.transformers_models import inner_models
+from p2pfl_torrent.learning.frozen_parameters import frozen_names
 from p2pfl_torrent.learning.state import (
     DTYPES,
     Module,
@@ -20,12 +23,15 @@ from p2pfl_torrent.learning.state import (
     tensor_to_array,
     trainable_names,
 )
-from p2pfl_torrent.learning.tensor_bytes import has_values
+from p2pfl_torrent.learning.tensor_bytes import checksum, has_values
+from p2pfl_torrent.peer.local.frozen_hints import frozen_hints
 from p2pfl_torrent.store import StoreError
 from p2pfl_torrent.store.checkpoints import checkpoint_files
 from p2pfl_torrent.store.stored_model import load_spec
 from p2pfl_torrent.store.unshared_tensors import (
+    VERSION,
     StoredAdapter,
+    TransformersModel,
     Unshared,
     UnsharedTensor,
     load_unshared,
@@ -58,7 +64,9 @@ class UnsharedPart:
         if config.chunk.frozen in ("compare", "local"):
             self.frozen = frozen_names(model, is_earlier_run=self.earlier_names is not None)
         self._watched = [name for name in self.frozen if not self._is_excluded(name)]
+        self._effective: list[str] = []  # those of the watched tensors that the outputs depend on
         self._checksums: dict[str, str] = {}
+        self._settings = adapter_settings(model, self._is_excluded)
         self._trained = trainable_names(model)
         self._known = set(self._trained)
 
@@ -67,13 +75,44 @@ class UnsharedPart:
 
     def watch(self) -> tuple[tuple[str, str], ...]:
         """Note the values of the frozen tensors, and return ``ModelSpec.compared``."""
-        compared = adapter_settings(self._model) if self.frozen else {}
+        compared = dict(self._settings) if self.frozen else {}
         if self._watched and self._chunk.frozen == "compare":
             task = "hash" if self.earlier_names is None else "earlier hash"
             compared[FROZEN_HASH] = self._run(task, self._watched)
         if self._watched:
             self._checksums = self._run("watch", self._watched)
+            self._effective = self._run("effective", self._watched)
+        if FROZEN_HASH in compared:
+            compared |= frozen_hints(self._effective_checksums())
         return tuple(compared.items())
+
+    def _effective_checksums(self) -> dict[str, str]:
+        return {name: self._checksums[name] for name in self._effective if name in self._checksums}
+
+    def _sent_checksums(self, names: Iterable[str]) -> dict[str, str]:
+        state = named_tensors(self._whole)
+        return {name: checksum(state[name]) for name in sorted(names)}
+
+    def changes_since(self, previous: Unshared, spec: ModelSpec) -> Iterator[str]:
+        """Yield how the model differs from an earlier run's in what that run does not hand on."""
+        before = {tensor.name: tensor.checksum for tensor in previous.tensors}
+        sent = [name for name in spec.frozen if before.get(name)]
+        before |= previous.sent_frozen
+        now = self._effective_checksums() | self._sent_checksums(self._run("effective", sent))
+        changed = {name for name, value in now.items() if (before.get(name) or value) != value}
+        if names := sorted(changed - inactive_names(self._model)):
+            yield f"the frozen tensors {some_of(names)} have other values"
+        ours = self._settings
+        theirs = previous.adapter_settings
+        subjects = ours.keys() | theirs.keys()
+        subjects -= {*settings_of_other_adapters(ours, theirs)}
+        subjects -= {*settings_of_other_adapters(theirs, ours)}
+        for subject in sorted(subjects):
+            if ours.get(subject) != theirs.get(subject):
+                yield (
+                    f"{subject} is {ours.get(subject, 'unset')}, and was "
+                    f"{theirs.get(subject, 'unset')}"
+                )
 
     def check(self, spec: ModelSpec) -> Iterator[WarningIssued]:
         """Yield warnings of tensors that change, though they were left out as constant."""
@@ -105,7 +144,7 @@ class UnsharedPart:
             self.record(spec)
 
     def record(self, spec: ModelSpec) -> None:
-        """Save what ``export`` needs in the state directory, which this peer must have locked."""
+        """Save what ``export`` and the next run need. This peer must have locked the directory."""
         if self._state_dir is None:
             return
         shared = _names_in(spec)
@@ -123,8 +162,16 @@ class UnsharedPart:
         adapters = tuple(
             self._store_adapter(file, shared, constants) for file in adapter_files(self._whole)
         )
-        is_earlier = self.earlier_names is not None
-        save_unshared(self._state_dir, Unshared(1, tensors, adapters, is_earlier), constants)
+        unshared = Unshared(
+            VERSION,
+            tensors,
+            adapters,
+            is_earlier_run=self.earlier_names is not None,
+            transformers=tuple(TransformersModel(**each) for each in inner_models(self._whole)),
+            adapter_settings=self._settings,
+            sent_frozen=self._sent_checksums(spec.frozen),
+        )
+        save_unshared(self._state_dir, unshared, constants)
 
     def _store_adapter(
         self, file: AdapterFile, shared: set[str], constants: dict[str, Array]

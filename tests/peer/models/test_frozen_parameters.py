@@ -7,7 +7,9 @@ import torch
 from torch import nn
 
 from p2pfl_torrent import GenesisMismatchError, P2PFLWarning, Peer, PeerConfig
-from tests.peer.sites import Sites, are_equal, mean, nudge
+from p2pfl_torrent.learning.adapter_settings import adapter_settings
+from p2pfl_torrent.peer.local import unshared_part
+from tests.peer.sites import Sites, are_equal, mean, nudge, stopping_in
 
 COMPARE = {"chunk": {"frozen": "compare"}}
 
@@ -39,7 +41,11 @@ async def test_frozen_parameters_are_neither_sent_nor_stored(tmp_path):
 @pytest.mark.parametrize(
     ("make", "frozen", "reason"),
     [
-        (lambda k: model(k, base_seed=k), ("compare", "compare"), "the frozen weights differ"),
+        (
+            lambda k: model(k, base_seed=k),
+            ("compare", "compare"),
+            "the frozen weights differ in 'base.bias'",
+        ),
         (lambda k: model(k, alpha=8 + k), ("local", "local"), "lora_alpha .* is 9 here and 8"),
         (model, ("compare", "auto"), r"compared only there \(chunk.frozen\)"),
     ],
@@ -48,6 +54,49 @@ async def test_another_base_or_adapter_is_named(make, frozen, reason, tmp_path):
     with pytest.raises(BaseException) as raised:  # noqa: PT011 - a group of the sites' errors
         await Sites(tmp_path, 2).run(make, changes=lambda k: {"chunk": {"frozen": frozen[k]}})
     assert raised.group_contains(GenesisMismatchError, match=reason)
+
+
+@pytest.mark.parametrize(
+    ("layer", "named"), [(0, r"'00\.weight' \("), (50, r"'46\.weight' or the next 4 by name")]
+)
+async def test_the_refusal_names_a_tensor_of_a_large_base(layer, named, tmp_path):
+    def make(number):
+        torch.manual_seed(0)
+        base = nn.ModuleDict({f"{n:02}": nn.Linear(2, 2, bias=False) for n in range(100)})
+        base.requires_grad_(False)[f"{layer:02}"].weight.add_(number)
+        base["head"] = nn.Linear(2, 2)
+        return base
+
+    with pytest.raises(BaseException) as raised:  # noqa: PT011 - a group of the sites' errors
+        await Sites(tmp_path, 2, COMPARE).run(make)
+    assert raised.group_contains(GenesisMismatchError, match=f"frozen weights differ in {named}")
+
+
+def with_private_adapter(alpha):
+    whole = model(0)
+    whole["lora"] = nn.ModuleDict({"default": nn.Linear(2, 2), "own": nn.Linear(2, 2)})
+    whole.peft_config["own"] = SimpleNamespace(lora_alpha=alpha)
+    return whole
+
+
+@pytest.mark.parametrize("is_earlier_run", [False, True])
+async def test_a_private_adapter_has_its_own_settings(is_earlier_run, tmp_path, monkeypatch):
+    keys = {"chunk": {"exclude": ["*.own.*"]}, "federate": {"client_num": 2, "total_round_num": 3}}
+    run = Sites(tmp_path, 3, COMPARE, keys)
+    with monkeypatch.context() as patch:
+        if is_earlier_run:  # its genesis has that adapter's setting, and no checksums of tensors
+            patch.setattr(unshared_part, "frozen_hints", lambda _: {})
+            patch.setattr(
+                unshared_part, "adapter_settings", lambda m, _: adapter_settings(m, lambda _: False)
+            )
+        alphas = [4, 4] if is_earlier_run else [4, 5]
+        await run.run(lambda k: with_private_adapter(alphas[k]), stopping_in(2), only=[0, 1])
+
+    sites = await run.run(lambda number: with_private_adapter(4 + number))
+
+    assert min(sites[0].reports) == 2
+    heads = [site.model.head.trained.state_dict() for site in sites]
+    assert all(are_equal(head, heads[0]) for head in heads)
 
 
 async def test_local_allows_other_bases_and_unfreezing_warns(tmp_path):

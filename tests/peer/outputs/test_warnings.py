@@ -2,6 +2,7 @@
 
 import warnings
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -87,6 +88,31 @@ async def test_copies_of_the_weights_in_an_optimizers_state_are_named(tmp_path, 
     await sites.run(nn.Linear(4, 2), train, options=options)
 
     assert len(sites.warned("has a copy of the weights, 'master'")) == 2 * has_copies
+
+
+NETWORKED = PeerConfig().with_values(federate__client_num=2)
+
+
+@pytest.mark.parametrize("is_passed", [True, False])
+def test_an_optimizer_that_keeps_weights_is_named_before_the_first_round(is_passed):
+    class SGDScheduleFree(torch.optim.SGD):
+        """Known by its name. While such a class exists, each peer searches the heap."""
+
+    model = nn.Linear(4, 2)
+    optimizer = SGDScheduleFree(model.parameters())
+
+    with pytest.warns(P2PFLWarning, match="SGDScheduleFree keeps .* federate.on_merge: reset"):
+        Peer(NETWORKED, model, optimizer=optimizer if is_passed else None)
+
+    Peer(NETWORKED.with_values(federate__on_merge="reset"), model, optimizer=optimizer)
+    Peer(NETWORKED, nn.Linear(4, 2))  # that optimizer is another model's
+
+
+def test_adalora_is_named():
+    model = nn.Linear(4, 2)
+    model.peft_config = {"default": SimpleNamespace(peft_type="ADALORA")}
+    with pytest.warns(P2PFLWarning, match="AdaLoRA prunes"):
+        Peer(NETWORKED, model)
 
 
 def test_a_warning_from_another_thread_names_the_line_of_the_users_last_call():

@@ -1,0 +1,140 @@
+"""Refuses a ``model.safetensors`` that transformers would load as another model than the site's."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from p2pfl_torrent.learning.export.transformers_models import EmptyModel, Shapes, build_empty
+from p2pfl_torrent.peer.export.exported_tensors import ADAPTER_FILE, SAVE_IT_YOURSELF, ExportError
+from p2pfl_torrent.store.unshared_tensors import TransformersModel, Unshared
+from p2pfl_torrent.wording import some_of
+
+OWN_CONFIG = "write the trained model's own there, with model.config.save_pretrained"
+OTHER_NAME = "give the file another name, and load it with load_state_dict"
+
+
+def check_folder(output: Path, unshared: Unshared, shapes: Shapes, prefix: str) -> None:
+    """Raise ExportError unless ``from_pretrained`` would load the output with the site's outputs.
+
+    Args:
+        shapes: of all tensors of the site's model, also of those that are not exchanged.
+    """
+    config = _read_config(output.parent)
+    models = unshared.transformers
+    if config is None or models is None or not _below(prefix, shapes):
+        return
+    fitting = [model for model in models if model.model_type == config["model_type"]]
+    chosen = _outermost([model for model in fitting if model.path.startswith(prefix)])
+    if not chosen:
+        _check_without_model(output, config, models, _below(prefix, shapes))
+        return
+    exchanged = shapes.keys() - {tensor.name for tensor in unshared.tensors}
+    trained = [model for model in chosen if any(name.startswith(model.path) for name in exchanged)]
+    plain = [model for model in trained or chosen if not model.has_adapter]
+    if not plain:
+        raise ExportError(f"{output} cannot hold a model with an adapter. {_merging(unshared)}")
+    problems = [_find_problem(output.parent, config, model, shapes, prefix) for model in plain]
+    if all(problems):
+        raise ExportError(f"{output} was not written, because {problems[0]}.")
+
+
+def note_on_modules(output: Path, left_out: Sequence[str]) -> list[str]:
+    """Return a note if a folder of sentence-transformers has further modules that were trained."""
+    if not left_out or not output.with_name("modules.json").exists():
+        return []
+    module = left_out[0].partition(".")[0]
+    return [
+        f"The folder's other modules keep their old values of {some_of(left_out)}. Export each "
+        f"into its own subfolder, as with {module}_Dense/{output.name} --prefix {module}."
+    ]
+
+
+def _read_config(folder: Path) -> dict[str, Any] | None:
+    """Return the folder's ``config.json`` if it is one of transformers."""
+    try:
+        config = json.loads((folder / "config.json").read_bytes())
+    except (OSError, ValueError, RecursionError):
+        return None
+    return config if isinstance(config, dict) and "model_type" in config else None
+
+
+def _below(prefix: str, shapes: Shapes) -> Shapes:
+    return {name.removeprefix(prefix): s for name, s in shapes.items() if name.startswith(prefix)}
+
+
+def _outermost(models: Sequence[TransformersModel]) -> list[TransformersModel]:
+    paths = {model.path for model in models}
+    return [model for model in models if not any(map(model.path.startswith, paths - {model.path}))]
+
+
+def _merging(unshared: Unshared) -> str:
+    if not unshared.adapters or any(adapter.problem for adapter in unshared.adapters):
+        return f"Merge the adapter with merge_and_unload, and {SAVE_IT_YOURSELF}."
+    return (
+        f"Export ADAPTER/{ADAPTER_FILE} instead, beside the adapter_config.json that "
+        "config.save_pretrained(ADAPTER) writes of the adapter's configuration. To get one folder, "
+        "then run "
+        "PeftModel.from_pretrained(base, ADAPTER).merge_and_unload().save_pretrained(FOLDER)."
+    )
+
+
+def _find_problem(
+    folder: Path, config: dict[str, Any], model: TransformersModel, shapes: Shapes, prefix: str
+) -> str:
+    """Return why a model would not be loaded from the tensors below a prefix; "" if it would."""
+    is_quantised = "quantization_config" in config  # the loader then replaces layers
+    empty = build_empty(folder, model.class_name) if model.class_name and not is_quantised else None
+    if empty is None or empty.version != model.version:  # versions name some tensors differently
+        is_found = model.path in (prefix, f"{prefix}{model.base_prefix}.")
+    else:
+        if problem := _compare(empty, model, _below(model.path, shapes)):
+            return problem
+        own = {name: shape for name, shape in shapes.items() if name.startswith(model.path)}
+        is_found = not empty.lacking(_below(prefix, own))
+    if is_found:
+        return ""
+    return (
+        "from_pretrained would not find its tensors under their names, and would make up their "
+        f"values: use --prefix {model.path.removesuffix('.')}"
+    )
+
+
+def _compare(empty: EmptyModel, model: TransformersModel, given: Shapes) -> str:
+    """Return how the site's model differs from the one that the folder describes, or ""."""
+    if names := empty.resized(given):
+        return f"the config.json beside it gives {some_of(names)} another shape: {OWN_CONFIG}"
+    for key, value in model.settings.items():
+        if (there := empty.settings.get(key, value)) != value:
+            return f"{key} is {there} in the config.json beside it, and not {value}: {OWN_CONFIG}"
+    if names := empty.lacking(given):
+        return (
+            f"the trained model has no {some_of(names)}, and from_pretrained would make up their "
+            f"values: {OWN_CONFIG}. If the program has replaced layers, {OTHER_NAME}"
+        )
+    return ""
+
+
+def _check_without_model(
+    output: Path, config: dict[str, Any], models: Sequence[TransformersModel], given: Shapes
+) -> None:
+    """Check tensors that belong to no model of the folder's type. They may fit all the same."""
+    listed = config.get("architectures")
+    names = [*(listed if isinstance(listed, list) else ()), "AutoModel"]
+    built = [empty for name in names if (empty := build_empty(output.parent, name)) is not None]
+    if any(not (empty.lacking(given) or empty.resized(given)) for empty in built):
+        return
+    if any(model.model_type == config["model_type"] for model in models):
+        advice = "let --prefix name the whole model of transformers"
+    elif models:
+        advice = OWN_CONFIG
+    elif built:
+        advice = OTHER_NAME
+    else:
+        return  # nothing is known of either model
+    raise ExportError(
+        f"{output} was not written, because these tensors are not those of the "
+        f"{config['model_type']} model that the config.json beside it describes: {advice}."
+    )
