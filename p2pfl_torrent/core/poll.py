@@ -28,7 +28,3 @@ class Poll(Generic[_Voter, _Value]):
     def winner(self) -> _Value:
         """The lowest leader, so that all peers break a tie alike. There must be a vote."""
         return min(self.leaders)
-
-    def has_majority(self, value: _Value) -> bool:
-        """Whether more than half of the votes are for a value."""
-        return 2 * len(self.voters.get(value, ())) > sum(map(len, self.voters.values()))

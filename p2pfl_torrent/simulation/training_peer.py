@@ -13,13 +13,14 @@ from random import Random
 from msgspec.structs import replace
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
-from p2pfl_torrent.core.exchange.state_votes import FINAL_PATIENCE, MAX_ASKED, Claim, Derivation
+from p2pfl_torrent.core.exchange.state_votes import FINAL_PATIENCE, Derivation
 from p2pfl_torrent.core.exchange.waiting import Patience, transfer_seconds
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.lifecycle.runtime import OwnState, TakenState
 from p2pfl_torrent.core.membership.activity import Activity
 from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.model.tensors import Array, Arrays
+from p2pfl_torrent.core.model_votes import MAX_ASKED, Claim
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.context import FETCH_SHARE, Context, LastDelivered
 from p2pfl_torrent.core.round.overlapped_rounds import choose_rounds

@@ -15,7 +15,7 @@ import numpy as np
 
 from p2pfl_torrent.core.errors import JoinError
 from p2pfl_torrent.core.exchange import exchange_events as ev
-from p2pfl_torrent.core.exchange.state_votes import MAX_EXTENSIONS, Claim
+from p2pfl_torrent.core.exchange.state_votes import MAX_EXTENSIONS
 from p2pfl_torrent.core.exchange.waiting import Patience
 from p2pfl_torrent.core.lifecycle.final_handover import FinalHandover
 from p2pfl_torrent.core.lifecycle.join_procedure import JoinProcedure
@@ -27,6 +27,7 @@ from p2pfl_torrent.core.membership.activity import Activity, Task
 from p2pfl_torrent.core.membership.statements import Farewell
 from p2pfl_torrent.core.model.drift_correction import next_controls
 from p2pfl_torrent.core.model.tensors import Array, Arrays
+from p2pfl_torrent.core.model_votes import Claim
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.context import Context, LastDelivered
 from p2pfl_torrent.core.round.round_merger import MergedRound

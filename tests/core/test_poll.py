@@ -19,9 +19,3 @@ def test_a_tie_has_the_same_winner_in_any_order():
 
 def test_leaders_keep_the_order_of_their_first_votes():
     assert Poll(enumerate("acbbc")).leaders == ["c", "b"]
-
-
-def test_a_majority_is_more_than_half():
-    assert Poll(enumerate("aab")).has_majority("a")
-    assert not Poll(enumerate("aabc")).has_majority("a")
-    assert not Poll([]).has_majority("a")

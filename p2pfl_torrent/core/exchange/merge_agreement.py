@@ -19,11 +19,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Mapping, Set
-from typing import NamedTuple
 
 from p2pfl_torrent.core.exchange.delivery_times import DeliveryTimes
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
 from p2pfl_torrent.core.exchange.overtime import MOST_ROUNDS
+from p2pfl_torrent.core.model_votes import CutMerge, Verdict, vote_on_merge
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.manifest import UpdateId
 from p2pfl_torrent.core.transfer.messages import SLOW_LINK_REVISION
@@ -33,32 +33,6 @@ FAR_FASTER = 2.0  # times another downlink; the estimates of equal links differ 
 LEAST_MERGED = 2  # updates; of two sites, neither has a better model than the other
 WAIT_SECONDS = 2.0  # after the deadline, for the announcement of the first peer to pass some hops
 FIRST_SHARE = 0.5  # of that time, in which the first peer gets what has reached others in time
-
-
-class Evidence(NamedTuple):
-    """What a peer knows of a neighbour's merge that lacks a part of the round.
-
-    Attributes:
-        arrived: the number of chunks that are here, of updates of neither of the two.
-        merged: the number of those chunks that the merge has.
-        is_over: whether the deadline has ended the round here, too.
-        is_confirmed: whether another member has closed the round, and may have cut it.
-        has_choice: whether this peer has another neighbour. If not, all updates come through the
-            only one, which could withhold them in any case.
-    """
-
-    arrived: int
-    merged: int
-    is_over: bool
-    is_confirmed: bool
-    has_choice: bool
-
-
-def is_credible(evidence: Evidence) -> bool:
-    """Whether a peer may follow such a merge. One member must not choose what others merge."""
-    if 2 * evidence.merged < evidence.arrived:
-        return False
-    return evidence.is_over or evidence.is_confirmed or not evidence.has_choice
 
 
 class NeighbourMerge:
@@ -290,14 +264,12 @@ class MergeAgreement:
         closed.update(exchange.registry.publishers(exchange.round + 1))
         if alone == "complete":
             closed -= {each.neighbour for each in others if self._has_everything(each)}
-        evidence = Evidence(
+        cut = CutMerge(
             arrived=sum(each.held.count for each in updates),
             merged=sum(map(merge.count_merged, updates)),
             is_over=alone == "deadline" or exchange.clock.is_over(now),
-            is_confirmed=bool(closed - pair),
-            has_choice=bool(others),
         )
-        return is_credible(evidence)
+        return vote_on_merge(cut, len(others), dict.fromkeys(closed - pair, True)) is Verdict.WON
 
     def _has_what_is_here(self, merge: NeighbourMerge) -> bool:
         return all(merge.count_merged(each) == each.held.count for each in self._mergeable())

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Set
 from dataclasses import dataclass
 from typing import Protocol
@@ -14,7 +13,7 @@ from p2pfl_torrent.core.genesis import RoundTerms
 from p2pfl_torrent.core.model.aggregation import staleness_factor
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.poll import Poll
-from p2pfl_torrent.core.transfer.manifest import Manifest, ManifestHeader, UpdateId
+from p2pfl_torrent.core.transfer.manifest import ManifestHeader, UpdateId
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate, UpdateRegistry
 
 OLDER_CHUNK_FILLS = ("last", "recycle")  # values of ``RoundTerms.fill`` that use an older chunk
@@ -265,18 +264,6 @@ def common_start(headers: Iterable[ManifestHeader]) -> bytes | None:
     """
     poll = Poll((header.owner, header.base_hash) for header in headers)
     return poll.winner if poll.voters else None
-
-
-def credible_votes(averages: list[Manifest], updates: list[Manifest]) -> list[Manifest]:
-    """Return the manifests that vote on a round's start weights, in the mode ``reduce``.
-
-    Usually each chunk's average votes. But one member may lead most chunks, and its checkers do not
-    sign its vote. So the updates overrule weights from which no two members have trained.
-    """
-    owners = Counter(update.header.base_hash for update in updates)
-    named = common_start(average.header for average in averages)
-    is_overruled = named is not None and owners[named] < 2 <= max(owners.values(), default=0)
-    return updates if is_overruled else averages
 
 
 def _is_merged_now(known: KnownUpdate, staleness: int, max_staleness: int) -> bool:

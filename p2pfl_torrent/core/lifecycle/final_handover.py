@@ -5,14 +5,14 @@ from __future__ import annotations
 import math
 from collections.abc import Collection
 
-from p2pfl_torrent.core.exchange.state_votes import ASK_PATIENCE, FINAL_PATIENCE, MAX_ASKED
+from p2pfl_torrent.core.exchange.state_votes import ASK_PATIENCE, FINAL_PATIENCE
 from p2pfl_torrent.core.exchange.waiting import Goal, Reason
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.lifecycle.runtime import TakenState
 from p2pfl_torrent.core.membership.activity import read_activity
 from p2pfl_torrent.core.membership.statements import result_entry
+from p2pfl_torrent.core.model_votes import MAX_ASKED, Verdict, leading_model, vote_on_majority
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.poll import Poll
 from p2pfl_torrent.core.transfer.messages import FINAL_TIE_REVISION
 from p2pfl_torrent.core.user_events import WaitingToLeave, WarningIssued
 
@@ -198,14 +198,15 @@ class FinalHandover:
         results = {} if self._not_asked() else self._result_entries()
         voters = results.keys() & life.membership.former()
         absent = {peer: models[results[peer]] for peer in voters if results[peer] in models}
-        poll = Poll((absent | claims).items())
+        votes = absent | claims
         if self._needs_majority:
-            has_majority = 2 * len(poll.voters[poll.winner]) > len(voters | claims.keys())
-            return poll.winner if has_majority else None
+            model = leading_model(votes)
+            verdict = vote_on_majority(model, len(voters | claims.keys()), votes)
+            return model if verdict is Verdict.WON else None
         revisions = map(life.machine.downloader.revision_of, self._runtime.neighbours())
         if any(0 < revision < FINAL_TIE_REVISION for revision in revisions):
-            return poll.winner  # all members must break a tie alike
-        return min(poll.leaders, key=lambda model: (-self._num_updates(poll.voters[model]), model))
+            return leading_model(votes)  # all members must break a tie alike
+        return leading_model(votes, self._num_updates)
 
     def _num_updates(self, holders: Collection[PeerId]) -> int:
         """Return how many recent updates a model contains, according to its running holders.

@@ -12,16 +12,7 @@ from dataclasses import replace
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
-from p2pfl_torrent.core.exchange.state_votes import (
-    ASK_PATIENCE,
-    MAX_ASKED,
-    Claim,
-    Derivation,
-    confirmed_round,
-    quorum_round,
-    rank_neighbours_states,
-    rank_states,
-)
+from p2pfl_torrent.core.exchange.state_votes import ASK_PATIENCE, Derivation
 from p2pfl_torrent.core.exchange.waiting import (
     ABSENT,
     Goal,
@@ -37,6 +28,14 @@ from p2pfl_torrent.core.lifecycle.runtime import Runtime, TakenState
 from p2pfl_torrent.core.lifecycle.wait_reports import ModelWaitNotice, Pending, WaitReports
 from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.membership.statements import Farewell
+from p2pfl_torrent.core.model_votes import (
+    MAX_ASKED,
+    Claim,
+    confirmed_round,
+    quorum_round,
+    rank_neighbours_states,
+    rank_states,
+)
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.secure_sums.secure_rounds import SecureRounds
 from p2pfl_torrent.core.transfer.manifest import Manifest

@@ -13,8 +13,15 @@ from functools import partial
 from typing import NamedTuple
 
 from p2pfl_torrent.core.errors import ModelMismatchError
-from p2pfl_torrent.core.exchange.state_votes import ASK_PATIENCE, MAX_ASKED, Derivation
+from p2pfl_torrent.core.exchange.state_votes import ASK_PATIENCE, Derivation
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
+from p2pfl_torrent.core.model_votes import (
+    MAX_ASKED,
+    Models,
+    Verdict,
+    vote_on_majority,
+    vote_on_repair,
+)
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.poll import Poll
 from p2pfl_torrent.core.user_events import WarningIssued
@@ -27,9 +34,6 @@ REMEDY = (
     "Install the same versions of p2pfl-torrent and NumPy at all sites, use the same aggregator, "
     "and check memory and disk."
 )
-
-Votes = Mapping[PeerId, bytes]
-"""For each member, the hash of the weights with which it began the round."""
 
 
 class CommonStart(NamedTuple):
@@ -95,11 +99,10 @@ class ModelCheck:
         asked = self._members_to_ask(votes)
         answers = await self._ask(asked, last)
         votes |= {peer: answer.model_hash for peer, answer in answers.items()}
-        poll = Poll(votes.items())
-        if poll.has_majority(own):
+        if _has_majority(own, votes):
             return None
         theirs = Poll((peer, base) for peer, base in votes.items() if base != own).winner
-        holders = poll.voters[theirs]
+        holders = [peer for peer, base in votes.items() if base == theirs]
         ours, share = life.derivations.get(last), f"{len(holders)} of {len(votes)} members"
         alike = [
             answer
@@ -118,11 +121,10 @@ class ModelCheck:
             )
             return None
         if witnesses := _count_witnesses(ours, alike):
-            is_outvoted = poll.has_majority(theirs) and 2 * witnesses > len(asked) + 1
+            is_outvoted = _has_majority(theirs, votes) and 2 * witnesses > len(asked) + 1
             self._report_fault(share, is_outvoted=is_outvoted)
-        is_half = 2 * len(holders) >= max(len(votes), len(asked) + 1)
-        is_chosen = is_half and poll.winner == theirs
-        return CommonStart(theirs, holders) if is_chosen else None
+        verdict = vote_on_repair(theirs, max(len(votes), len(asked) + 1), votes)
+        return CommonStart(theirs, holders) if verdict is Verdict.WON else None
 
     def _disputed_votes(self) -> dict[PeerId, bytes]:
         """Return the members' votes; none if this peer's start weights have a majority."""
@@ -130,11 +132,11 @@ class ModelCheck:
         if life.round == 1 or not life.machine.route.has_common_model:
             return {}
         owners, signers = self._votes()
-        if all(Poll(votes.items()).has_majority(life.base_hash) for votes in (owners, signers)):
+        if all(_has_majority(life.base_hash, votes) for votes in (owners, signers)):
             return {}
         return {**signers, **owners}
 
-    def _members_to_ask(self, votes: Votes) -> list[PeerId]:
+    def _members_to_ask(self, votes: Models) -> list[PeerId]:
         own = self._life.base_hash
         return sorted(self._runtime.others(), key=lambda peer: votes.get(peer) == own)[:MAX_ASKED]
 
@@ -172,7 +174,7 @@ class ModelCheck:
         # moment more. It counts from the deadline, so a peer that is already late loses no more.
         return clock.deadline if self._early else clock.deadline + PATIENCE
 
-    def _votes(self) -> tuple[Votes, Votes]:
+    def _votes(self) -> tuple[Models, Models]:
         """Return the votes of the owners of updates, and of members that only sign averages.
 
         The latter stand for the other groups. Both include this peer's vote.
@@ -212,6 +214,11 @@ class ModelCheck:
 
     def _warn(self, topic: str, problem: str) -> None:
         self._runtime.emit(WarningIssued(topic, f"In round {self._life.round - 1}, {problem}"))
+
+
+def _has_majority(model: bytes, votes: Models) -> bool:
+    """Whether a model has a majority among the members that have voted."""
+    return vote_on_majority(model, len(votes), votes) is Verdict.WON
 
 
 def _count_witnesses(ours: Derivation, alike: Collection[Derivation]) -> int:

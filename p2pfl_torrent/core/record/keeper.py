@@ -10,10 +10,10 @@ import msgspec
 
 from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.core.exchange.exchange_events import CloseRound
-from p2pfl_torrent.core.exchange.state_votes import MAX_ASKED
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.membership.member_table import MAX_MEMBERS
 from p2pfl_torrent.core.model.tensors import model_hash
+from p2pfl_torrent.core.model_votes import MAX_ASKED
 from p2pfl_torrent.core.peers import PeerId, Verify
 from p2pfl_torrent.core.record.entries import (
     Entry,

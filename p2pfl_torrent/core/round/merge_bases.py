@@ -19,6 +19,7 @@ from p2pfl_torrent.core.lifecycle.model_check import CommonStart
 from p2pfl_torrent.core.model.aggregation import AggregationPlan
 from p2pfl_torrent.core.model.chunk_files import files_of
 from p2pfl_torrent.core.model.tensors import Arrays
+from p2pfl_torrent.core.model_votes import SECONDED, Verdict, vote_on_majority
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.context import Context
 from p2pfl_torrent.core.round.model_downloads import ModelDownloads
@@ -125,7 +126,9 @@ class BaseChooser:
         if not self._plan.needs_majority:
             return True
         voters = {*(manifest.owner for manifest in _current_updates(close)), *close.missing}
-        return 2 * len(start.holders) > max(2, len(voters))
+        members = max(SECONDED, len(voters))  # one member alone is no majority
+        claims = dict.fromkeys(start.holders, start.base_hash)
+        return vote_on_majority(start.base_hash, members, claims) is Verdict.WON
 
     async def _find_start(
         self, close: ev.CloseRound, wanted: CommonStart, downloads: ModelDownloads

@@ -13,7 +13,7 @@ from blake3 import blake3
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.chunk_sources import plan_merge
-from p2pfl_torrent.core.exchange.round_closing import common_start, credible_votes
+from p2pfl_torrent.core.exchange.round_closing import common_start
 from p2pfl_torrent.core.lifecycle.model_check import CommonStart
 from p2pfl_torrent.core.model.aggregation import AggregateResult, AggregationPlan
 from p2pfl_torrent.core.model.chunk_files import files_of
@@ -21,6 +21,7 @@ from p2pfl_torrent.core.model.chunk_values import ChunkSource, RefusedChunk
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.model.tensors import Arrays
+from p2pfl_torrent.core.model_votes import Verdict, vote_on_start
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.context import Context, File, hold_chunks
 from p2pfl_torrent.core.round.merge_bases import BaseChooser, MergeBases
@@ -187,7 +188,12 @@ class RoundMerger:
             votes = self._manifests(update for _, update, _ in averages.values())
             # With groups, a peer knows the updates of only its own group.
             has_groups = any(each.level is Level.TOTAL for each in votes)
-            return votes if has_groups else credible_votes(votes, self._updates_of(close.round))
+            named = common_start(each.header for each in votes)
+            updates = self._updates_of(close.round)
+            claims = {each.owner: each.header.base_hash for each in updates}
+            if has_groups or named is None:
+                return votes
+            return updates if vote_on_start(named, len(claims), claims) is Verdict.LOST else votes
         if self._layout.is_masked and len(averages) < len(self._layout.chunks):
             # Only updates of equal weights can be summed. If members kept their different weights,
             # too few might ever agree again.

@@ -19,7 +19,6 @@ from p2pfl_torrent.core.errors import (
     RemoteProtocolError,
     quoted,
 )
-from p2pfl_torrent.core.exchange.state_votes import MAX_ASKED
 from p2pfl_torrent.core.genesis import (
     Genesis,
     Terms,
@@ -42,6 +41,7 @@ from p2pfl_torrent.core.membership.member_messages import (
 )
 from p2pfl_torrent.core.membership.member_table import MemberTable
 from p2pfl_torrent.core.membership.statements import LEFT
+from p2pfl_torrent.core.model_votes import MAX_ASKED
 from p2pfl_torrent.core.peers import CIRCUIT, PeerId
 from p2pfl_torrent.drivers.interfaces import EdgeClosedError, NotAdmittedError
 from p2pfl_torrent.overlay.addresses import group_by_peer

@@ -1,8 +1,7 @@
-"""How long a round stays open for the others' result, and which merges a peer may follow."""
+"""How long a round stays open for the others' result."""
 
 import pytest
 
-from p2pfl_torrent.core.exchange.merge_agreement import Evidence, is_credible
 from p2pfl_torrent.core.exchange.overtime import Overtime, closes_at
 
 WAITS = {
@@ -16,24 +15,11 @@ WAITS = {
     "but none takes many minutes": ({"is_piece_requested": True, "extension": 1800}, 220),
     "a holder trickles": ({"is_piece_requested": True, "piece_at": 159, "limit": 160}, 160),
 }
-MERGES = {
-    "one member cuts the round early": ({}, False),
-    "the deadline has passed": ({"is_over": True}, True),
-    "another member has closed the round": ({"is_confirmed": True}, True),
-    "it is the only neighbour": ({"has_choice": False}, True),
-    "most chunks are omitted": ({"merged": 4, "is_over": True, "is_confirmed": True}, False),
-}
 
 
 @pytest.mark.parametrize(("facts", "expected"), WAITS.values(), ids=WAITS)
 def test_when_a_round_closes(facts, expected):
     assert closes_at(100, **facts) == expected
-
-
-@pytest.mark.parametrize(("facts", "expected"), MERGES.values(), ids=MERGES)
-def test_which_cut_merge_is_credible(facts, expected):
-    usual = Evidence(arrived=10, merged=5, is_over=False, is_confirmed=False, has_choice=True)
-    assert is_credible(usual._replace(**facts)) == expected
 
 
 class Clock:

@@ -17,7 +17,7 @@ from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.errors import JoinError
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.pace import Pace
-from p2pfl_torrent.core.exchange.state_votes import Claim, Derivation
+from p2pfl_torrent.core.exchange.state_votes import Derivation
 from p2pfl_torrent.core.exchange.waiting import Patience
 from p2pfl_torrent.core.lifecycle.gathering import Step
 from p2pfl_torrent.core.lifecycle.join_procedure import JoinProcedure
@@ -25,6 +25,7 @@ from p2pfl_torrent.core.lifecycle.lifecycle import MAX_PAUSE, Lifecycle
 from p2pfl_torrent.core.lifecycle.phases import TRANSITIONS, PeerPhase, PhaseEvent
 from p2pfl_torrent.core.lifecycle.runtime import OwnState
 from p2pfl_torrent.core.model.tensors import Array
+from p2pfl_torrent.core.model_votes import Claim
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import PeerEvent
 from p2pfl_torrent.progress.event_text import describe_event

@@ -1,0 +1,166 @@
+"""Whose model a peer takes, and whose merge it follows."""
+
+from __future__ import annotations
+
+from collections import Counter
+from functools import cache, partial
+from itertools import permutations, product
+
+import pytest
+
+from p2pfl_torrent.core.model_votes import (
+    Claim,
+    CutMerge,
+    Verdict,
+    leading_model,
+    quorum_round,
+    rank_neighbours_states,
+    rank_states,
+    vote_on_majority,
+    vote_on_merge,
+    vote_on_repair,
+    vote_on_start,
+    vote_on_state,
+)
+from p2pfl_torrent.core.peers import PeerId
+
+MEMBERS = [PeerId(f"member {number:02}") for number in range(20)]
+
+
+def claims(*rounds: int, own_model: bool) -> dict[PeerId, Claim]:
+    """Claims of the first members, either of one shared model or each of its own."""
+    return {
+        MEMBERS[place]: (round, bytes([round % 256, place if own_model else 0]) * 16)
+        for place, round in enumerate(rounds)
+    }
+
+
+def test_one_members_word_moves_nothing() -> None:
+    alone = claims(7, 7, 7, 999_999, 6, own_model=True)
+    assert quorum_round(alone, 0.5) == 7
+    found = rank_states(alone, 1, MEMBERS[:5], 0.5)
+    assert {round for round, _, _ in found} == {7, 6}
+    assert not any(attested for _, _, attested in found)
+    assert quorum_round(claims(999_999, own_model=True), 0.5) == 999_999  # there is nobody else
+    assert quorum_round({}, 0.5) == 0
+
+
+def test_of_own_models_only_those_of_neighbours_are_taken() -> None:
+    found = rank_neighbours_states(claims(5, 6, 9, 9, 9, own_model=True), 5, MEMBERS[:2], 0.5)
+    assert [(round, attested) for round, _, attested in found] == [(6, False), (5, False)]
+
+
+def test_one_neighbour_cannot_send_a_peer_to_a_round_that_nobody_else_has_reached() -> None:
+    found = rank_neighbours_states(claims(999, 6, 7, 7, own_model=True), 5, MEMBERS[:2], 0.5)
+    assert [round for round, _, _ in found] == [6]
+
+
+def test_attested_weights_come_before_those_of_later_rounds() -> None:
+    found = rank_states(claims(7, 7, 7, 8, own_model=False), 1, MEMBERS[:4], 0.5)
+    assert found[0][0] == 7
+    assert found[0][2]
+
+
+def test_of_equal_claims_the_first_member_decides() -> None:
+    told = claims(7, 7, 7, own_model=True)
+    near_first = [MEMBERS[2], MEMBERS[0], MEMBERS[1]]
+    found = rank_states(told, 1, near_first, 0.5)
+    assert [base_hash for _, base_hash, _ in found] == [told[peer][1] for peer in near_first]
+
+
+def test_a_tie_between_final_models_goes_to_the_most_updates_and_then_the_lowest_hash() -> None:
+    votes = {"a": b"x", "b": b"y", "c": b"z"}
+    assert leading_model(votes) == b"x"
+    assert leading_model(votes, lambda holders: 2 if "b" in holders else 1) == b"y"
+    assert leading_model(votes | {"d": b"z"}, lambda holders: 9 if "b" in holders else 1) == b"z"
+
+
+MERGES = {
+    "one member cuts the round early": ({}, 1, {}, Verdict.PENDING),
+    "the deadline has passed": ({"is_over": True}, 1, {}, Verdict.WON),
+    "another member has cut it too": ({}, 1, {"other": True}, Verdict.WON),
+    "another member has merged what it omits": ({}, 1, {"other": False}, Verdict.PENDING),
+    "it is the only neighbour": ({}, 0, {}, Verdict.WON),
+    "most chunks are omitted": ({"merged": 4, "is_over": True}, 1, {"other": True}, Verdict.LOST),
+}
+
+
+@pytest.mark.parametrize(("facts", "neighbours", "votes", "expected"), MERGES.values(), ids=MERGES)
+def test_which_cut_merge_a_peer_may_follow(facts, neighbours, votes, expected) -> None:
+    merge = CutMerge(arrived=10, merged=5, is_over=False)._replace(**facts)
+    assert vote_on_merge(merge, neighbours, votes) is expected
+
+
+# --- every order of arrival, against naive twins that see all claims ------------------------------
+
+HONEST = (b"b", b"d")  # the models of two sides of a split
+LIES = (b"a", b"c", b"e", *HONEST)  # with a hash below, between and above the honest ones
+
+
+def has_majority(model, models):
+    return models.count(model) > len(models) / 2
+
+
+def is_seconded_or_unrivalled(model, models):
+    return models.count(model) > 1 or len(set(models)) == len(models)
+
+
+def is_the_lowest_half(model, models):
+    halves = sorted(each for each in models if models.count(each) >= len(models) / 2)
+    return halves[:1] == [model]
+
+
+def has_quorum(model, models):
+    return models.count(model) >= len(models) / 2
+
+
+TWINS = {
+    "majority": (vote_on_majority, has_majority),
+    "start": (vote_on_start, is_seconded_or_unrivalled),
+    "repair": (vote_on_repair, is_the_lowest_half),
+    "state": (partial(vote_on_state, quorum=0.5), has_quorum),
+}
+
+
+def arrivals():
+    """Yield the claims of up to five members, of which one lies, in every order."""
+    for members in range(2, 6):
+        for honest, lie in product(product(HONEST, repeat=members - 1), LIES):
+            for order in set(permutations((*honest, lie))):
+                yield order, lie
+
+
+@cache
+def possible_results(twin, model, arrived, members):
+    """Return what the twin could decide, whatever the missing members claim."""
+    missing = members - len(arrived)
+    models = {model, *arrived, b"0", *(b"new %d" % number for number in range(missing))}
+    return {twin(model, [*arrived, *rest]) for rest in product(models, repeat=missing)}
+
+
+@pytest.mark.parametrize("name", TWINS)
+def test_a_vote_is_decided_exactly_when_no_missing_claim_can_change_it(name) -> None:
+    rule, twin = TWINS[name]
+    for order, lie in set(arrivals()):
+        for model, count in product({*HONEST, lie}, range(1, len(order) + 1)):
+            arrived = order[:count]
+            results = possible_results(twin, model, tuple(sorted(arrived)), len(order))
+            expected = {(True,): Verdict.WON, (False,): Verdict.LOST}.get(
+                tuple(results), Verdict.PENDING
+            )
+            if name == "repair" and 2 * arrived.count(model) == len(order) > count:
+                expected = Verdict.WON  # only a known other half wins the tie
+            assert rule(model, len(order), dict(enumerate(arrived))) is expected, (
+                model,
+                order,
+                count,
+            )
+
+
+@pytest.mark.parametrize("name", TWINS)
+def test_one_liar_never_wins_against_members_that_agree(name) -> None:
+    rule, _ = TWINS[name]
+    for order, lie in set(arrivals()):
+        if Counter(order) == {lie: 1, HONEST[0]: len(order) - 1} and len(order) > 2:
+            for count in range(1, len(order) + 1):
+                assert rule(lie, len(order), dict(enumerate(order[:count]))) is not Verdict.WON
