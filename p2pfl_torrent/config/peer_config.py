@@ -534,9 +534,11 @@ def _robustness_warnings(config: PeerConfig) -> Iterator[str]:
     has_lossy_averages = federate.mode == "reduce" and not config._compression().is_exact
     if has_lossy_averages and (is_robust or federate.clip_norm):
         defence = federate.aggregator if is_robust else "federate.clip_norm"
+        is_one_enough = federate.client_num == 2 or config.topology.type == "groups"
+        members = "one dishonest member" if is_one_enough else "two dishonest members"
         yield (
-            f"With chunk.compression: {config.chunk.compression} in the mode reduce, two dishonest "
-            f"members can replace the model despite {defence}. "
+            f"With chunk.compression: {config.chunk.compression} in the mode reduce, {members} "
+            f"can replace the model despite {defence}. "
             "Set chunk.compression: none, or federate.mode: swarm."
         )
 

@@ -279,6 +279,7 @@ class ExchangeMachine:
             self.route.update_published(manifest, now)
             effects.append(ev.StoreManifest(manifest))
         known = self.registry[manifest.update]
+        known.seen_at = now
         known.arrived_late = missed or self._leaves_out_late
         state.may_close = True
         state.clock.add_publisher(self.local)

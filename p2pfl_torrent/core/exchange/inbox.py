@@ -314,6 +314,7 @@ class Inbox:
             return effects
         wanted = self.route.chunks_to_fetch(manifest.owner, manifest.round)
         known = self.registry.add(manifest, wanted=wanted)
+        known.seen_at = now
         known.arrived_late = self._is_over(manifest.round, now)
         effects.append(ev.StoreManifest(manifest))
         self.downloader.add_manifest(

@@ -70,6 +70,10 @@ class NeighbourMerge:
         is_left_out = bool(self.updates) and update not in self.updates
         return not is_left_out and chunks <= self._chunks(update)
 
+    def is_part_of(self, other: NeighbourMerge) -> bool:
+        """Whether it has none of the chunks that another neighbour's merge omits."""
+        return all(other.includes(update, self._chunks(update)) for update in self.updates)
+
     def count_merged(self, known: KnownUpdate) -> int:
         """Return how many of an update's chunks that are here the neighbour has merged."""
         update = known.manifest.update
@@ -260,16 +264,29 @@ class MergeAgreement:
             if each.manifest.owner not in pair
         ]
         others = self._merges(peer for peer in self._neighbours() if peer not in pair)
-        closed = {each.neighbour for each in others if each.updates}
-        closed.update(exchange.registry.publishers(exchange.round + 1))
-        if alone == "complete":
-            closed -= {each.neighbour for each in others if self._has_everything(each)}
+        # A distant member's next update shows that it has closed the round, but not with what. So
+        # it confirms a cut only once a deadline can have caused one.
+        is_due = now >= self._others_deadline()
+        claims = dict.fromkeys(exchange.registry.publishers(exchange.round + 1) - pair, is_due)
+        for each in others:
+            if each.updates:
+                claims[each.neighbour] = is_due or each.is_part_of(merge)
         cut = CutMerge(
             arrived=sum(each.held.count for each in updates),
             merged=sum(map(merge.count_merged, updates)),
             is_over=alone == "deadline" or exchange.clock.is_over(now),
         )
-        return vote_on_merge(cut, len(others), dict.fromkeys(closed - pair, True)) is Verdict.WON
+        return vote_on_merge(cut, len(others), claims) is Verdict.WON
+
+    def _others_deadline(self) -> float:
+        """Return when the deadline would pass here if this peer had begun the round on time."""
+        exchange = self._exchange
+        assert exchange.clock is not None
+        updates = (each for each in self._mergeable() if each.manifest.round == exchange.round)
+        times = sorted(each.seen_at for each in updates)
+        needed = exchange.clock.quorum(len(exchange.training(exchange.live.keys())))
+        opened_at = times[needed - 1] if len(times) >= needed else math.inf
+        return opened_at + exchange.round_terms.exchange_timeout
 
     def _has_what_is_here(self, merge: NeighbourMerge) -> bool:
         return all(merge.count_merged(each) == each.held.count for each in self._mergeable())

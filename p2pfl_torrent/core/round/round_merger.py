@@ -67,10 +67,15 @@ class MergedRound:
 
 
 class RoundMerger:
-    """Merges closed rounds, and computes averages for other members while a round goes on."""
+    """Merges closed rounds, and computes averages for other members while a round goes on.
 
-    def __init__(self, context: Context) -> None:
+    Args:
+        live: returns the live members, whose updates vote on a round's start weights.
+    """
+
+    def __init__(self, context: Context, live: Callable[[], Iterable[PeerId]] = tuple) -> None:
         self._context = context
+        self._live = live
         self._plan = context.plan
         self._layout = context.plan.layout
         self._registry = context.registry
@@ -157,6 +162,7 @@ class RoundMerger:
     ) -> MergeBases:
         """Return the weights to which the averages of other members apply."""
         deciding = self._start_votes_for_merge(close)
+        deciding = self._credible_votes(close.round, base_hash, deciding)
         is_own = common is None and all(m.header.base_hash == base_hash for m in deciding)
         with nullcontext() if is_own else downloads.timed():
             if self._may_lack_averages and not is_own:
@@ -185,15 +191,7 @@ class RoundMerger:
         averages = close.averages or {}
         needs_base = self._layout.averages.compression.needs_base
         if averages and (needs_base or self._plan.totals_choose_start):
-            votes = self._manifests(update for _, update, _ in averages.values())
-            # With groups, a peer knows the updates of only its own group.
-            has_groups = any(each.level is Level.TOTAL for each in votes)
-            named = common_start(each.header for each in votes)
-            updates = self._updates_of(close.round)
-            claims = {each.owner: each.header.base_hash for each in updates}
-            if has_groups or named is None:
-                return votes
-            return updates if vote_on_start(named, len(claims), claims) is Verdict.LOST else votes
+            return self._manifests(update for _, update, _ in averages.values())
         if self._layout.is_masked and len(averages) < len(self._layout.chunks):
             # Only updates of equal weights can be summed. If members kept their different weights,
             # too few might ever agree again.
@@ -202,6 +200,28 @@ class RoundMerger:
             merged = (each.manifest for each in close.contributions)
             return [manifest for manifest in merged if manifest.round == close.round]
         return []
+
+    def _credible_votes(
+        self, round: int, base_hash: bytes, votes: list[Manifest]
+    ) -> list[Manifest]:
+        """Return these manifests if the start weights that most of them name have won the vote.
+
+        Otherwise return the updates, if two of them name other weights. If the vote is pending, one
+        word is enough only where any member could spoil the model with its update too.
+        """
+        named = common_start(each.header for each in votes)
+        # With groups, a peer knows the updates of only its own group.
+        if named is None or self._plan.terms.topology.groups > 1:
+            return votes
+        updates = self._updates_of(round)
+        claims = {each.owner: each.header.base_hash for each in updates}
+        if vote_on_start(named, len(claims), claims) is Verdict.LOST:
+            return updates
+        if not self._plan.limits_influence:
+            return votes
+        claims[self._context.local] = base_hash
+        members = len(claims.keys() | self._live())
+        return votes if vote_on_start(named, members, claims) is Verdict.WON else []
 
     async def _start(
         self,
@@ -260,6 +280,8 @@ class RoundMerger:
             return files[update, chunk]
 
         deciding = self._start_votes_for_job(job)
+        if self._plan.limits_influence:  # a lead must not take one member's weights either
+            deciding = self._credible_votes(job.round, base_hash, deciding)
         start_hash = common_start(manifest.header for manifest in deciding) or base_hash
         if job.level is Level.COPY:
             return copy_averages(job, read), start_hash

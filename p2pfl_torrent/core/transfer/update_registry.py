@@ -31,6 +31,7 @@ class KnownUpdate:
         critical_chunks: the wanted chunks with the highest ranks. The genesis sets their share.
         num_critical_missing: number of critical chunks that are missing.
         merged_in: round into whose aggregate this peer merged the update; None if not merged yet.
+        seen_at: when the manifest arrived, or was signed here; -inf if that was before a restart.
         arrived_late: the manifest arrived after its round was over here.
         reported_dropped: the update was reported as too old to be merged.
         has_files: False once its files are deleted, and only the manifest is kept.
@@ -44,6 +45,7 @@ class KnownUpdate:
     critical_chunks: frozenset[int] = frozenset()
     num_critical_missing: int = 0
     merged_in: int | None = None
+    seen_at: float = -math.inf
     arrived_late: bool = False
     reported_dropped: bool = False
     has_files: bool = True
