@@ -283,7 +283,8 @@ class ArrayPeer:
         labels: Mapping[str, bytes],
     ) -> Result:
         """Sum named arrays over all members; see ``ValueSums.sum``."""
-        return await self.member.value_sums.sum(arrays, shown, origin, labels)
+        with self.member.summing():
+            return await self.member.value_sums.sum(arrays, shown, origin, labels)
 
     def finished(self, report: RoundReport) -> None:
         """Report a finished round. Call this when the model has its result."""

@@ -456,7 +456,8 @@ class Peer:
             SumError: a value is not finite or too large, and nothing was shared; the names, shapes
                 or labels differ from most members'; the swarm adds noise; or too few members took
                 part. Inside the loop, too few members give a warning and this site's values.
-            PeerStoppedError: the network has failed, or ``stop`` was called.
+            PeerStoppedError: the network has failed, or ``stop`` was called. Or, with overlap, a
+                site with ``attach`` or a callback is stranded in the round before.
         """
         arguments = SumArguments(values, show, self._origins.current(name))
         return arguments.convert(self._sum(arguments), self.config)

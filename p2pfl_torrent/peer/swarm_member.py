@@ -5,13 +5,12 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import astuple, dataclass, replace
-from functools import partial
 
 import trio
 
 from p2pfl_torrent.config import SiteNames
 from p2pfl_torrent.config.auto_mode import describe_choice, outgrown_warning
-from p2pfl_torrent.core.errors import JoinError, RemoteProtocolError
+from p2pfl_torrent.core.errors import JoinError, PeerStoppedError, RemoteProtocolError
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.exchange_events import Tick
 from p2pfl_torrent.core.exchange.waiting import transfer_seconds
@@ -221,7 +220,7 @@ class SwarmMember:
         self.rounds = RoundRunner(context, self.life, record_round)
         self._user_rounds = choose_rounds(
             self.rounds,
-            partial(_start_task, nursery),
+            self._start_in_background,
             lambda report: self.report_round(self._review(report)),
         )
         nursery.start_soon(self._do_jobs, nursery)
@@ -241,6 +240,7 @@ class SwarmMember:
         self._checkpoint_source = CheckpointSource(self.rounds, self.checkpoints, bases)
         self._resumed: dict[str, Array] | None = None  # the weights to begin with, until taken
         self._joining = trio.CancelScope()
+        self._background = trio.CancelScope()  # of the latest exchange with overlap
         self._join_result: SwarmInfo | JoinError | None = None  # set when joining is interrupted
         self.was_finished = False
         self.has_schedule = False
@@ -526,14 +526,60 @@ class SwarmMember:
             with watching:
                 self.ending = await until_stranded(self.life, needs_request=not self.has_schedule)
                 scope.cancel()
+                self._background.cancel()
 
         self.life.pace.set_ends_if_alone(self.has_schedule)
+        self._set_unattended(False)
         self._nursery.start_soon(watch)
         try:
             with scope:
                 yield scope
         finally:
             watching.cancel()
+            self._set_unattended(True)
+
+    @property
+    def _is_exchanging_in_background(self) -> bool:
+        return isinstance(self._user_rounds, OverlappedRounds) and self._user_rounds.is_exchanging
+
+    def _set_unattended(self, is_unattended: bool) -> None:
+        if self._is_exchanging_in_background:
+            self.life.pace.set_unattended(is_unattended, trio.current_time())
+            self.life.runtime.feed(Tick())
+
+    def _start_in_background(
+        self, function: Callable[[], Awaitable[None]]
+    ) -> Callable[[], Awaitable[None]]:
+        """Start an exchange that stranding cancels; return a function that waits for its end."""
+        ended = trio.Event()
+        scope = self._background = trio.CancelScope()
+
+        async def run() -> None:
+            try:
+                with scope:
+                    await function()
+            finally:
+                ended.set()
+
+        self._nursery.start_soon(run)
+        return ended.wait
+
+    @contextmanager
+    def summing(self) -> Iterator[None]:
+        """Mark a call of ``sum``, in which a site can strand if its last round is still open.
+
+        Raises:
+            PeerStoppedError: it has stranded. The program must not train on with its own values.
+        """
+        if not (self.has_schedule and self._is_exchanging_in_background):
+            yield
+            return
+        with self._cancelled_if_stranded() as scope:
+            yield
+        if scope.cancelled_caught and self.ending is not None:
+            raise PeerStoppedError(
+                describe_open_round(self.ending, self.life.round, self.life.total)
+            )
 
     def _note_member_change(self, event: MemberChanged) -> None:
         if self._has_joined:
@@ -650,19 +696,3 @@ class SwarmMember:
             is_average=self.adopted is not None or not is_empty,
             has_noise=self.plan.has_noise,
         )
-
-
-def _start_task(
-    nursery: trio.Nursery, function: Callable[[], Awaitable[None]]
-) -> Callable[[], Awaitable[None]]:
-    """Start a task, and return a function that waits for its end."""
-    ended = trio.Event()
-
-    async def run() -> None:
-        try:
-            await function()
-        finally:
-            ended.set()
-
-    nursery.start_soon(run)
-    return ended.wait

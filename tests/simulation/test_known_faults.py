@@ -1,4 +1,4 @@
-"""Runs that are known to fail, and two that the checker once took for failures.
+"""Runs that have found a fault, and two that the checker once took for failures.
 
 Settings and faults are written out, so that the cases stay the same when seeds draw other things.
 """
@@ -14,10 +14,6 @@ from p2pfl_torrent.simulation.simulated_run import Case, SimulatedRun
 SECURE = {"mode": "reduce", "secure_sums": True}
 RECYCLED = {"bittorrent.fill": "recycle"}
 CORRECTED = {"federate.drift_correction": "auto"}
-
-
-class KnownFault(Exception):
-    """A run has failed in the expected way. Any other violation fails the test."""
 
 
 def three_sites(scenario, seed, faults, *, rounds=3, chunks=2, **options):
@@ -37,9 +33,8 @@ def three_sites(scenario, seed, faults, *, rounds=3, chunks=2, **options):
 
 @pytest.mark.first_level
 @pytest.mark.thorough
-@pytest.mark.xfail(raises=KnownFault, strict=True, reason="the remaining sites wait too long")
 @pytest.mark.parametrize(
-    ("case", "symptom"),
+    "case",
     [
         pytest.param(
             three_sites(
@@ -52,7 +47,6 @@ def three_sites(scenario, seed, faults, *, rounds=3, chunks=2, **options):
                 changes={"federate.aggregator": "nesterov", **RECYCLED, **CORRECTED},
                 **SECURE,
             ),
-            "the rounds do not end: p000 is joining",
             id="50368",
         ),
         pytest.param(
@@ -63,7 +57,6 @@ def three_sites(scenario, seed, faults, *, rounds=3, chunks=2, **options):
                 absence_timeout=900,
                 **SECURE,
             ),
-            "the rounds do not end: p002 is exchanging",
             id="51936",
         ),
         pytest.param(
@@ -75,16 +68,12 @@ def three_sites(scenario, seed, faults, *, rounds=3, chunks=2, **options):
                 changes=RECYCLED,
                 **SECURE,
             ),
-            "a peer waits past its printed limit while exchanging",
             id="51063",
         ),
     ],
 )
-def test_secure_sums_end_if_one_site_restarts_while_another_goes_for_good(case, symptom):
-    violation = run(case).violation
-    if violation.startswith(symptom):
-        raise KnownFault(violation)
-    assert violation == ""
+def test_secure_sums_end_if_one_site_restarts_while_another_goes_for_good(case):
+    assert run(case).violation == ""
 
 
 WIPED = three_sites(

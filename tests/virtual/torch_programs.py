@@ -59,7 +59,13 @@ class TorchProgram(ABC):
         warnings.simplefilter("always", P2PFLWarning)
         warnings.showwarning = _show_warning
         with suppress(KeyboardInterrupt, SystemExit, ProgramError):
-            await self._thread.run()
+            try:
+                await self._thread.run()
+            except PeerStoppedError as error:
+                if self._site.phase != "summing" or START_ALL not in str(error):
+                    raise
+                self._site.printed.append(str(error))  # in the traceback
+                return None
             return self._weights()
         return None
 
@@ -131,7 +137,7 @@ class CountingLoop(AttachedLoop):
                 while self._step < self._total:
                     self._train(None if attached.is_finished else attached.peer, attached.step)
             except PeerStoppedError as error:
-                if START_ALL not in str(error):
+                if self._site.phase == "summing" or START_ALL not in str(error):
                     raise
             threads.call(self._site.enter, "leaving")
 

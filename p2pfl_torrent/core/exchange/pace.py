@@ -70,6 +70,14 @@ class Pace:
             self._facts.ends_if_alone = ends_if_alone
             self._changes_at = -math.inf
 
+    def set_unattended(self, is_unattended: bool, now: float) -> None:
+        """Record ``Facts.is_unattended``. A wait with too few members counts from the next call."""
+        facts = self._facts
+        if facts.is_unattended and not is_unattended and facts.can_strand and facts.has_too_few:
+            facts.too_few_since = now
+        facts.is_unattended = is_unattended
+        self._changes_at = -math.inf
+
     def begin_round(self, round: int, now: float, *, is_caught_up: bool) -> None:
         """Go on to another round; ``is_caught_up`` if its weights came from other members."""
         facts = self._facts
@@ -80,7 +88,7 @@ class Pace:
         facts.round, facts.began_at, facts.owed_at, self._worked = round, now, now, 0.0
         facts.waited_since, facts.delivered = math.inf, frozenset()
         facts.too_few_since = facts.unsettled_at = -math.inf
-        facts.waives_all = facts.has_only_own_update = False
+        facts.waives_all = facts.has_only_own_update = facts.is_unattended = False
         self._review(now)
 
     def set_activity(self, member: PeerId, activity: Activity | None, now: float) -> None:

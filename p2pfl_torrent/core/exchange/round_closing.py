@@ -213,8 +213,8 @@ def select_contributions(
     """Select what to merge in a round, in the order in which all peers sum it.
 
     An update of this round is merged with the chunks that are here. If the swarm has agreed on it,
-    older chunks of the same owner replace the missing ones. An update without any chunk here, or an
-    incomplete one of an earlier round, is left for the next round unless it would then be too old.
+    older chunks of the same owner replace the missing ones. An update without any chunk here is
+    left for the next round. So is an incomplete one of an earlier round that may yet be completed.
 
     Args:
         registry: the known updates.
@@ -225,7 +225,7 @@ def select_contributions(
     mergeable = [
         known
         for known in registry.mergeable(round, round_terms.max_staleness)
-        if _is_merged_now(known, round - known.manifest.round, round_terms.max_staleness)
+        if _is_merged_now(known, round, round_terms.max_staleness, registry)
     ]
     if without_late:
         in_time = [
@@ -266,11 +266,20 @@ def common_start(headers: Iterable[ManifestHeader]) -> bytes | None:
     return poll.winner if poll.voters else None
 
 
-def _is_merged_now(known: KnownUpdate, staleness: int, max_staleness: int) -> bool:
-    """Whether to merge an update now, instead of in a later round."""
+def _is_merged_now(
+    known: KnownUpdate, round: int, max_staleness: int, registry: UpdateRegistry
+) -> bool:
+    """Whether to merge an update now, instead of in a later round.
+
+    Once its owner's update of this round is here, the rest of an older one is unlikely to follow:
+    the peers on its way have merged what they had. Keeping it would split the models once more.
+    """
     if known.held.count == 0:
         return False
-    return staleness == 0 or known.is_complete or staleness == max_staleness
+    if known.is_complete or round - known.manifest.round in (0, max_staleness):
+        return True
+    current = registry.find(known.manifest.owner, round)
+    return current is not None and current.is_complete
 
 
 def _find_substitutes(

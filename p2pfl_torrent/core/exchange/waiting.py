@@ -126,6 +126,7 @@ class Facts:
         is_open: whether the swarm admits any key, so that newcomers can fill it up.
         is_wait_ended: whether this peer has stopped waiting although too few members are left.
         ends_if_alone: whether this peer would rather end its rounds than average only its update.
+        is_unattended: whether the round is exchanged while the program trains, as with overlap.
         last_partners: the members that this round awaited before the roster last shrank.
         has_only_own_update: whether this peer is alone in an exchange, with no other's update.
         waives_all: whether the user has given up all members that are missing in this round.
@@ -153,6 +154,7 @@ class Facts:
     is_open: bool = True
     is_wait_ended: bool = False
     ends_if_alone: bool = False
+    is_unattended: bool = False
     last_partners: Set[PeerId] = frozenset()
     has_only_own_update: bool = False
     waives_all: bool = False
@@ -257,7 +259,7 @@ def _for_enough(facts: Facts, goal: Goal) -> Iterator[Wait]:
         return
     until = facts.unsettled_at + REUNION_SECONDS
     if facts.has_too_few:
-        until = facts.too_few_since + longest_wait(facts, Reason.TOO_FEW)
+        until = _too_few_until(facts)
     longest = max(MAX_WAIT, facts.patience.members)  # for a member that comes and goes
     for member in sorted(returning - facts.delivered):
         yield Wait(member, Reason.TOO_FEW, min(until, facts.absences[member].since + longest))
@@ -266,9 +268,16 @@ def _for_enough(facts: Facts, goal: Goal) -> Iterator[Wait]:
 def _for_any_partner(facts: Facts, goal: Goal) -> Iterator[Wait]:
     """Keep the round open until ``strands_at``, if the last partner has left or is stuck."""
     if goal is Goal.CLOSE and facts.can_strand and facts.has_too_few and facts.has_only_own_update:
-        until = facts.too_few_since + longest_wait(facts, Reason.TOO_FEW)
+        until = _too_few_until(facts)
         for member in sorted(facts.last_partners - facts.away - facts.live.keys()):
             yield Wait(member, Reason.TOO_FEW, until)
+
+
+def _too_few_until(facts: Facts) -> float:
+    """Return when the wait with too few members ends. A site can strand only in a call."""
+    if facts.can_strand and facts.is_unattended:
+        return math.inf
+    return facts.too_few_since + longest_wait(facts, Reason.TOO_FEW)
 
 
 def _may_return(facts: Facts) -> Set[PeerId]:

@@ -390,9 +390,9 @@ class Lifecycle:
         finally:
             self.is_waiting = False  # a member without weights needs this peer's to become ready
         await gatherer.until_ready(self.runtime.now() + self.patience.edges)
-        if step is not Step.TAKE_OVER:
+        if step is not Step.TAKE_OVER or gatherer.furthest <= self.total:
             await self._wait_for_min_members(gatherer.until)
-        elif self._is_alone and gatherer.furthest > self.total:  # the others have finished
+        elif self._is_alone:  # the others have finished
             await self._take_final_model()
 
     def _is_deadline_running(self) -> bool:

@@ -58,6 +58,7 @@ class OwnActivity:
         has_temporary_key: whether this peer would return from a restart as a newcomer.
         sensor: is asked only when the program has been silent for long.
         has_late_weights: as in ``Activity``.
+        repeated_round: the last round that this peer has left open for lack of members.
         training_seconds: that the program has spent outside the library before its last exchange.
         was_regular: whether that training had a usual length, and this peer was a member all along.
     """
@@ -75,6 +76,7 @@ class OwnActivity:
         self._readiness = readiness
         self.sensor: WorkSensor | None = None
         self.has_late_weights = False
+        self.repeated_round = 0
         self.training_seconds, self.was_regular = 0.0, True
         self._runtime = runtime
         self._machine = machine
@@ -96,6 +98,7 @@ class OwnActivity:
         self._recent: deque[float] = deque(maxlen=RECENT_TRAININGS)
         self._spent = 0.0  # outside the library, since the last exchange
         self._returned_at = self._worked_at = self._exchanged_at = runtime.now()
+        self._called_at = math.inf
         self._stuck_at = -math.inf
         self._fetching_since = math.inf
         self._long_round = -math.inf  # the last one
@@ -119,7 +122,8 @@ class OwnActivity:
     def call(self, task: Task) -> Iterator[None]:
         """Record that the program is in a call of the library. A stuck peer is a member again."""
         was_stuck, self._task = self._task is Task.STUCK, task
-        self._spent += self._runtime.now() - self._returned_at
+        self._called_at = self._runtime.now()
+        self._spent += self._called_at - self._returned_at
         if self.sensor is not None:
             self.sensor.stop()
         if was_stuck:
@@ -188,15 +192,17 @@ class OwnActivity:
                     self.announce()
                 if not self._announced_downlink:  # a change can wait for the next round
                     self.announce_downlink()
-                self._reports.report(
-                    self._goal, is_long_round=self._long_round == self._state.round
-                )
+                self._reports.report(self._goal, is_long_round=self._is_long_wait(now))
                 self._membership.keeps_position = self._pace.patience_seconds > 0
                 await self._check_if_left_behind()
                 await runtime.sleep(INTERVAL)
         finally:
             if self.sensor is not None:
                 self.sensor.stop()
+
+    def _is_long_wait(self, now: float) -> bool:
+        """Whether the round is long, or the call. With overlap, a call can span two rounds."""
+        return self._long_round == self._state.round or now >= self._called_at + self._long_after
 
     def _announce_if_prompt(self) -> None:
         if self._is_prompt:
@@ -228,11 +234,15 @@ class OwnActivity:
             or absences.needs_announcing(now)
         ):
             return None
+        # Nobody should wait for the training of a peer that repeats a round, and cannot publish it.
+        is_repeating = self.repeated_round == state.round and state.has_too_few_members
+        is_waiting = self._task is Task.COMPUTING and self._waits > 0
+        is_waiting |= self._task is Task.TRAINING and is_repeating
         return Activity(
             state.round,
-            Task.WAITING if self._task is Task.COMPUTING and self._waits else self._task,
+            Task.WAITING if is_waiting else self._task,
             math.ceil(usual),
-            has_published=state.phase != "training",
+            has_published=state.phase != "training" or is_repeating,
             is_transferring=self._is_transferring(now),
             has_late_weights=self.has_late_weights,
             stances=absences.stances(now),

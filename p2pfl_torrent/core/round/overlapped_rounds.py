@@ -61,6 +61,11 @@ class OverlappedRounds:
         """The round that the user trains. Changes only during calls of ``exchange``."""
         return self._rounds.round if self._background is None else self._training
 
+    @property
+    def is_exchanging(self) -> bool:
+        """Whether an exchange goes on in the background."""
+        return self._background is not None and self._background.result is None
+
     async def run(
         self, arrays: Arrays, num_samples: int, metrics: Mapping[str, float], started_at: float
     ) -> ExchangeResult:

@@ -63,7 +63,7 @@ class RoundRunner:
         self.context = context
         self.life = life
         self.updates = UpdateMaker(context)
-        self.merger = RoundMerger(context)
+        self.merger = RoundMerger(context, lambda: life.machine.live)
         self.now = life.runtime.now
         self.on_skip: Callable[[RoundReport], object] = lambda report: None
         self.round_tensors: Callable[[int], Arrays] = lambda num_samples: {}
@@ -380,6 +380,8 @@ class RoundRunner:
         if is_over:
             await self._record_round(report, None, None)
             self.life.finish_alone(base_hash)
+        else:
+            self.life.activity.repeated_round = round
         return ExchangeResult(weights, report)
 
     def _exchanged(self, state: Arrays) -> dict[str, Array]:

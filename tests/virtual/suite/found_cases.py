@@ -1,6 +1,6 @@
 """Cases that seeds have drawn, and that have found a fault. They stay when the drawing changes."""
 
-from tests.virtual.cases import PATIENCE, Case, Fault
+from tests.virtual.cases import PATIENCE, SHORT_PATIENCE, Case, Fault
 
 SWARM = {"federate.mode": "swarm", PATIENCE: 600}
 
@@ -45,6 +45,20 @@ FOUND = {
                 Fault("gone", 1, 1, "waiting", 0.092, 0)),
         settings={"federate.overlap": True, PATIENCE: 600}, go_on_after=20,
     ),
+    "with overlap, one call of a restarted site waits in two rounds": Case(
+        (2.0, 2.3, 75.0), 2, uses_init=False, program="attach", longest_job=0.2, seed=82101,
+        faults=(Fault("kill", 0, 2, "training", 0.919, 11.5),), held_share=0.015,
+        settings={"federate.overlap": True, "federate.drift_correction": "auto"},
+    ),
+    **{
+        f"with overlap, the partner stays away while a site {activity}": Case(
+            (2.2, training), 3, hidden=(0,), program="own count", calls_sum=calls_sum, seed=91020,
+            faults=(Fault("kill", 0, 2, "transfer", 0.056, 112.5),), held_share=0.0102,
+            settings={"federate.overlap": True, "federate.drift_correction": "off"}
+            | SHORT_PATIENCE,
+        )
+        for activity, training, calls_sum in (("waits in a sum", 4.7, True), ("trains", 40, False))
+    },
     **{
         f"with overlap, {program} restarts after it has published": Case(
             (5.6, 6.3, 3.6), 3, uses_init=False, program=program, longest_job=0.2, seed=2160,
