@@ -41,8 +41,8 @@ def round_warnings(
     report = replace(report, owners=tuple(o for o in report.owners if o.owner not in stuck))
     if is_new and report.late and live.get(local, 0) > report.round:
         message = (
-            f"This peer joined during round {report.round}, so the others did not wait for its "
-            f"update. They wait for it from round {live[local]} on."
+            f"In round {report.round}, the others did not wait for this peer, which had just "
+            f"joined. They wait for it from round {live[local]} on."
         )
         yield WarningIssued("late return", message)
         report = replace(report, late=False)

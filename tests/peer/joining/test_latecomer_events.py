@@ -29,7 +29,7 @@ async def test_a_latecomer_learns_the_round_and_is_not_said_to_have_been_away(tm
                     await has_joined.wait()
                 await peer.exchange(num_samples=1)
 
-    warning = "This peer joined during round 3, so the others did not wait"
+    warning = "In round 3, the others did not wait for this peer, which had just joined"
     with trio.fail_after(TEST_TIMEOUT):
         async with trio.open_nursery() as nursery:
             for peer in peers[:2]:
