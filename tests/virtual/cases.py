@@ -201,20 +201,21 @@ def draw_case(seed: int) -> Case:
 
 
 def with_new_key(case: Case) -> Case:
-    """In some open swarms, replace the faults by one quick restart without a state directory."""
+    """In some open swarms, add a quick restart without a state directory to the faults."""
     rng = random.Random(f"new key {case.seed}")
-    if case.uses_init or rng.random() >= 0.3:
+    loses_weights = any(fault.kind == "lost weights" for fault in case.faults)
+    if case.uses_init or rng.random() >= 0.3 or loses_weights:  # somebody must keep the weights
         return case
-    first = case.faults[0]
+    drawn = _draw_fault(rng, case.trainings, case.rounds)
     fault = replace(
-        first,
+        drawn,
         kind=rng.choice(["interrupt", "interrupt", "kill"]),
-        site=max(1, first.site),  # the others join through the first site's key
+        site=max(1, drawn.site),  # the others join through the first site's key
         seconds=draw_spread(rng, 0.5, 10),
         has_new_key=True,
     )
     # With two further rounds, the run is seldom over when the site is back.
-    return replace(case, faults=(fault,), rounds=fault.round + 2, go_on_after=None)
+    return replace(case, faults=(*case.faults, fault), rounds=max(case.rounds, fault.round + 2))
 
 
 def with_holds(case: Case) -> Case:

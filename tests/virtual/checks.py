@@ -29,10 +29,10 @@ def problems_of(case: Case, sites: Sequence[Site], ledger: Ledger) -> Iterator[s
     remaining = [site for site in sites if not site.is_gone]
     if unfinished := [site for site in remaining if site.final is None]:
         yield from (f"{s.name} has no model: {s.phase} in round {s.round}" for s in unfinished)
-    elif _has_new_key(sites):
-        yield from _one_model(sites)
+        return
+    if _has_new_key(sites) and not any(site.is_gone for site in sites):
         yield from _goes_on_after_restart(case, sites)
-    elif not _why_impatient(case, sites):
+    if not _why_impatient(case, sites):
         yield from _one_model(sites)
         yield from _everybody_counts(case, sites, ledger)
     else:
@@ -43,8 +43,6 @@ def problems_of(case: Case, sites: Sequence[Site], ledger: Ledger) -> Iterator[s
 
 def exemptions_of(case: Case, sites: Sequence[Site]) -> dict[str, str]:
     """Return ``Outcome.exemptions``."""
-    if _has_new_key(sites):  # the old update may count beside the new one
-        return dict.fromkeys(("everybody_counts", "undisturbed_sites_count"), "new key")
     everybody = _why_impatient(case, sites)
     undisturbed = everybody and _why_dependent(case, sites)
     if not everybody and _spoilt_rounds(case, sites):
@@ -57,13 +55,18 @@ def _has_new_key(sites: Sequence[Site]) -> bool:
     return any(fault.has_new_key for site in sites for fault, _ in site.suffered)
 
 
+def _doubled(sites: Sequence[Site], round: int) -> set[int]:
+    """Return the sites whose update may count in a round under an old key and under a new one."""
+    return {site.number for site in sites if round in site.rounds_with_two_keys}
+
+
 def _goes_on_after_restart(case: Case, sites: Sequence[Site]) -> Iterator[str]:
     """Check that no round stalls, and that no last line blames a site that has had no fault."""
-    limit = 2 * max(case.trainings) + case.faults[0].seconds + RETURN_SECONDS
+    limit = 2 * max(case.trainings) + sum(fault.seconds for fault in case.faults) + RETURN_SECONDS
     healthy = {site.id for site in sites if not site.suffered}
     for site in sites:
         keys = {event.peer for _, event in site.history if isinstance(event, events.Joined)}
-        assert len(keys) == 1 + len(site.suffered)
+        assert (len(keys) > 1) == _has_new_key([site])
         ends = [when for when, event in site.history if isinstance(event, events.RoundFinished)]
         longest = max((end - start for start, end in pairwise([0, *ends])), default=0)
         if site.id in healthy and longest > limit:
@@ -125,7 +128,7 @@ def _everybody_counts(case: Case, sites: Sequence[Site], ledger: Ledger) -> Iter
             continue
         if len(trainers) != case.settings.get("federate.sample", len(sites)):
             yield f"the sites {sorted(trainers)} have trained round {round}"
-        yield from ledger.errors(sites[0].final, round, lost=lost)
+        yield from ledger.errors(sites[0].final, round, lost=lost, doubled=_doubled(sites, round))
         # A schedule skips the steps of a site that is not drawn, and so its sums.
         callers = range(len(sites)) if case.program == "rounds" else trainers
         expected = sum(round << number for number in callers)
@@ -138,4 +141,4 @@ def _undisturbed_sites_count(sites: Sequence[Site], ledger: Ledger) -> Iterator[
     disturbed = {site.number for site in sites if site.suffered}
     final = next(site.final for site in sites if not site.suffered)
     for round in ledger.trainers:
-        yield from ledger.errors(final, round, excused=disturbed)
+        yield from ledger.errors(final, round, excused=disturbed, doubled=_doubled(sites, round))

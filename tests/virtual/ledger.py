@@ -50,7 +50,12 @@ class Ledger:
         return trained
 
     def errors(
-        self, final: Weights, round: int, excused: Collection[int] = (), lost: Collection[int] = ()
+        self,
+        final: Weights,
+        round: int,
+        excused: Collection[int] = (),
+        lost: Collection[int] = (),
+        doubled: Collection[int] = (),
     ) -> Iterator[str]:
         """Describe where a model differs from FedAvg in the trainings of a round.
 
@@ -58,6 +63,7 @@ class Ledger:
             excused: sites that may be missing, which raises the shares of the others. A training
                 of an earlier round may also count in this one, which lowers them.
             lost: rounds without an average, which take no outer step.
+            doubled: sites that may count twice, which lowers the shares of the others.
         """
         starts = map(self.start_weights, range(self._sites))
         changes = (np.stack([final[name] - each[name] for name in TENSORS]) for each in starts)
@@ -68,8 +74,12 @@ class Ledger:
         for site in sorted(set(range(self._sites)) - set(excused)):
             least = most = 0.0
             if site in trainers:
-                least = samples_of(site) / sum(map(samples_of, trainers | set(excused)))
-                most = samples_of(site) / sum(map(samples_of, trainers - set(excused)))
+                own = samples_of(site)
+                again = own if site in doubled else 0
+                least = own / sum(
+                    map(samples_of, [*(trainers | set(excused)), *set(doubled) - {site}])
+                )
+                most = (own + again) / (sum(map(samples_of, trainers - set(excused))) + again)
             shares, tolerance = change[:, self._places(site, round)] / STEP, TOLERANCE
             if self.has_layers:
                 shares, tolerance = shares.mean(), LAYER_BIAS + 4 * shares.std() / shares.size**0.5

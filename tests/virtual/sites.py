@@ -29,6 +29,7 @@ from tests.virtual.timeline import PROCESS, Process
 from tests.virtual.world import network, timeline
 
 STEPS = 4  # of a training
+CHECK_BOOTSTRAP = "that the peer there is running"
 START_ALL = "start all sites again"  # what a site prints that ends for lack of members
 
 
@@ -59,6 +60,7 @@ class Site:
         printed: the waits and warnings that the current process has printed.
         checkpoint: the program's own, with its step.
         final: the model with which the program has first ended in order.
+        rounds_with_two_keys: those in which it has restarted without its state directory.
         sums: the round and the result of each call of ``sum``.
         suffered: the faults so far, each with the round in which it began.
         lost_secrets: the rounds in which it was started again after it had begun masking.
@@ -97,6 +99,7 @@ class Site:
         self.printed: list[str] = []
         self.checkpoint: tuple[int, Weights] | None = None
         self.final: Weights | None = None
+        self.rounds_with_two_keys: set[int] = set()
         self.sums: list[tuple[int, int]] = []
         self.suffered: list[tuple[Fault, int]] = []
         self.is_gone = False
@@ -196,6 +199,8 @@ class Site:
             else:
                 if fault.has_new_key:
                     self._lose_state()
+                if not self.config.storage.state_dir:
+                    self.rounds_with_two_keys.add(self.round)
                 self.start(nursery)
                 await trio.lowlevel.checkpoint()
 
@@ -233,7 +238,11 @@ class Site:
             if weights is not None and not (self.is_gone or self.has_printed(START_ALL)):
                 self.final = self.final or {name: weights[name].copy() for name in TENSORS}
         except Exception as error:  # noqa: BLE001 - reported as a problem of the run
-            self.errors.append(repr(error))
+            # Without a state directory, a site knows only the first site, which may be away.
+            if not self.config.storage.state_dir and CHECK_BOOTSTRAP in str(error):
+                self.printed.append(str(error))
+            else:
+                self.errors.append(repr(error))
             self.note(traceback.format_exc())
         self.enter("ended")
         self._ended.set()

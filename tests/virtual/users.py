@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import trio
 
 from p2pfl_torrent import RoundFinished
-from tests.virtual.sites import START_ALL, Site
+from tests.virtual.sites import CHECK_BOOTSTRAP, START_ALL, Site
 
 DELAY = 20.0  # seconds
 LONG_WAIT = 150.0  # seconds, more than the default of federate.wait_timeout
@@ -34,7 +34,7 @@ def _asked_for(site: Site, ended: list[Site]) -> list[Site]:
     if site.final is not None:
         return []
     if site.phase == "ended":
-        return ended if site.has_printed(START_ALL) else []
+        return ended if site.has_printed(START_ALL, CHECK_BOOTSTRAP) else []
     finished = [each for each in ended if each.final is not None]
     if finished and site.has_printed(START_ONE):
         return finished[:1]

@@ -68,7 +68,9 @@ def test_a_pause_halves_the_window_for_each_time_out(pause, packets):
 )
 def test_a_servers_round_takes_about_as_long_as_on_linux(link, size, training, on_linux):
     clients = [Client(link, [training] * 7)]
-    first, *_, last = play_rounds(LinkShape(), clients, size, 1, sends_start=False, congestion="cubic")
+    first, *_, last = play_rounds(
+        LinkShape(), clients, size, 1, sends_start=False, congestion="cubic"
+    )
     assert on_linux / 1.5 < (last[0] - first[0]) / 6 - training < on_linux * 1.5
 
 
