@@ -106,16 +106,25 @@ MEMBERS = {
         *("steps_done", "is_between_rounds", "is_finished", "peer"),
     ),
     "Peer": (
-        *("rounds", "exchange", "sum", "progress", "statistics", "events"),
-        *("is_drawn", "model", "peer_id", "addrs"),
+        *("rounds", "exchange", "sum", "progress", "stop", "restore_weights"),
+        *("statistics", "snapshot", "events"),
+        *("is_drawn", "config", "model", "peer_id", "addrs"),
     ),
-    "AsyncPeer": ("exchange", "events"),
-    "PeerConfig": ("load", "from_mapping", "with_values"),
+    "AsyncPeer": ("exchange", "sum", "events"),
+    "PeerConfig": ("load", "from_mapping", "with_values", "to_mapping", "to_yaml"),
+    "HuggingFaceCallback": ("peer", "close"),
+    "LightningCallback": ("peer",),
     "GradientStats": ("on_before_step",),
 }
 """The methods and attributes to list; the library itself calls the others."""
 
-AS_IN_PEER = {"AsyncPeer": ("rounds", "progress", "statistics", "peer_id", "addrs")}
+AS_IN_PEER = {
+    "DistributedPeer": (
+        *("rounds", "exchange", "sum", "progress", "stop", "restore_weights", "statistics"),
+        *("is_drawn", "config", "model"),
+    ),
+    "AsyncPeer": ("rounds", "progress", "statistics", "is_drawn", "peer_id", "addrs"),
+}
 """Further members, which the section on ``Peer`` describes."""
 
 SECTION = re.compile(r"^(Args|Attributes|Returns|Raises)(?: \([^)]*\))?:", re.MULTILINE)
