@@ -67,7 +67,8 @@ def kept_weights_warnings(config: PeerConfig, given: object, model: Module) -> I
     if not config.bittorrent.enable or config.federate.on_merge == "reset":
         return
     optimizers = find_keeping_optimizers(model) if given is None else all_optimizers(given)
-    if (keeping := next(filter(keeps_weights, optimizers), None)) is not None:
+    # The innermost one, since a wrapper such as Accelerate's offers its options as its own.
+    if (keeping := next(filter(keeps_weights, reversed(optimizers)), None)) is not None:
         passing = "" if given is not None else ", and pass the optimizer as optimizer="
         yield (
             f"{type(keeping).__name__} keeps weights of its own, which no average reaches. It "

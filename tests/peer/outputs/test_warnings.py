@@ -108,6 +108,16 @@ def test_an_optimizer_that_keeps_weights_is_named_before_the_first_round(is_pass
     Peer(NETWORKED, nn.Linear(4, 2))  # that optimizer is another model's
 
 
+def test_such_an_optimizer_is_known_by_its_options_and_named_inside_a_wrapper():
+    model = nn.Linear(4, 2)
+    inner = torch.optim.SGD(model.parameters())
+    inner.defaults["weight_lr_power"] = 2.0
+    wrapper = SimpleNamespace(optimizer=inner, defaults=inner.defaults)
+
+    with pytest.warns(P2PFLWarning, match="SGD keeps weights"):
+        Peer(NETWORKED, model, optimizer=wrapper)
+
+
 def test_adalora_is_named():
     model = nn.Linear(4, 2)
     model.peft_config = {"default": SimpleNamespace(peft_type="ADALORA")}
