@@ -295,7 +295,7 @@ def test_genesis_keys_change_the_terms_and_local_keys_do_not() -> None:
         "chunk.importance_config.adaptive.late": "delta",
         "chunk.importance_config.adaptive.slow": 0.5,
         "chunk.importance_config.adaptive.patience": 5,
-        "network.uplink": 5.0,
+        "network.uplink": 5.0, "network.connections_per_peer": 2,
         "network.listen": ["/ip4/127.0.0.1/tcp/1"], "network.announce": ["/ip4/1.2.3.4/tcp/1"],
         "network.lan": True, "network.upnp": True, "network.relay": True,
         "network.relay_nodes": [

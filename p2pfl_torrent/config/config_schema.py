@@ -850,6 +850,13 @@ class NetworkSection:
         Bounds(0, 1e6),
         unit=MEGABITS,
     )
+    connections_per_peer: int = local_key(
+        0,
+        "the most connections that carry weights to and from a distant member; 1: only one; "
+        "0: 16 divided by the number of neighbours, and at most 8",
+        "further connections stay open only if they are faster; set 1 to spare a shared link",
+        Bounds(0, 16),
+    )
 
 
 @dataclass(frozen=True, slots=True)

@@ -30,6 +30,7 @@ _OTHER_NAMES = {
     "network.bootstrap": "address addresses server server_address initial_peers seeds connect",
     "network.announce": "public_ip public_address external_address external_ip advertise",
     "network.uplink": "bandwidth upload_rate",
+    "network.connections_per_peer": "connections num_connections parallel_streams",
     "security.allow": "allowlist whitelist allowed allowed_peers",
     "security.invitation": "invite token password",
     "privacy.max_epsilon": "epsilon target_epsilon budget",

@@ -47,6 +47,8 @@ class NeighbourStatistics:
         requests_open: blocks requested from it that have not arrived.
         uploads_queued: blocks that it requested and has not received.
         round_trip: smoothed, in seconds; None until it has been measured.
+        connections: how many carry weights to and from it now.
+        most_connections: the highest such number so far.
     """
 
     peer: PeerId
@@ -60,6 +62,8 @@ class NeighbourStatistics:
     requests_open: int
     uploads_queued: int
     round_trip: float | None
+    connections: int = 1
+    most_connections: int = 1
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,7 +9,7 @@ exception in a stream handler ends the process.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, Any, cast
 
@@ -25,8 +25,9 @@ from libp2p.peer.peerstore import PeerStore
 from libp2p.transport.upgrader import TransportUpgrader
 
 from p2pfl_torrent.overlay.connection.ciphers import noise_transports
-from p2pfl_torrent.overlay.connection.muxer import YamuxNegotiator
-from p2pfl_torrent.overlay.connection.negotiation import BoundedSelector
+from p2pfl_torrent.overlay.connection.muxer import FURTHER_ID, YamuxNegotiator
+from p2pfl_torrent.overlay.connection.negotiation import BoundedSelector, select_protocol
+from p2pfl_torrent.overlay.connection.noise import NoiseSession
 from p2pfl_torrent.overlay.connection.receive_budget import ReceiveBudget
 from p2pfl_torrent.overlay.connection.tcp_transport import BoundedTcp, ExactTcpStream
 from p2pfl_torrent.overlay.connection.traffic_meter import TrafficMeter
@@ -41,7 +42,6 @@ if TYPE_CHECKING:
     from libp2p.abc import IMuxedConn, INetConn, INetStream
     from libp2p.network.connection.swarm_connection import SwarmConn
     from libp2p.network.stream.net_stream import NetStream
-    from multiaddr import Multiaddr
 
 log = logging.getLogger(__name__)
 
@@ -59,6 +59,8 @@ class BoundedSwarm(Swarm):
     """py-libp2p's network, limited by :class:`HostLimits`.
 
     Attributes:
+        accept_further: begins to use an inbound further connection, and returns the event of its
+            end. It raises an error to refuse the connection. None refuses all.
         connection_callbacks: called with each new connection. They must not raise.
         receive_budget: limits the memory for what all connections receive.
         traffic: the bytes of all connections.
@@ -73,7 +75,8 @@ class BoundedSwarm(Swarm):
         upgrader = TransportUpgrader(noise, {})
         upgrader.security_multistream._selector = BoundedSelector(noise)
         self.receive_budget = ReceiveBudget()
-        upgrader.muxer_multistream = YamuxNegotiator(self._is_stream_allowed, self.receive_budget)
+        self._negotiator = YamuxNegotiator(self._is_stream_allowed, self.receive_budget)
+        upgrader.muxer_multistream = self._negotiator
         self._tcp = BoundedTcp(traffic.sockets)
         super().__init__(
             peer_id,
@@ -96,6 +99,7 @@ class BoundedSwarm(Swarm):
         self.limits = limits
         self.traffic = traffic
         self.connection_callbacks: list[Callable[[SwarmConn], None]] = []
+        self.accept_further: Callable[[NoiseSession], Awaitable[trio.Event]] | None = None
         self._handshaking = 0
         self._inbound_by_ip: dict[str, int] = {}
         self._accept_rate = TokenBuckets(limits.accepts_per_second, limits.accept_burst)
@@ -141,8 +145,23 @@ class BoundedSwarm(Swarm):
             stream.close_now()
             raise
 
+    async def dial_further(self, main: YamuxConn) -> NoiseSession:
+        """Dial the address of a main connection again, and do a further connection's handshake."""
+        remote = main.secured_conn.path.remote
+        assert remote is not None
+        stream = self._tcp.adopt(await trio.open_tcp_stream(*remote))
+        try:
+            raw = RawConnection(stream, True)
+            session = await self.upgrader.upgrade_security(raw, True, main.peer_id)
+            if await select_protocol(session, [FURTHER_ID]) is None:
+                raise SwarmException("the other side accepts no further connections")
+        except BaseException:
+            stream.close_now()
+            raise
+        return cast(NoiseSession, session)
+
     async def handle_socket(
-        self, socket: trio.SocketStream, maddr: Multiaddr, path: ConnectionPath | None = None
+        self, socket: trio.SocketStream, path: ConnectionPath | None = None
     ) -> None:
         """Handle one accepted socket until it closes. Never raises."""
         stream = self._tcp.adopt(socket, path)
@@ -153,7 +172,7 @@ class BoundedSwarm(Swarm):
             return
         self._inbound_by_ip[ip] = self._inbound_by_ip.get(ip, 0) + 1
         try:
-            await self._serve_connection(stream, maddr)
+            await self._serve_connection(stream)
         except Exception:
             # py-libp2p has no common error class for what a stranger's bytes can cause. Whatever it
             # raises, only this socket is closed.
@@ -165,17 +184,29 @@ class BoundedSwarm(Swarm):
             with trio.CancelScope(shield=True):
                 await stream.close()
 
-    async def _serve_connection(self, stream: ExactTcpStream, maddr: Multiaddr) -> None:
+    async def _serve_connection(self, stream: ExactTcpStream) -> None:
         """Do the handshakes as the side that was dialled, and wait until the connection closes."""
         unwrapping = unwrap_websocket(stream, self._tcp.open_sockets, self.limits.handshake_timeout)
         async with AsyncExitStack() as stack:
             self._handshaking += 1
             try:
                 raw = RawConnection(await stack.enter_async_context(unwrapping), False)
-                muxed = await self.upgrade_inbound_raw_conn(raw, maddr)
+                closed = await self._upgrade_inbound(raw)
             finally:
                 self._handshaking -= 1
-            await cast(YamuxConn, muxed).event_closed.wait()
+            await closed.wait()
+
+    async def _upgrade_inbound(self, raw: RawConnection) -> trio.Event:
+        """Begin to use an inbound connection, and return the event of its end."""
+        with trio.fail_after(self.limits.handshake_timeout):
+            session = await self.upgrader.upgrade_security(raw, False)
+            muxed = await self._negotiator.accept_conn(session)
+            if muxed is None:
+                if self.accept_further is None:
+                    raise SwarmException("this host accepts no further connections")
+                return await self.accept_further(cast(NoiseSession, session))
+        await self.add_conn(muxed, direction="inbound")
+        return cast(YamuxConn, muxed).event_closed
 
     def _is_address_allowed(self, ip: str) -> bool:
         return (

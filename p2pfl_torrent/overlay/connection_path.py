@@ -18,6 +18,7 @@ class ConnectionPath:
         relay: the peer that carries the connection as a circuit; empty if it is direct.
         source: for an inbound circuit, the peer that requested it according to the relay.
         is_limited: whether the relay ends the circuit too soon for chunks.
+        is_dialled: whether this side has dialled ``remote`` in the usual way, and could again.
     """
 
     remote: Endpoint | None = None
@@ -25,6 +26,7 @@ class ConnectionPath:
     relay: str = ""
     source: str = ""
     is_limited: bool = False
+    is_dialled: bool = False
 
     @property
     def origin(self) -> str:

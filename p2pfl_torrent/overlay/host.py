@@ -24,7 +24,6 @@ from libp2p.network.stream.net_stream import NetStream
 from libp2p.peer.id import ID
 from libp2p.protocol_muxer.multiselect import Multiselect
 from libp2p.tools.anyio_service import background_trio_service
-from multiaddr import Multiaddr
 
 from p2pfl_torrent.overlay.access_policy import AccessPolicy, AllowAll
 from p2pfl_torrent.overlay.bounded_swarm import DISCONNECT_TIMEOUT, BoundedSwarm, path_of
@@ -94,7 +93,7 @@ class Host:
         self.connector = Connector(self.network, self.connect_over)
         self._dialer = Dialer(self.connector.connect)
         self.network.connection_callbacks.append(self._on_connection)
-        self._nursery: trio.Nursery | None = None  # runs dials and bridges while the host is open
+        self._nursery: trio.Nursery | None = None  # runs its tasks while the host is open
 
     # Addresses and connected peers
 
@@ -164,6 +163,11 @@ class Host:
             raise DialError("this host is closed")
         return self._nursery
 
+    def start_soon(self, function: Callable[[], Awaitable[None]]) -> None:
+        """Run a task that ends with the host at the latest; nothing if the host is closed."""
+        if self._nursery is not None:
+            self._nursery.start_soon(function)
+
     def _on_connection(self, conn: SwarmConn) -> None:
         if not path_of(conn).is_limited:
             self._dialer.peer_connected(str(conn.muxed_conn.peer_id))
@@ -195,7 +199,7 @@ class Host:
         except DialError:
             await trio.aclose_forcefully(stream)
         else:
-            await self.network.handle_socket(socket, Multiaddr(""), path)
+            await self.network.handle_socket(socket, path)
 
     def _as_socket(self, stream: trio.abc.Stream) -> trio.SocketStream:
         if isinstance(stream, trio.SocketStream):
@@ -365,7 +369,7 @@ async def open_host(
                 await network.event_background_nursery_created.wait()
                 for listener, maddr in bound:
                     network.listeners[str(maddr)] = listener
-                    nursery.start_soon(listener.serve, partial(network.handle_socket, maddr=maddr))
+                    nursery.start_soon(listener.serve, network.handle_socket)
                 try:
                     yield host
                 except BaseException as error:  # noqa: BLE001 - raised again below

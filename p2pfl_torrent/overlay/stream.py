@@ -16,7 +16,7 @@ from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.drivers.interfaces import EdgeClosedError
 from p2pfl_torrent.overlay.connection.receive_buffer import BodySizeFunction
-from p2pfl_torrent.overlay.connection.yamux_stream import YamuxStream
+from p2pfl_torrent.overlay.connection.yamux_stream import Spreader, YamuxStream
 from p2pfl_torrent.overlay.limits import STALL_TIMEOUT
 
 if TYPE_CHECKING:
@@ -98,6 +98,10 @@ class Stream:
     def fix_window(self, size: int) -> None:
         """Let the other side send ``size`` bytes ahead, however much the stream carries."""
         self._muxed.fix_window(size)
+
+    def set_spreader(self, spreader: Spreader) -> None:
+        """Let what is written from now on take further connections."""
+        self._muxed.spreader = spreader
 
     async def read_some(self, limit: int) -> bytearray:
         """Return up to ``limit`` bytes, and wait for the first.

@@ -633,6 +633,7 @@ class SwarmMember:
             members=tuple(self.connection.neighbourhood.members),
             now=trio.current_time(),
             traffic=self._local.host.traffic,
+            parallel=self.connection.parallel,
             relayed=astuple(self._local.traversal.circuits.bytes),
             unreachable=self.connection.connectivity.unreachable,
         )

@@ -15,7 +15,7 @@ from p2pfl_torrent.fleetlog.run_history import (
     average_cell,
     score,
 )
-from p2pfl_torrent.report import choice_tables, traffic_table
+from p2pfl_torrent.report import choice_tables, connection_table, traffic_table
 from p2pfl_torrent.report.arrival_plot import plot_arrivals
 from p2pfl_torrent.report.highlights import findings, headline
 from p2pfl_torrent.report.network_plots import plot_connect_times, plot_topology
@@ -82,6 +82,7 @@ def html_page(run: RunSummary, drawn: Sequence[Plot]) -> str:
         *_scores_by_site(run),
         *_peers(run),
         *_traffic(run),
+        *_connections(run),
         *_settings(run),
         *_origin(run),
         *_fleet_events(run),
@@ -296,6 +297,13 @@ def _peer(
 def _traffic(run: RunSummary) -> Iterator[str]:
     if rows := traffic_table.traffic_rows(run):
         yield html_table(traffic_table.TITLE, traffic_table.HEADS, rows, traffic_table.CAPTION)
+
+
+def _connections(run: RunSummary) -> Iterator[str]:
+    if rows := connection_table.connection_rows(run):
+        yield html_table(
+            connection_table.TITLE, connection_table.HEADS, rows, connection_table.CAPTION
+        )
 
 
 def _settings(run: RunSummary) -> Iterator[str]:

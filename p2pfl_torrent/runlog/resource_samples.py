@@ -33,6 +33,7 @@ class Sample:
         relayed_down: all bytes received through relays.
         traffic_down, traffic_up: all bytes, by purpose; zeros in logs of older versions.
         duplicate_down: the part of ``bytes_down`` that was not needed.
+        connections: the most that it has had at once with a neighbour, if that is more than one.
     """
 
     t: float
@@ -49,6 +50,7 @@ class Sample:
     traffic_down: BytesByPurpose = field(default_factory=BytesByPurpose)
     traffic_up: BytesByPurpose = field(default_factory=BytesByPurpose)
     duplicate_down: int = 0
+    connections: dict[str, int] = field(default_factory=dict)
 
 
 class Sampler:
@@ -87,4 +89,9 @@ class Sampler:
             traffic_down=snapshot.traffic_down,
             traffic_up=snapshot.traffic_up,
             duplicate_down=snapshot.bytes_duplicate,
+            connections={
+                each.peer: each.most_connections
+                for each in snapshot.neighbours
+                if each.most_connections > 1
+            },
         )

@@ -34,6 +34,7 @@ from p2pfl_torrent.drivers.exchange_driver import (
 )
 from p2pfl_torrent.drivers.interfaces import EdgeClosedError, MessageStream, UpdateStore
 from p2pfl_torrent.overlay.connection.traffic_meter import TrafficMeter
+from p2pfl_torrent.overlay.parallel.parallel_connections import ParallelConnections
 from p2pfl_torrent.peer.outputs.snapshot import take_statistics
 from tests.core.swarm_world import World, exchanging
 
@@ -209,6 +210,7 @@ def total_control_bytes(exchange: ExchangeDriver) -> int:
     statistics = take_statistics(
         exchange,
         traffic=TrafficMeter(),
+        parallel=ParallelConnections(None, lambda: 1),
         swarm_id=b"s" * 32,
         round=1,
         total_rounds=1,

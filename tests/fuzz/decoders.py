@@ -70,7 +70,7 @@ from p2pfl_torrent.overlay.identity import Identity, is_peer_id
 from p2pfl_torrent.overlay.pubsub.gossip_packets import GossipPacketError, decode_packet
 from p2pfl_torrent.overlay.reach.lan_discovery import decode_announcement, encode_announcement
 from p2pfl_torrent.protocols import member_protocol, piece_protocol, state_protocol
-from tests.fuzz import admission, reachability, secure_sums, study
+from tests.fuzz import admission, parallel, reachability, secure_sums, study
 
 VECTORS = Path(__file__).parents[1] / "vectors"
 CORPUS = Path(__file__).parent / "corpus"
@@ -537,6 +537,10 @@ def _decoders() -> dict[str, Decoder]:
         **{
             name: Decoder(decode, reachability.ERRORS, seeds)
             for name, (decode, seeds) in reachability.DECODERS.items()
+        },
+        **{
+            name: Decoder(decode, (*remote, SessionBroken), seeds)
+            for name, (decode, seeds) in parallel.DECODERS.items()
         },
     }
 

@@ -10,6 +10,7 @@ import pytest
 from p2pfl_torrent.core.round_report import PrivacyLoss
 from p2pfl_torrent.core.user_events import Left, Participation, RoundFinished
 from p2pfl_torrent.fleetlog import FAULTS, FleetEvent, NoRunError
+from p2pfl_torrent.report.connection_table import connection_rows
 from p2pfl_torrent.report.highlights import findings, headline, highlights
 from p2pfl_torrent.report.html_page import create_plots
 from p2pfl_torrent.report.load_run import load_run
@@ -299,6 +300,15 @@ def test_traffic_by_purpose_adds_up_over_peers_and_restarts(tmp_path: Path) -> N
 def test_logs_without_traffic_by_purpose_get_no_such_table(tmp_path: Path) -> None:
     write_demo(tmp_path, Written(peers=2, rounds=1))
     assert traffic_rows(load_run(tmp_path)) == []
+
+
+def test_pairs_with_several_connections_get_a_row_each(tmp_path: Path) -> None:
+    directory = write_run(tmp_path, Written(peers=3, rounds=1))
+    assert connection_rows(load_run(directory)) == []
+    for number, other, count in ((1, 2, 8), (2, 1, 7), (2, 1, 3)):
+        with RunLogWriter(directory / f"peers/peer-{number}/run") as log:
+            log.write_sample(Sample(BEGAN, 1, 0, 0, 0, 0, 0.5, connections={peer_id(other): count}))
+    assert connection_rows(load_run(directory)) == [("peer-1", "peer-2", "8")]
 
 
 def test_relayed_traffic_is_described(tmp_path: Path) -> None:

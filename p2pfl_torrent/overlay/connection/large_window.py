@@ -9,9 +9,9 @@ GROWTH_ROUND_TRIPS = 2
 """A window doubles if half of it is read within so many round trips. It then holds the data of at
 least four round trips, so the sender has credit left while TCP repeats a lost packet."""
 
-GROWN_CREDIT_STEP = 512 << 10
-"""Bytes of credit that a window returns at a time once it has limited its stream. Until then it
-returns half of its size, since each window update costs both sides a turn of the event loop."""
+CREDIT_STEPS = 8
+"""A window that has limited its stream returns its credit in so many parts. Until then it returns
+half at a time, since each window update costs both sides a turn of the event loop."""
 
 
 class LargeWindow:
@@ -40,7 +40,6 @@ class LargeWindow:
         if 2 * self._bytes_read >= self.size:
             if now - self._counting_since < GROWTH_ROUND_TRIPS * round_trip:
                 self._wanted_size = min(2 * self.size, LARGE_WINDOW + MAX_WINDOW_GROWTH)
-                self.credit_step = GROWN_CREDIT_STEP
             self._counting_since = now
             self._bytes_read = 0
         if self._wanted_size == LARGE_WINDOW:
@@ -50,6 +49,7 @@ class LargeWindow:
         self.size = LARGE_WINDOW + self._budget.allot_growth(
             self, self._wanted_size - LARGE_WINDOW, least=max(0, still_granted - LARGE_WINDOW)
         )
+        self.credit_step = self.size // CREDIT_STEPS
         return self.size - still_granted
 
     def release(self) -> None:

@@ -14,7 +14,7 @@ from __future__ import annotations
 import struct
 import time
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Protocol
 
@@ -33,6 +33,7 @@ Bytes = bytes | bytearray | memoryview
 
 HEADER = struct.Struct("!BBHII")  # version, type, flags, stream, length
 DATA, WINDOW_UPDATE, PING, GO_AWAY = range(4)
+SEGMENT = 4  # not of yamux; sent only to a peer that has agreed on further connections
 SYN, ACK, FIN, RST = 1, 2, 4, 8
 
 MAX_COPIED_PART = 4 << 10
@@ -44,6 +45,11 @@ MEDIUM_FRAME = 64 << 10
 MAX_FRAME = 1 << 20
 """Bytes of payload. Other implementations, such as rust-yamux, close a connection if a frame is
 longer."""
+
+MAX_SEGMENT = 440 << 10  # bytes of data; one system call sends that much
+SEGMENT_SHARE = 0.48
+"""A segment has this share of a data frame's length, because it holds up later segments on other
+connections. With its headers, that share of a MEDIUM_FRAME fits into a small buffer for sending."""
 
 SLOW_FRAME = 0.25
 """Seconds. If a frame of up to MEDIUM_FRAME bytes takes longer, the next one is made so short that
@@ -102,9 +108,17 @@ class SendingStream(Protocol):
 class _Frame:
     """A data frame in the queue."""
 
-    __slots__ = ("_parts", "started", "done", "flags", "stream_id", "sent", "size")
+    __slots__ = ("_parts", "started", "done", "flags", "frame_type", "stream_id", "sent", "size")
 
-    def __init__(self, stream_id: int, parts: list[Bytes], size: int, flags: int = 0) -> None:
+    def __init__(
+        self,
+        stream_id: int,
+        parts: Sequence[Bytes],
+        size: int,
+        flags: int = 0,
+        frame_type: int = DATA,
+    ) -> None:
+        self.frame_type = frame_type
         self.stream_id = stream_id
         self.size = size
         self.flags = flags
@@ -115,7 +129,7 @@ class _Frame:
 
     @property
     def header(self) -> bytes:
-        return HEADER.pack(0, DATA, self.flags, self.stream_id, self.size)
+        return HEADER.pack(0, self.frame_type, self.flags, self.stream_id, self.size)
 
     def messages(self, prefix: bytes) -> Iterator[memoryview]:
         """The Noise messages of this frame, beginning with ``prefix``.
@@ -228,15 +242,28 @@ class SendQueue:
 
     # Data
 
-    async def send_data(self, stream: SendingStream, parts: list[Bytes], size: int) -> None:
+    async def send_data(self, stream: SendingStream, parts: Sequence[Bytes], size: int) -> None:
         """Send one data frame of ``size`` bytes, completely or not at all, even if cancelled.
 
         Raises:
             MuxedStreamError: the stream or the connection is closed.
         """
+        await self._send_frame(_Frame(stream.stream_id, parts, size), stream.frame_cancelled)
+
+    async def send_segment(self, stream_id: int, parts: Sequence[Bytes]) -> None:
+        """Send one SEGMENT frame, as ``send_data`` sends a data frame."""
+        await self._send_frame(_Frame(stream_id, parts, sum(map(len, parts)), frame_type=SEGMENT))
+
+    @property
+    def segment_limit(self) -> int:
+        """Bytes of data that the next segment may have."""
+        return min(MAX_SEGMENT, int(self.frame_limit * SEGMENT_SHARE))
+
+    async def _send_frame(
+        self, frame: _Frame, on_cancelled: Callable[[int], None] = lambda size: None
+    ) -> None:
         if self._closed:
             raise MuxedStreamError("the connection is closed")
-        frame = _Frame(stream.stream_id, parts, size)
         if self._is_empty() and not self._busy:
             if self._send_at_once(frame):
                 await self._let_other_tasks_run()
@@ -252,7 +279,7 @@ class SendQueue:
                 frame.copy_data()
             elif frame in self._frames:
                 self._frames.remove(frame)
-                stream.frame_cancelled(size)
+                on_cancelled(frame.size)
             raise
         if not frame.sent:
             raise MuxedStreamError("the stream or its connection is closed")
@@ -341,7 +368,8 @@ class SendQueue:
     def _on_frame_sent(self, frame: _Frame, seconds: float) -> None:
         frame.sent = True
         self.bytes_sent += frame.size
-        self._adapt_frame_limit(frame.size, seconds)
+        share = SEGMENT_SHARE if frame.frame_type == SEGMENT else 1
+        self._adapt_frame_limit(int(frame.size / share), seconds / share)
 
     def _adapt_frame_limit(self, size: int, seconds: float) -> None:
         limit, longer = self.frame_limit, min(MAX_FRAME, self.frame_limit * 2)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import socket as stdlib_socket
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from weakref import WeakSet
 
 import trio
@@ -182,7 +183,7 @@ class BoundedTcp(TCP):
             stream = await open_tcp_socket(host, int(port))
         except OSError as error:
             raise OpenConnectionError(plain_reason(error)) from error
-        return RawConnection(self.adopt(stream), True)
+        return RawConnection(self.adopt(stream, replace(_tcp_path(stream), is_dialled=True)), True)
 
 
 async def open_tcp_socket(host: str, port: int) -> trio.SocketStream:

@@ -20,18 +20,20 @@ from libp2p.stream_muxer.exceptions import (
 
 from p2pfl_torrent.drivers.buffer_pool import BufferPool
 from p2pfl_torrent.overlay.connection.encryptor import ProtocolError, SessionBroken
+from p2pfl_torrent.overlay.connection.frame_reader import FrameReader
 from p2pfl_torrent.overlay.connection.large_window import LargeWindow
 from p2pfl_torrent.overlay.connection.noise import NoiseSession
 from p2pfl_torrent.overlay.connection.receive_budget import ReceiveBudget
 from p2pfl_torrent.overlay.connection.reservations import Reservations
+from p2pfl_torrent.overlay.connection.segments import IncomingSegment
 from p2pfl_torrent.overlay.connection.send_queue import (
     ACK,
     DATA,
     FIN,
     GO_AWAY,
-    HEADER,
     PING,
     RST,
+    SEGMENT,
     SYN,
     WINDOW_UPDATE,
     SendQueue,
@@ -63,6 +65,9 @@ ACCEPT_BACKLOG = 256
 PROTOCOL_ERROR = 1
 """Yamux's code in a Go Away frame that closes a connection because of a protocol error."""
 
+TIMED_PING = 1
+"""The value that tells the pings of ``ping_once`` from others."""
+
 GO_AWAY_TIMEOUT = 1.0
 """Seconds to wait until that frame was sent."""
 
@@ -90,7 +95,7 @@ class _EmptyFrameLimiter:
                 raise ProtocolError("too many frames without data")
 
 
-class YamuxConn(StreamCarrier):
+class YamuxConn(FrameReader, StreamCarrier):
     """The streams of one connection, with the limits of :mod:`p2pfl_torrent.overlay.limits`.
 
     Attributes:
@@ -99,8 +104,10 @@ class YamuxConn(StreamCarrier):
         buffer_pool: memory for messages, shared by the host's connections.
         reservations: limits the memory for messages that are being received.
         num_received: grows whenever something is received.
-        round_trip: the shortest time in which the other side has confirmed a new stream, in
-            seconds; 0 until it has confirmed one.
+        round_trip: the shortest time in which the other side has confirmed a new stream or answered
+            ``ping_once``, in seconds; 0 until it has done so.
+        num_answered_pings: of ``ping_once``.
+        accepts_segments: whether the two sides have agreed on further connections.
     """
 
     def __init__(
@@ -111,6 +118,7 @@ class YamuxConn(StreamCarrier):
         buffer_pool: BufferPool | None = None,
         receive_budget: ReceiveBudget | None = None,
     ) -> None:
+        super().__init__()
         self.secured_conn = cast(NoiseSession, conn)
         self.peer_id = peer_id
         self.event_started = trio.Event()
@@ -122,6 +130,8 @@ class YamuxConn(StreamCarrier):
         self.reservations = Reservations()
         self.num_received = 0
         self.round_trip = 0.0
+        self.num_answered_pings = 0
+        self.accepts_segments = False
         self.streams: dict[int, YamuxStream] = {}
         self._is_stream_allowed = stream_filter
         self._next_id = 1 if conn.is_initiator else 2
@@ -138,11 +148,8 @@ class YamuxConn(StreamCarrier):
         self._num_refused = 0
         self._late_bytes = 0  # bytes that may still come on streams that are closed here
         self._empty_frames = _EmptyFrameLimiter()
-        # An incomplete header, or the number of bytes that are missing of a frame's body.
-        self._header = bytearray()
-        self._body_left = 0
-        self._body_stream: YamuxStream | None = None
-        self._ends_stream = False  # whether the other side ends the stream after this body
+        self._ending_stream: YamuxStream | None = None  # it ends after the current body
+        self._pinged_at: float | None = None  # by ``ping_once``, until the answer
 
     # Start and end
 
@@ -215,6 +222,7 @@ class YamuxConn(StreamCarrier):
         self.secured_conn.close_now()
         for stream in list(self.streams.values()):
             stream.close_with_error(MuxedStreamError("the connection is closed"))
+            stream.early_segments.clear()
             self._release_large_window(stream)
         self.streams.clear()
         self._accept_queue.close()
@@ -233,6 +241,16 @@ class YamuxConn(StreamCarrier):
     def ping(self) -> None:
         """Make the other side send something."""
         self.send_queue.send_control(PING, SYN, 0)
+
+    def ping_once(self) -> None:
+        """Measure the round trip, unless the answer to the last such ping is still to come."""
+        if self._pinged_at is None:
+            self._pinged_at = trio.current_time()
+            self.send_queue.send_control(PING, SYN, 0, TIMED_PING)
+
+    def _record_round_trip(self, began_at: float) -> None:
+        seconds = trio.current_time() - began_at
+        self.round_trip = min(seconds, self.round_trip or seconds)
 
     # Streams
 
@@ -262,52 +280,35 @@ class YamuxConn(StreamCarrier):
         except trio.EndOfChannel:
             raise MuxedConnUnavailable("the connection is closed") from None
 
-    # Receiving: NoiseSession.receive_all calls these methods
+    # Receiving
 
-    def get_buffer(self) -> memoryview:
-        if self._body_stream is None:
-            return memoryview(b"")
-        return self._body_stream.receive_buffer.get_buffer()[: self._body_left]
-
-    def buffer_updated(self, count: int) -> None:
-        assert self._body_stream is not None  # ``get_buffer`` returned no memory otherwise
-        self._body_left -= count
-        self._body_stream.byte_count.down += count
-        self._body_stream.receive_buffer.buffer_updated(count)
-        self._on_body_received()
-
-    def data_received(self, data: memoryview) -> None:
-        if not data:  # an empty Noise message costs about as much as an empty frame
-            self._empty_frames.record_frame(self.send_queue.bytes_sent)
-        while data:
-            if self._body_left:
-                count = min(self._body_left, len(data))
-                self._body_left -= count
-                if self._body_stream is not None:
-                    self._body_stream.byte_count.down += count
-                    self._body_stream.receive_buffer.data_received(data[:count])
-                self._on_body_received()
-            else:
-                count = min(HEADER.size - len(self._header), len(data))
-                self._header += data[:count]
-                if len(self._header) == HEADER.size:
-                    fields = HEADER.unpack(self._header)
-                    self._header.clear()
-                    self._on_header(*fields)
-            data = data[count:]
+    def _on_empty_message(self) -> None:
+        self._empty_frames.record_frame(self.send_queue.bytes_sent)  # it costs as much as one
 
     def _on_body_received(self) -> None:
-        """Handle the end of a frame's body, if this was its last part."""
         self.num_received += 1
+        self._enforce_budget()
+        if self._body_left:
+            return
+        self._body = None
+        ending_stream, self._ending_stream = self._ending_stream, None
+        if ending_stream is not None:
+            ending_stream.on_fin()
+
+    def _enforce_budget(self) -> None:
         self._budget.enforce_limit()  # closes this connection if it holds the most unread data
         if self.event_shutting_down.is_set():
             raise SessionBroken("too much unread data on all connections together")
-        if self._body_left:
-            return
-        stream, self._body_stream = self._body_stream, None
-        ends_stream, self._ends_stream = self._ends_stream, False
-        if stream is not None and ends_stream:
-            stream.on_fin()
+
+    def on_segment(self, stream_id: int, offset: int, data: memoryview) -> None:
+        """Handle a segment from this or a further connection. That of a closed stream is dropped.
+
+        Raises:
+            SessionBroken: the segment exceeds a limit, or this connection is closed.
+        """
+        if (stream := self.streams.get(stream_id)) is not None:
+            stream.on_segment(offset, data)
+            self._enforce_budget()
 
     def _on_header(
         self, version: int, frame_type: int, flags: int, stream_id: int, length: int
@@ -320,6 +321,10 @@ class YamuxConn(StreamCarrier):
                 (GO_AWAY).
         """
         self.num_received += 1
+        if frame_type == SEGMENT and self.accepts_segments and not (version or flags):
+            self._body = IncomingSegment(stream_id, length, self.on_segment)
+            self._body_left = length
+            return
         if version or frame_type > GO_AWAY:
             raise ProtocolError("the received data is not yamux")
         if frame_type == GO_AWAY:
@@ -328,14 +333,12 @@ class YamuxConn(StreamCarrier):
         if frame_type != DATA or not length:
             self._empty_frames.record_frame(self.send_queue.bytes_sent)
         if frame_type == PING:
-            if flags & SYN:
-                self.send_queue.send_reply(PING, ACK, 0, length)
+            self._on_ping(flags, length)
             return
         if flags & SYN:
             self._on_new_stream(stream_id)
         elif flags & ACK and stream_id in self._unconfirmed_streams:
-            seconds = trio.current_time() - self._unconfirmed_streams.pop(stream_id)
-            self.round_trip = min(seconds, self.round_trip or seconds)
+            self._record_round_trip(self._unconfirmed_streams.pop(stream_id))
         stream = self.streams.get(stream_id)
         if frame_type == DATA:
             self._expect_body(stream, length)
@@ -345,15 +348,23 @@ class YamuxConn(StreamCarrier):
             self._on_reset(stream)
         elif stream is not None and flags & FIN:
             if frame_type == DATA and length:
-                self._ends_stream = True
+                self._ending_stream = None if stream.recv_closed else stream
             elif stream_id in self._unused_streams:
                 self._reset_unaccepted(stream)  # it ended without data, so nobody needs it
             else:
                 stream.on_fin()
 
+    def _on_ping(self, flags: int, value: int) -> None:
+        if flags & SYN:
+            self.send_queue.send_reply(PING, ACK, 0, value)
+        elif value == TIMED_PING and self._pinged_at is not None:
+            self._record_round_trip(self._pinged_at)
+            self._pinged_at = None
+            self.num_answered_pings += 1
+
     def _on_reset(self, stream: YamuxStream) -> None:
         """Close a stream that the other side has reset, and drop the rest of this frame."""
-        self._body_stream = None
+        self._body = None
         stream.reset_received = True
         self.send_queue.cancel_frames(stream.stream_id)
         self.discard_stream(stream)
@@ -418,7 +429,7 @@ class YamuxConn(StreamCarrier):
             raise ProtocolError("more data than the window allows")
         stream.recv_window -= length
         if length and not stream.recv_closed:
-            self._body_stream = stream
+            self._body = stream
 
     # Called by the streams
 
@@ -448,6 +459,7 @@ class YamuxConn(StreamCarrier):
         """Remove a closed stream, on which data from the other side may still arrive."""
         self._unused_streams.pop(stream.stream_id, None)
         self._unconfirmed_streams.pop(stream.stream_id, None)
+        stream.early_segments.clear()
         if self.streams.pop(stream.stream_id, None) is not None:
             self.record_unread(-stream.receive_buffer.held_bytes)
             self._late_bytes += stream.recv_window

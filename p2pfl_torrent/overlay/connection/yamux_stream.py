@@ -4,22 +4,52 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Iterator
+from typing import Protocol
 
 import trio
 from libp2p.abc import IMuxedConn, IMuxedStream
 from libp2p.stream_muxer.exceptions import MuxedStreamEOF, MuxedStreamError, MuxedStreamReset
 
 from p2pfl_torrent.drivers.buffer_pool import BufferPool
+from p2pfl_torrent.overlay.connection.encryptor import ProtocolError
 from p2pfl_torrent.overlay.connection.large_window import LargeWindow
 from p2pfl_torrent.overlay.connection.noise import NoiseSession
 from p2pfl_torrent.overlay.connection.receive_buffer import ReceiveBuffer
 from p2pfl_torrent.overlay.connection.reservations import Reservations
+from p2pfl_torrent.overlay.connection.segments import EarlySegments
 from p2pfl_torrent.overlay.connection.send_queue import RST, WINDOW_UPDATE, Bytes, SendQueue
 from p2pfl_torrent.overlay.connection.traffic_meter import ByteCount
 from p2pfl_torrent.overlay.limits import INITIAL_WINDOW, MIN_PROGRESS, STALL_TIMEOUT
 
 MAX_SEND_WINDOW = 1 << 32  # larger values have no use
 DEFAULT_READ = 64 << 10  # bytes that ``read`` returns at most if the caller names no number
+
+LARGE_WRITE = 16 << 10
+"""Bytes. A shorter write takes the main connection if it can: alone on a further one, it would wait
+for a time-out if its packet were lost."""
+
+MAX_SPREAD = 1 << 20  # bytes that are copied for segments at a time
+
+
+class Spreader(Protocol):
+    """Sends a stream's data over several connections, where that pays."""
+
+    @property
+    def is_spreading(self) -> bool:
+        """Whether large writes are to be sent as segments."""
+        ...
+
+    async def send_segments(self, stream: YamuxStream, offset: int, data: bytes) -> None:
+        """Send bytes as segments, also if cancelled; MuxedStreamError if the connection closes."""
+        ...
+
+    def begin_frame(self) -> None:
+        """Record that a data frame of a large write is about to be sent."""
+        ...
+
+    def end_frame(self, size: int) -> None:
+        """Record that the kernel has accepted this frame."""
+        ...
 
 
 class StreamCarrier(IMuxedConn):
@@ -59,6 +89,8 @@ class YamuxStream(IMuxedStream):
         large_window: the receive window, once the stream has carried more than small requests.
         bytes_sent: bytes handed to the send queue so far.
         byte_count: counts the data that is received and sent, see ``count_in``.
+        spreader: None if the stream sends only on its own connection.
+        early_segments: received segments that wait for earlier bytes.
     """
 
     def __init__(self, stream_id: int, conn: StreamCarrier, *, is_initiator: bool) -> None:
@@ -76,6 +108,11 @@ class YamuxStream(IMuxedStream):
         self.recv_closed = False
         self.reset_received = False
         self.large_window: LargeWindow | None = None
+        self.spreader: Spreader | None = None
+        self.early_segments = EarlySegments(conn.record_unread)
+        self._bytes_received = 0  # without a gap
+        self._bytes_allowed = INITIAL_WINDOW  # all credit that the other side has got
+        self._undelivered_bytes = 0  # of segments that may have to be sent again
         self._is_window_fixed = False
         self._credit_to_return = 0
         self._changed = trio.Event()
@@ -91,6 +128,48 @@ class YamuxStream(IMuxedStream):
         self.byte_count = shared
 
     # Called by the connection
+
+    def get_buffer(self) -> memoryview:
+        """As ``Sink.get_buffer``."""
+        return self.receive_buffer.get_buffer()
+
+    def buffer_updated(self, count: int) -> None:
+        """As ``Sink.buffer_updated``."""
+        self.receive_buffer.buffer_updated(count)
+        self._advance(count)
+
+    def data_received(self, data: memoryview) -> None:
+        """As ``Sink.data_received``."""
+        self.receive_buffer.data_received(data)
+        self._advance(len(data))
+
+    def on_segment(self, offset: int, data: memoryview) -> None:
+        """Put a segment in its place. One that was sent again may be here already.
+
+        Raises:
+            ProtocolError: the segment lies outside the window, or too many are early.
+        """
+        if offset + len(data) > self._bytes_allowed:
+            raise ProtocolError("more data than the window allows")
+        if self.recv_closed:
+            return
+        if offset > self._bytes_received:
+            window = self._bytes_allowed - self._bytes_received
+            self.early_segments.add(offset, data, 2 * window)  # each may have come twice
+        elif new := data[self._bytes_received - offset :]:
+            self.recv_window -= len(new)
+            self.data_received(new)
+
+    def _advance(self, count: int) -> None:
+        """Record that the reader has got ``count`` more bytes, and add the segments that follow."""
+        while True:
+            self._bytes_received += count
+            self.byte_count.down += count
+            if (data := self.early_segments.take(self._bytes_received)) is None:
+                return
+            count = len(data)
+            self.recv_window -= count
+            self.receive_buffer.data_received(data)
 
     def add_send_credit(self, count: int) -> None:
         """The other side allows ``count`` more bytes."""
@@ -128,6 +207,7 @@ class YamuxStream(IMuxedStream):
                 granted += self.large_window.size - INITIAL_WINDOW
         if granted:
             self.recv_window += granted
+            self._bytes_allowed += granted
             self.conn.send_queue.send_window_update(self.stream_id, granted)
 
     def fix_window(self, size: int) -> None:
@@ -160,17 +240,44 @@ class YamuxStream(IMuxedStream):
         mark, waited = self.bytes_sent, 0.0
         remaining = [memoryview(part).cast("B") for part in parts]
         bytes_left = sum(map(len, remaining))
+        is_large = bytes_left >= LARGE_WRITE
         while bytes_left:
             if self.bytes_sent - mark >= MIN_PROGRESS:
                 mark, waited = self.bytes_sent, 0.0
             if self.send_closed or not self.send_window:
                 waited += await self._wait_for_credit(STALL_TIMEOUT - waited)
-            size = min(bytes_left, self.send_window, self.conn.send_queue.frame_limit)
+            size = await self._send_next(remaining, min(bytes_left, self.send_window), is_large)
             bytes_left -= size
-            self.send_window -= size
-            self.bytes_sent += size
-            await self.conn.send_queue.send_data(self, list(_take_front(remaining, size)), size)
             self.byte_count.up += size
+
+    async def _send_next(self, parts: list[memoryview], most: int, is_large: bool) -> int:
+        """Send up to ``most`` bytes from the front of ``parts``, and return their number."""
+        spreader = self.spreader
+        # A data frame names no offset, so it must not overtake a segment.
+        if spreader and (self._undelivered_bytes or (is_large and spreader.is_spreading)):
+            offset = self.bytes_sent
+            size = self._spend_credit(min(most, MAX_SPREAD))
+            self._undelivered_bytes += size
+            await spreader.send_segments(self, offset, b"".join(_take_front(parts, size)))
+            return size
+        size = self._spend_credit(min(most, self.conn.send_queue.frame_limit))
+        if spreader and is_large:
+            spreader.begin_frame()
+        await self.conn.send_queue.send_data(self, list(_take_front(parts, size)), size)
+        if spreader and is_large:
+            spreader.end_frame(size)
+        return size
+
+    def _spend_credit(self, size: int) -> int:
+        self.send_window -= size
+        self.bytes_sent += size
+        return size
+
+    def segment_delivered(self, size: int) -> None:
+        """Record that a segment has arrived, or will before any later data frame."""
+        self._undelivered_bytes -= size
+        if not self._undelivered_bytes:
+            self._changed.set()
 
     def frame_cancelled(self, count: int) -> None:
         """A frame of ``count`` bytes was cancelled before it was sent."""
@@ -200,7 +307,11 @@ class YamuxStream(IMuxedStream):
     # Closing
 
     async def close(self) -> None:
-        """Close the writing side."""
+        """Close the writing side, once the end can no longer overtake a segment."""
+        while self._undelivered_bytes and not self.send_closed:
+            if self._changed.is_set():
+                self._changed = trio.Event()
+            await self._changed.wait()
         if self.send_closed:
             return
         self.send_closed = True

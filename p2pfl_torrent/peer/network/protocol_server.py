@@ -12,6 +12,7 @@ from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver
 from p2pfl_torrent.drivers.interfaces import EdgeClosedError
 from p2pfl_torrent.drivers.membership_driver import MembershipDriver
 from p2pfl_torrent.overlay.host import Host
+from p2pfl_torrent.overlay.parallel.parallel_connections import ParallelConnections
 from p2pfl_torrent.overlay.stream import Stream
 from p2pfl_torrent.peer.adapters import StreamAdapter
 from p2pfl_torrent.peer.network.neighbourhood import Neighbourhood
@@ -39,6 +40,7 @@ class ProtocolServer:
     def __init__(
         self,
         host: Host,
+        parallel: ParallelConnections,
         swarm_id: bytes,
         max_control: int,
         exchange: ExchangeDriver,
@@ -48,6 +50,7 @@ class ProtocolServer:
         pieces: piece_protocol.PieceSource,
     ) -> None:
         self._host = host
+        self._parallel = parallel
         self._swarm_id = swarm_id
         self._max_control = max_control
         self._exchange = exchange
@@ -71,13 +74,16 @@ class ProtocolServer:
         """Accept streams from now on."""
         for protocol, handler in self._handlers.items():
             self._host.set_handler(protocol, handler)
+        self._parallel.start()
 
     def stop(self) -> None:
         """Accept no more streams."""
         for protocol in self._handlers:
             self._host.remove_handler(protocol)
+        self._parallel.stop()
 
     async def _serve_chunks(self, stream: Stream) -> None:
+        self._parallel.spread(stream)
         channel = chunk_protocol.ChunkChannel(StreamAdapter(stream), self._max_control)
         await self._exchange.serve(channel)
 
@@ -120,6 +126,7 @@ class ProtocolServer:
         try:
             adapter, swarm, rate = StreamAdapter(stream), self._swarm_id, self._checkpoint_rate
             if stream.protocol == piece_protocol.PROTOCOL_ID:
+                self._parallel.spread(stream)
                 await piece_protocol.serve_pieces(adapter, swarm, self._pieces, rate)
             else:
                 contained = self._exchange.machine.contained_updates

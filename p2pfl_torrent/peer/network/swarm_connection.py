@@ -32,6 +32,10 @@ from p2pfl_torrent.core.user_events import EdgeChanged, MemberChanged, PeerEvent
 from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver
 from p2pfl_torrent.drivers.interfaces import ByteStream
 from p2pfl_torrent.drivers.membership_driver import MembershipDriver
+from p2pfl_torrent.overlay.parallel.parallel_connections import (
+    ParallelConnections,
+    usual_connections,
+)
 from p2pfl_torrent.peer.adapters import HostDialer, open_stream
 from p2pfl_torrent.peer.joining.refusals import warn_of_other_key
 from p2pfl_torrent.peer.joining.swarm_discovery import HostMemberNetwork
@@ -105,12 +109,14 @@ class SwarmConnection:
             local, self.exchange, self.membership, dialer, local.feed.emit
         )
         self.uplink_meter = UplinkMeter(self.exchange, self.open_stream)
+        self.parallel = ParallelConnections(local.host, self._connections_per_peer)
         self._server: ProtocolServer | None = None
 
     async def start(self, checkpoints: StateSource, pieces: PieceSource) -> None:
         """Start all tasks, and serve other peers from now on."""
         self._server = ProtocolServer(
             self._local.host,
+            self.parallel,
             self._genesis.swarm_id,
             self._max_control_bytes,
             self.exchange,
@@ -151,6 +157,10 @@ class SwarmConnection:
         for peer in self._local.host.connected_peers():
             await self._local.host.disconnect(peer)
         self.neighbourhood.members = {}
+
+    def _connections_per_peer(self) -> int:
+        configured = self._local.config.network.connections_per_peer
+        return configured or usual_connections(len(self.exchange.neighbours))
 
     def _is_trusted_member(self, peer: str) -> bool:
         """Whether a peer has joined or is joining, and is neither banned nor refused admission."""

@@ -20,6 +20,7 @@ from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
 from p2pfl_torrent.drivers.edges import Edge
 from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver
 from p2pfl_torrent.overlay.connection.traffic_meter import TrafficMeter
+from p2pfl_torrent.overlay.parallel.parallel_connections import ParallelConnections
 from p2pfl_torrent.peer.outputs.traffic import bytes_by_purpose
 
 # Reports are passed on, so they get no addresses, paths or credentials.
@@ -45,6 +46,7 @@ def take_statistics(
     members: Sequence[PeerId],
     now: float,
     traffic: TrafficMeter,
+    parallel: ParallelConnections,
     relayed: tuple[int, int] = (0, 0),
     unreachable: Collection[PeerId] = (),
 ) -> PeerStatistics:
@@ -67,7 +69,7 @@ def take_statistics(
         members=tuple(members),
         dead=tuple(sorted(machine.state.dead)),
         topology=topology,
-        neighbours=tuple(_neighbour(edge, machine, now) for edge in edges if edge.open),
+        neighbours=tuple(_neighbour(edge, machine, parallel, now) for edge in edges if edge.open),
         progress=tuple(
             _progress(known, machine)
             for known in machine.registry.mergeable(
@@ -120,7 +122,9 @@ def _penalty(ban: Ban) -> tuple[float, PeerId]:
     return ban.penalty, ban.peer
 
 
-def _neighbour(edge: Edge, machine: ExchangeMachine, now: float) -> NeighbourStatistics:
+def _neighbour(
+    edge: Edge, machine: ExchangeMachine, parallel: ParallelConnections, now: float
+) -> NeighbourStatistics:
     return NeighbourStatistics(
         peer=edge.peer,
         connected=edge.open,
@@ -133,6 +137,8 @@ def _neighbour(edge: Edge, machine: ExchangeMachine, now: float) -> NeighbourSta
         requests_open=machine.picker.open_requests(edge.peer),
         uploads_queued=machine.uploader.num_queued(edge.peer),
         round_trip=edge.round_trip,
+        connections=parallel.num_open(edge.peer),
+        most_connections=parallel.most_used(edge.peer),
     )
 
 

@@ -59,7 +59,7 @@ async def test_a_window_follows_its_path(peer, round_trip, most, window, autojum
     stream = await a_stream(a_budget(), round_trip, peer)
     await transfer([stream], round_trip, most=most)
     assert stream.large_window.size == window
-    assert window - 2 * MIB < stream.recv_window <= window
+    assert window / 2 < stream.recv_window <= window
 
 
 async def test_later_streams_get_their_share_of_the_budget(autojump_clock):

@@ -1,0 +1,1 @@
+"""Several connections to one peer, for long paths: see docs/specs/parallel-connections.md."""

@@ -1,0 +1,23 @@
+"""The table of the pairs of peers that have used several connections."""
+
+from __future__ import annotations
+
+from p2pfl_torrent.report.run_summary import RunSummary
+
+TITLE = "Parallel connections"
+HEADS = ("peer", "other peer", "connections")
+CAPTION = (
+    "The most connections that a distant pair has had at once, also in a trial that it has given "
+    "up. All other pairs have used one."
+)
+
+
+def connection_rows(run: RunSummary) -> list[tuple[str, str, str]]:
+    """Return a row for each such pair."""
+    most: dict[tuple[str, str], int] = {}
+    for peer in run.peers.values():
+        for sample in peer.samples:
+            for neighbour, count in sample.connections.items():
+                first, second = sorted((peer.label, run.name_of(neighbour)))
+                most[first, second] = max(count, most.get((first, second), 0))
+    return [(*pair, str(count)) for pair, count in sorted(most.items())]

@@ -1,0 +1,105 @@
+"""When further connections are tried, kept, closed and replaced."""
+
+from __future__ import annotations
+
+import pytest
+
+from p2pfl_torrent.overlay.parallel.parallel_connections import usual_connections
+from p2pfl_torrent.overlay.parallel.trial_rule import Sample, Sampler, TrialRule
+
+MB = 1_000_000
+
+
+class Transfer:
+    """Gives a rule a sample every half second. Further connections open as soon as it asks."""
+
+    def __init__(self):
+        self.rule = TrialRule()
+        self.now = 0.0
+        self.requests = []
+
+    def send(self, seconds, single, parallel=None, *, size=10 * MB, has_lost=False):
+        """The rates are in MB/s; without a ``parallel`` one, further connections are refused."""
+        for _ in range(int(2 * seconds)):
+            self.now += 0.5
+            has_further = self.rule.is_wanted and parallel is not None
+            sample = Sample(MB * (parallel if has_further else single), size)
+            if self.rule.record(sample, self.now, has_further=has_further, has_lost=has_lost):
+                self.requests.append((self.now, self.rule.is_wanted))
+        return self.requests
+
+
+@pytest.mark.parametrize(
+    ("single", "parallel", "size", "requests"),
+    [
+        (2, 8, 10 * MB, [(1, True)]),
+        (40, 55, 10 * MB, [(1, True)]),
+        (0.15, 1, 10 * MB, [(1, True)]),
+        (12, 12.5, 10 * MB, [(1, True), (5, False)]),
+        (0.9, 1.3, 10 * MB, [(1, True), (3.5, False)]),
+        (2, 8, MB // 2, []),
+        (0.05, 0.4, 10 * MB, []),
+    ],
+    ids=[
+        "lost packets",
+        "TCP's largest window",
+        "many lost packets",
+        "a full link",
+        "the scatter of a slow link",
+        "short transfers",
+        "a very slow link",
+    ],
+)
+def test_the_cases_of_a_trial(single, parallel, size, requests):
+    assert Transfer().send(60, single, parallel, size=size) == requests
+
+
+def test_kept_connections_stay_whatever_the_later_rates_are():
+    transfer = Transfer()
+    transfer.send(10, 2, 8)
+    assert transfer.send(1000, 2, 1) == [(1, True)]
+
+
+def test_failed_trials_are_repeated_ever_more_seldom():
+    begun = [when for when, is_wanted in Transfer().send(5000, 12, 12) if is_wanted]
+    assert begun == [1, 605, 1809, 4213]
+
+
+def test_a_trial_is_repeated_at_once_if_one_connection_slows_down():
+    transfer = Transfer()
+    transfer.send(10, 10, 11)
+    transfer.send(10, 2, 11)
+    assert [is_wanted for _, is_wanted in transfer.requests] == [True, False, True]
+
+
+def test_a_link_that_keeps_slowing_down_gets_three_trials():
+    transfer = Transfer()
+    for rate in (100, 45, 20, 9, 4):
+        transfer.send(20, rate, rate)
+    assert sum(is_wanted for _, is_wanted in transfer.requests) == 3
+
+
+def test_refused_connections_are_requested_once_an_hour():
+    assert Transfer().send(4000, 2) == [(1, True), (3601, True)]
+
+
+def test_lost_connections_are_replaced_ever_more_seldom():
+    transfer = Transfer()
+    transfer.send(10, 2, 8)
+    times = [when for when, _ in transfer.send(60, 2, 8, has_lost=True)]
+    assert times == [1, 10.5, 14.5, 22.5, 38.5]
+
+
+def test_a_sample_has_the_rate_of_the_host_and_no_pause():
+    sampler = Sampler()
+    assert sampler.end_pause(0, 0.1, 0.0)
+    assert sampler.add(100, 300, 0.1, 0.25) is None
+    assert not sampler.end_pause(300, 0.1, 0.3)
+    assert sampler.add(100, 600, 0.1, 0.5) == Sample(1200, 200)
+    assert sampler.end_pause(5000, 0.1, 10.0)
+    assert sampler.add(50, 5050, 0.1, 11.0) == Sample(50, 50)
+
+
+@pytest.mark.parametrize(("neighbours", "count"), [(0, 8), (2, 8), (3, 5), (8, 2), (9, 1), (99, 1)])
+def test_a_peer_has_about_sixteen_connections(neighbours, count):
+    assert usual_connections(neighbours) == count
