@@ -104,7 +104,7 @@ def draw(run: Path, name: str, peers: int, runs: Callable[[], bool]) -> int:
 
 
 def draw_ring(run: Path) -> int:
-    """Draw the fleet of docs/tutorials/ring-with-deadline.md shortly before a deadline."""
+    """Draw the fleet of docs/tutorials/embed-a-peer.md shortly before a deadline."""
     swarm = follow(run, 4, lambda: True, is_near_deadline)
     if swarm is None:
         return 1

@@ -1,4 +1,4 @@
-"""Decides how a site continues from its program's checkpoint: see docs/how-to/restarts.md."""
+"""Decides how a site continues from its program's checkpoint: see docs/reference/restarts.md."""
 
 from __future__ import annotations
 

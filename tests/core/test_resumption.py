@@ -1,4 +1,4 @@
-"""The table of docs/how-to/restarts.md, for four rounds of ten steps."""
+"""The table of docs/reference/restarts.md, for four rounds of ten steps."""
 
 import pytest
 

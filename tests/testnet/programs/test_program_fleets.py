@@ -62,7 +62,7 @@ def test_containers_run_a_program_on_their_own_data():
 @needs_root
 @pytest.mark.slow
 def test_the_ring_of_the_tutorial_averages_a_part_of_the_slow_update():
-    page = blocks((ROOT / "docs/tutorials/ring-with-deadline.md").read_text("utf-8"))
+    page = blocks((ROOT / "docs/tutorials/embed-a-peer.md").read_text("utf-8"))
     for block in page:
         if name := block.marked("file"):
             Path(name).write_text(block.text)
