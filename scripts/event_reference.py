@@ -113,8 +113,8 @@ With `join --run-dir DIR` or `storage.run_dir` a peer writes these files into it
 | `bittorrent_logs/chunk_exchange.log` | the exchange in [greppable lines](#the-exchange-in-lines) |
 | `metrics.json` | the reports of all rounds so far, without their owners; updated now and then |
 
-`p2pfl-torrent watch` and `report` [show them](../how-to/operate.md#watch-a-run). Lines are always complete,
-also after a crash. Times are seconds since 1970, by the clock of the peer's machine.
+`p2pfl-torrent watch` and `report` [show them](../how-to/operate.md#watch-a-run). Lines are always
+complete, also after a crash. Times are seconds since 1970, by the clock of the peer's machine.
 
 <!-- given:
 import torch
