@@ -49,7 +49,7 @@ def _adapt(app: Sphinx, page: str, source: list[str]) -> None:
     elif page.endswith("README"):
         source[0] += _toctree(source[0])
     # The site has docs/ alone.
-    outside = re.compile(r"\[([^\]]+)\]\((?:\.\./)+((?:tests/|testnet/|examples/)?[A-Z]+\.md)\)")
+    outside = re.compile(r"\[([^\]]+)\]\((?:\.\./)+((?:[a-z]+/)*[A-Z]+\.md)\)")
     source[0] = outside.sub(r"\1 (`\2`)", source[0])
 
 

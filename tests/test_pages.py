@@ -27,7 +27,7 @@ PAGES = {
     str(path.relative_to(ROOT)): path.read_text("utf-8")
     for path in [
         *(ROOT / name for name in ("README.md", "CONTRIBUTING.md", "testnet/README.md")),
-        ROOT / "examples/README.md",
+        *(ROOT / name for name in ("examples/README.md", "tests/virtual/README.md")),
         *sorted(ROOT.glob("docs/**/*.md")),
     ]
 }

@@ -1,4 +1,4 @@
-"""Makes pytest run the async tests of peers on virtual time: see docs/contributing/testing.md."""
+"""Makes pytest run the async tests of peers on virtual time: see README.md in this folder."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Real peers on virtual time survive faults; docs/contributing/testing.md describes the tool."""
+"""Real peers on virtual time survive faults; tests/virtual/README.md describes the tool."""
 
 from __future__ import annotations
 
