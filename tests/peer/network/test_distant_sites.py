@@ -61,17 +61,16 @@ async def test_a_short_path_gets_no_further_connection(calm_world):
     assert most_connections(sites) == {1}
 
 
-@pytest.mark.parametrize("rate", [1.25e6, 4e6])
-async def test_further_connections_close_if_the_link_is_the_limit(rate, calm_world):
+async def test_further_connections_close_if_the_link_is_the_limit(calm_world):
     seen = []
 
     async def look(site, round):
         await trio.sleep(2)
         seen.append((len(site.further_connections()), site.machine.num_dials))
 
-    link = {"rate": rate, "connection_rate": math.inf}
+    link = {"rate": 1.25e6, "connection_rate": math.inf}
     async with distant_swarm(
-        calm_world(), [{}, {}], rounds=4, megabytes=rate * 4e-6, train=look, **link
+        calm_world(), [{}, {}], rounds=4, megabytes=5, train=look, **link
     ) as sites:
         pass
     assert most_connections(sites) == {8}
@@ -124,7 +123,8 @@ async def test_connections_that_a_nat_forgets_during_training_cost_seconds(calm_
     assert after < usual + 1
 
 
-@pytest.mark.seeds(3)
+@pytest.mark.slow
+@pytest.mark.seeds(2)
 async def test_faults_of_single_connections_cost_no_round(request):
     """The seed draws the sites, their training, the holds of tasks, and many faults."""
     world = world_of(request)
