@@ -26,7 +26,7 @@ from p2pfl_torrent.overlay.parallel.messages import (
     Wish,
     decode_wish,
 )
-from p2pfl_torrent.overlay.parallel.trial_rule import Sample, Sampler, TrialRule
+from p2pfl_torrent.overlay.parallel.trial_rule import Sample, Sampler, Situation, TrialRule
 
 log = logging.getLogger(__name__)
 
@@ -44,6 +44,8 @@ class Owner(Protocol):
     def allowed(self, main: YamuxConn) -> int: ...
 
     def has_room(self, main: YamuxConn) -> bool: ...
+
+    def has_kept_further(self) -> bool: ...
 
     def max_unacknowledged(self) -> int: ...
 
@@ -71,6 +73,11 @@ class Pair:
         self._requesting = trio.StrictFIFOLock()
         self._wish_to_serve: Wish | None = None  # the other side's latest, if a dial is due
         self._is_dialling = False
+
+    @property
+    def has_kept_further(self) -> bool:
+        """Whether further connections are open, and have passed this side's trial."""
+        return self._rule.is_kept and bool(self.group.further)
 
     # The streams' writes
 
@@ -122,9 +129,12 @@ class Pair:
     def _record(self, sample: Sample, now: float) -> None:
         if self._owner.allowed(self._main) == 1 and not self._rule.is_wanted:
             return
-        has_further = bool(self.group.further)
-        has_lost = bool(self.group.lost_slots)
-        if self._rule.record(sample, now, has_further=has_further, has_lost=has_lost):
+        situation = Situation(
+            has_further=bool(self.group.further),
+            has_lost=bool(self.group.lost_slots),
+            others_have_kept=self._owner.has_kept_further(),
+        )
+        if self._rule.record(sample, situation, now):
             self._start()
             self._owner.host.start_soon(self._request)
 

@@ -2,12 +2,15 @@
 
 They pay if TCP limits a connection, and not if a link does. Only a trial tells these apart. It
 compares the rates of the whole host, since on a full uplink one peer gains what the others lose.
+The peer's own gain suffices only if the host has kept further connections to others, which then
+crowd out a single one.
 """
 
 from __future__ import annotations
 
 import math
 from collections import deque
+from collections.abc import Iterable
 from dataclasses import dataclass
 from statistics import fmean
 
@@ -43,10 +46,12 @@ class Sample:
 
     Attributes:
         rate: bytes per second that the host has sent meanwhile, on all its long paths.
+        own_rate: the part of it that has gone to this peer.
         transfer_bytes: what it has sent to this peer since the transfer began.
     """
 
     rate: float
+    own_rate: float
     transfer_bytes: int
 
 
@@ -58,6 +63,7 @@ class Sampler:
         self._transfer_bytes = 0
         self._began_at = 0.0  # of the next sample
         self._host_bytes = 0  # at that time
+        self._own_bytes = 0  # since then
 
     def end_pause(self, host_bytes: int, round_trip: float, now: float) -> bool:
         """Begin a new transfer if the last one has ended, and return whether it had.
@@ -68,7 +74,7 @@ class Sampler:
         if now - self._active_at <= PAUSE_ROUND_TRIPS * round_trip:
             return False
         self._active_at = self._began_at = now
-        self._transfer_bytes = 0
+        self._transfer_bytes = self._own_bytes = 0
         self._host_bytes = host_bytes
         return True
 
@@ -76,13 +82,39 @@ class Sampler:
         """Record that ``size`` bytes were sent, and return the sample that they complete."""
         self._active_at = now
         self._transfer_bytes += size
+        self._own_bytes += size
         seconds = now - self._began_at
         if seconds < max(MIN_SAMPLE_SECONDS, SAMPLE_ROUND_TRIPS * round_trip):
             return None
-        sample = Sample((host_bytes - self._host_bytes) / seconds, self._transfer_bytes)
+        rate = (host_bytes - self._host_bytes) / seconds
+        sample = Sample(rate, self._own_bytes / seconds, self._transfer_bytes)
+        self._own_bytes = 0
         self._began_at = now
         self._host_bytes = host_bytes
         return sample
+
+
+@dataclass(frozen=True, slots=True)
+class Situation:
+    """The further connections at the time of a sample.
+
+    Attributes:
+        has_further: whether any to this peer is open.
+        has_lost: whether one has closed since the last request.
+        others_have_kept: whether the host has kept some to another peer.
+    """
+
+    has_further: bool
+    has_lost: bool
+    others_have_kept: bool
+
+
+def _mean_rate(samples: Iterable[Sample]) -> float:
+    return fmean(sample.rate for sample in samples)
+
+
+def _mean_own_rate(samples: Iterable[Sample]) -> float:
+    return fmean(sample.own_rate for sample in samples)
 
 
 def pays(single_rate: float, parallel_rate: float) -> bool:
@@ -95,13 +127,14 @@ class TrialRule:
 
     Attributes:
         is_wanted: whether this side wants further connections, for a trial or for good.
+        is_kept: whether a trial has shown that they pay.
     """
 
     def __init__(self) -> None:
         self.is_wanted = False
-        self._is_kept = False
-        self._single_rates: deque[float] = deque(maxlen=SINGLE_SAMPLES)
-        self._trial_rates: list[float] = []
+        self.is_kept = False
+        self._single: deque[Sample] = deque(maxlen=SINGLE_SAMPLES)
+        self._trial: list[Sample] = []
         self._is_starting = True  # the first sample has TCP's slow start, and does not count
         self._failed_rate = 0.0  # of the last trial
         self._num_failed = 0
@@ -109,65 +142,64 @@ class TrialRule:
         self._requested_at = -math.inf
         self._reopen_pause = REOPEN_PAUSE
 
-    def record(self, sample: Sample, now: float, *, has_further: bool, has_lost: bool) -> bool:
-        """Record a sample. Returns whether to send ``is_wanted`` to the other side now.
-
-        Args:
-            has_further: whether any further connection is open.
-            has_lost: whether one has closed since the last request.
-        """
+    def record(self, sample: Sample, situation: Situation, now: float) -> bool:
+        """Record a sample. Returns whether to send ``is_wanted`` to the other side now."""
         if not self.is_wanted:
-            return self._record_single(sample, now)
-        if not self._is_kept:
+            return self._record_single(sample, situation, now)
+        if not self.is_kept:
             # Without further connections, they are being opened or were refused.
-            (self._trial_rates if has_further else self._single_rates).append(sample.rate)
-            if (parallel_rate := self._parallel_rate()) is not None:
-                self._end_trial(parallel_rate, now)
-                return not self._is_kept
-        return self._request_again(now, has_further=has_further, has_lost=has_lost)
+            (self._trial if situation.has_further else self._single).append(sample)
+            if self._is_trial_over():
+                self._end_trial(situation, now)
+                return not self.is_kept
+        return self._request_again(situation, now)
 
-    def _record_single(self, sample: Sample, now: float) -> bool:
+    def _record_single(self, sample: Sample, situation: Situation, now: float) -> bool:
         """Record a sample of one connection, and return whether a trial begins."""
         if self._is_starting:
             self._is_starting = False
             return False
-        self._single_rates.append(sample.rate)
-        if sample.transfer_bytes < MIN_TRANSFER or not self._is_trial_due(now):
+        self._single.append(sample)
+        # Connections that the other side has asked for serve a short transfer too.
+        is_long = sample.transfer_bytes >= MIN_TRANSFER or situation.has_further
+        if not (is_long and self._is_trial_due(now)):
             return False
         self.is_wanted = True
         self._requested_at = now
         return True
 
     def _is_trial_due(self, now: float) -> bool:
-        rate = fmean(self._single_rates)
+        rate = _mean_rate(self._single)
         has_fallen = (
-            len(self._single_rates) == SINGLE_SAMPLES
+            len(self._single) == SINGLE_SAMPLES
             and 2 * rate <= self._failed_rate
             and pays(rate, self._failed_rate)
         )
         is_early = has_fallen and self._num_failed <= MAX_EARLY_TRIALS
         return rate >= MIN_RATE and (now >= self._next_trial_at or is_early)
 
-    def _parallel_rate(self) -> float | None:
-        """Return the trial's result; None if it needs more samples."""
-        rates = self._trial_rates[STARTING_SAMPLES:]
-        is_slow = len(rates) == SLOW_TRIAL_SAMPLES and fmean(rates) < SLOW_RATE
-        return fmean(rates) if is_slow or len(rates) == TRIAL_SAMPLES else None
+    def _is_trial_over(self) -> bool:
+        counted = self._trial[STARTING_SAMPLES:]
+        is_slow = len(counted) == SLOW_TRIAL_SAMPLES and _mean_rate(counted) < SLOW_RATE
+        return is_slow or len(counted) == TRIAL_SAMPLES
 
-    def _end_trial(self, parallel_rate: float, now: float) -> None:
-        self.is_wanted = self._is_kept = pays(fmean(self._single_rates), parallel_rate)
-        if not self._is_kept:
-            self._failed_rate = parallel_rate
+    def _end_trial(self, situation: Situation, now: float) -> None:
+        counted = self._trial[STARTING_SAMPLES:]
+        host_gains = pays(_mean_rate(self._single), _mean_rate(counted))
+        peer_gains = pays(_mean_own_rate(self._single), _mean_own_rate(counted))
+        self.is_wanted = self.is_kept = host_gains or (peer_gains and situation.others_have_kept)
+        if not self.is_kept:
+            self._failed_rate = _mean_rate(counted)
             self._next_trial_at = now + TRIAL_PAUSE * 2**self._num_failed
             self._num_failed += 1
-            self._single_rates.clear()
-            self._trial_rates.clear()
+            self._single.clear()
+            self._trial.clear()
 
-    def _request_again(self, now: float, *, has_further: bool, has_lost: bool) -> bool:
+    def _request_again(self, situation: Situation, now: float) -> bool:
         """Record a request for missing connections if one is due, and return whether it is."""
-        if has_lost and now >= self._requested_at + self._reopen_pause:
+        if situation.has_lost and now >= self._requested_at + self._reopen_pause:
             self._reopen_pause = min(MAX_REOPEN_PAUSE, 2 * self._reopen_pause)
-        elif has_further or now < self._requested_at + REFUSED_PAUSE:
+        elif situation.has_further or now < self._requested_at + REFUSED_PAUSE:
             return False
         self._requested_at = now
         return True

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from p2pfl_torrent.overlay.parallel.parallel_connections import usual_connections
-from p2pfl_torrent.overlay.parallel.trial_rule import Sample, Sampler, TrialRule
+from p2pfl_torrent.overlay.parallel.trial_rule import Sample, Sampler, Situation, TrialRule
 
 MB = 1_000_000
 
@@ -23,8 +23,9 @@ class Transfer:
         for _ in range(int(2 * seconds)):
             self.now += 0.5
             has_further = self.rule.is_wanted and parallel is not None
-            sample = Sample(MB * (parallel if has_further else single), size)
-            if self.rule.record(sample, self.now, has_further=has_further, has_lost=has_lost):
+            rate = MB * (parallel if has_further else single)
+            situation = Situation(has_further, has_lost, others_have_kept=False)
+            if self.rule.record(Sample(rate, rate, size), situation, self.now):
                 self.requests.append((self.now, self.rule.is_wanted))
         return self.requests
 
@@ -52,6 +53,22 @@ class Transfer:
 )
 def test_the_cases_of_a_trial(single, parallel, size, requests):
     assert Transfer().send(60, single, parallel, size=size) == requests
+
+
+@pytest.mark.parametrize("others_have_kept", [False, True])
+def test_a_gain_at_the_cost_of_others_counts_only_if_they_have_several(others_have_kept):
+    rule = TrialRule()
+    for second in range(10):
+        own_rate = 5 * MB if rule.is_wanted else MB
+        situation = Situation(rule.is_wanted, False, others_have_kept)
+        rule.record(Sample(10 * MB, own_rate, 10 * MB), situation, second)
+    assert rule.is_wanted == rule.is_kept == others_have_kept
+
+
+def test_a_short_transfer_tries_connections_that_are_open_already():
+    rule = TrialRule()
+    situation = Situation(has_further=True, has_lost=False, others_have_kept=False)
+    assert [rule.record(Sample(MB, MB, 1000), situation, now) for now in (1, 2)] == [False, True]
 
 
 def test_kept_connections_stay_whatever_the_later_rates_are():
@@ -95,9 +112,9 @@ def test_a_sample_has_the_rate_of_the_host_and_no_pause():
     assert sampler.end_pause(0, 0.1, 0.0)
     assert sampler.add(100, 300, 0.1, 0.25) is None
     assert not sampler.end_pause(300, 0.1, 0.3)
-    assert sampler.add(100, 600, 0.1, 0.5) == Sample(1200, 200)
+    assert sampler.add(100, 600, 0.1, 0.5) == Sample(1200, 400, 200)
     assert sampler.end_pause(5000, 0.1, 10.0)
-    assert sampler.add(50, 5050, 0.1, 11.0) == Sample(50, 50)
+    assert sampler.add(50, 5050, 0.1, 11.0) == Sample(50, 50, 50)
 
 
 @pytest.mark.parametrize(("neighbours", "count"), [(0, 8), (2, 8), (3, 5), (8, 2), (9, 1), (99, 1)])
