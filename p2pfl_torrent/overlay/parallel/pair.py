@@ -45,7 +45,7 @@ class Owner(Protocol):
 
     def has_room(self, main: YamuxConn) -> bool: ...
 
-    def has_kept_further(self) -> bool: ...
+    def pairs(self) -> list[Pair]: ...
 
     def max_unacknowledged(self) -> int: ...
 
@@ -129,10 +129,12 @@ class Pair:
     def _record(self, sample: Sample, now: float) -> None:
         if self._owner.allowed(self._main) == 1 and not self._rule.is_wanted:
             return
+        others = [pair for pair in self._owner.pairs() if pair is not self]
         situation = Situation(
             has_further=bool(self.group.further),
             has_lost=bool(self.group.lost_slots),
-            others_have_kept=self._owner.has_kept_further(),
+            others_have_kept=any(pair.has_kept_further for pair in others),
+            failed_rates=tuple(filter(None, (pair._rule.failed_rate(now) for pair in others))),
         )
         if self._rule.record(sample, situation, now):
             self._start()

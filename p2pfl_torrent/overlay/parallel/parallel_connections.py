@@ -98,9 +98,9 @@ class ParallelConnections:
         of_peer = sum(count for each, count in counts.items() if each.peer_id == main.peer_id)
         return sum(counts.values()) < MAX_FURTHER and of_peer < 2 * (self.allowed(main) - 1)
 
-    def has_kept_further(self) -> bool:
-        """Whether any pair has kept further connections."""
-        return any(pair.has_kept_further for pair in self._pairs.values())
+    def pairs(self) -> list[Pair]:
+        """Return the pairs of all main connections that carry weights."""
+        return list(self._pairs.values())
 
     def max_unacknowledged(self) -> int:
         """Return one pair's share of MAX_UNACKNOWLEDGED."""

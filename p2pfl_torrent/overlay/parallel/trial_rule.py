@@ -18,12 +18,14 @@ SAMPLE_ROUND_TRIPS = 5
 MIN_SAMPLE_SECONDS = 0.4
 PAUSE_ROUND_TRIPS = 2  # without a byte, after which a transfer has ended
 
-MIN_TRANSFER = 1 << 20  # bytes; a shorter transfer is over before further connections are open
+MIN_TRANSFER = 640 << 10  # bytes; a shorter transfer is over before further connections are open
 MIN_RATE = 100_000  # bytes per second; on a slower link, a trial would hold up the main connection
 
 GAIN = 1.3  # factor by which the rate must rise
 SLOW_RATE = 2_000_000  # bytes per second; samples below this scatter widely
 SLOW_GAIN = 2.5  # the factor for those
+
+SAME_RATE = 1.5  # factor within which two rates are taken to have the same limit
 
 SINGLE_SAMPLES = 4  # the latest ones, which give the rate of one connection
 STARTING_SAMPLES = 2  # of a trial; they do not count, since new connections begin slowly
@@ -102,11 +104,13 @@ class Situation:
         has_further: whether any to this peer is open.
         has_lost: whether one has closed since the last request.
         others_have_kept: whether the host has kept some to another peer.
+        failed_rates: the host's rates in the trials that have lately failed with other peers.
     """
 
     has_further: bool
     has_lost: bool
     others_have_kept: bool
+    failed_rates: tuple[float, ...] = ()
 
 
 def _mean_rate(samples: Iterable[Sample]) -> float:
@@ -142,6 +146,10 @@ class TrialRule:
         self._requested_at = -math.inf
         self._reopen_pause = REOPEN_PAUSE
 
+    def failed_rate(self, now: float) -> float | None:
+        """Return the host's rate in the last trial, during the pause after its failure."""
+        return self._failed_rate if not self.is_wanted and now < self._next_trial_at else None
+
     def record(self, sample: Sample, situation: Situation, now: float) -> bool:
         """Record a sample. Returns whether to send ``is_wanted`` to the other side now."""
         if not self.is_wanted:
@@ -162,14 +170,16 @@ class TrialRule:
         self._single.append(sample)
         # Connections that the other side has asked for serve a short transfer too.
         is_long = sample.transfer_bytes >= MIN_TRANSFER or situation.has_further
-        if not (is_long and self._is_trial_due(now)):
+        if not (is_long and self._is_trial_due(situation, now)):
             return False
         self.is_wanted = True
         self._requested_at = now
         return True
 
-    def _is_trial_due(self, now: float) -> bool:
+    def _is_trial_due(self, situation: Situation, now: float) -> bool:
         rate = _mean_rate(self._single)
+        if any(rate / SAME_RATE < failed < rate * SAME_RATE for failed in situation.failed_rates):
+            return False  # the uplink is full, and that holds for all peers
         has_fallen = (
             len(self._single) == SINGLE_SAMPLES
             and 2 * rate <= self._failed_rate

@@ -65,6 +65,15 @@ def test_a_gain_at_the_cost_of_others_counts_only_if_they_have_several(others_ha
     assert rule.is_wanted == rule.is_kept == others_have_kept
 
 
+@pytest.mark.parametrize(("failed_rate", "is_tried"), [(1.2, False), (0.1, True), (10, True)])
+def test_an_uplink_that_another_trial_has_found_full_is_not_tried_again(failed_rate, is_tried):
+    rule = TrialRule()
+    situation = Situation(False, False, False, failed_rates=(failed_rate * MB,))
+    for second in range(5):
+        rule.record(Sample(MB, MB, 10 * MB), situation, second)
+    assert rule.is_wanted == is_tried
+
+
 def test_a_short_transfer_tries_connections_that_are_open_already():
     rule = TrialRule()
     situation = Situation(has_further=True, has_lost=False, others_have_kept=False)

@@ -122,7 +122,7 @@ class Site:
     @property
     def pairs(self):
         with suppress(PeerStoppedError):  # it has not joined yet
-            return list(self.peer.member.connection.parallel._pairs.values())
+            return self.peer.member.connection.parallel.pairs()
         return []
 
     def further_connections(self):
