@@ -341,13 +341,16 @@ def depth_worth_offering(
 
     Leads wait for ``MIN_AVERAGE_DEPTH`` even on a far slower uplink. Further layers for one lead
     would then be in the way of those that another lead waits for.
+
+    So few layers may not suffice to correct a reported uplink that is too low. A probe alone thus
+    sets no limit, and a higher rate in the last round lifts it.
     """
-    if layout.compression.progressive_share:
+    if layout.compression.progressive_share or not seen.counted_depths:
         return layout.num_layers
     shares = layout.compression.layers.shares
     usual_uplink = median_low(seen.uplinks.values() or [uplink])
     usual = shares[USUAL_DEPTH] * exact_bytes(layout) / usual_uplink
-    needed = shares[MIN_AVERAGE_DEPTH] * exact_bytes(layout) / uplink
+    needed = shares[MIN_AVERAGE_DEPTH] * exact_bytes(layout) / max(uplink, seen.uplink)
     is_far_slower = needed > FAR_SLOWER * max(spare_seconds(training_seconds), usual)
     return MIN_AVERAGE_DEPTH if is_far_slower else layout.num_layers
 

@@ -56,8 +56,12 @@ def test_only_a_far_slower_owner_offers_five_layers(others, training, is_limited
     layout = combine_sources({"federate.mode": "auto"}).plan_layout(LAYOUT.spec)
     uplink = layout.spec.nbytes / 100  # five layers take four seconds
     seen = Observations(uplinks=dict(enumerate(uplink * each for each in [1, *others])))
+    assert depth_worth_offering(seen, layout, uplink, training) == 7  # only a probe is known
+    seen.counted_depths = [5]
     depth = depth_worth_offering(seen, layout, uplink, training)
     assert depth == (5 if is_limited else 7)
+    seen.uplink = int(100 * uplink)
+    assert depth_worth_offering(seen, layout, uplink, training) == 7
 
 
 def test_the_first_layer_is_always_awaited():
