@@ -176,7 +176,8 @@ class PeerConfig(Sections):
         *,
         has_limit: bool = True,
         is_even: bool = True,
-        coarse_cut: int = LATEST_CUT,
+        may_be_coarse: bool = True,
+        coarse_cut: int | None = None,
     ) -> Layout:
         """Split a model into chunks as the section ``chunk`` says; a tiny model gets fewer chunks.
 
@@ -184,12 +185,16 @@ class PeerConfig(Sections):
             architecture: the model's layers; without it, all chunks get about the same size.
             has_limit: False for a swarm that was started before uniform chunks had a largest size.
             is_even: False for a swarm in the mode ``reduce`` whose terms lack ``EVEN_CUT``.
-            coarse_cut: the version in an existing swarm's terms; 0 if they have none.
+            may_be_coarse: False has the same effect as a ``coarse_cut`` of 0.
+            coarse_cut: the version in an existing swarm's terms, 0 if they have none; None for the
+                latest.
         """
         spec = update_spec(self, spec)
         most = spec.nbytes // MIN_CHUNK_BYTES
         cut = self._cut(spec, architecture, most, has_limit, is_even)
-        if coarse_cut and (fewer := self._most_layered_chunks(spec, coarse_cut)) < len(cut.chunks):
+        version = LATEST_CUT if coarse_cut is None else coarse_cut
+        fewer = self._most_layered_chunks(spec, version)
+        if may_be_coarse and version and fewer < len(cut.chunks):
             coarse = self._cut(spec, architecture, min(most, fewer), has_limit, is_even)
             if len(coarse.chunks) < len(cut.chunks):
                 # The earliest version with this result lets the most releases join.

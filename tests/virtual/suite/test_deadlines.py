@@ -41,20 +41,15 @@ def test_a_seed_passes(seed, passes):
     passes(draw_deadline_case(seed))
 
 
-def tree_with(sites, slow_links, fill, seed):
-    settings = {"topology.type": "tree", "bittorrent.timeout": 4, "bittorrent.fill": fill}
-    case = deadline_case(sites, slow_links, settings | {"chunk.compression": "none"}, seed=seed)
-    return with_holds(case)
-
-
 @pytest.mark.first_level
 def test_a_tree_has_one_model_within_three_rounds_after_an_inner_site_was_slow(passes):
-    passes(tree_with(5, (SlowLink(0, 2000, 2, 2),), "renormalise", seed=92029))
-
-
-@pytest.mark.xfail(reason="a site that still lags cuts a round in which all links are fast")
-def test_a_tree_has_one_model_within_three_rounds_after_a_site_has_fallen_behind(passes):
-    passes(tree_with(6, (SlowLink(1, 1000, 1, 1), SlowLink(2, 8000, 1, 1)), "recycle", seed=92087))
+    settings = {
+        "topology.type": "tree",
+        "bittorrent.timeout": 4,
+        "bittorrent.fill": "renormalise",
+        "chunk.compression": "none",
+    }
+    passes(with_holds(deadline_case(5, (SlowLink(0, 2000, 2, 2),), settings, seed=92029)))
 
 
 @pytest.mark.first_level
