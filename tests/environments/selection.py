@@ -11,7 +11,7 @@ from tests.environments.lower_bounds import ROOT
 
 def vector_tests() -> Iterator[str]:
     """Yield the tests of the specifications' vectors: whole files, or the tests that name them."""
-    for folder in ("core", "protocols"):
+    for folder in ("core", "protocols", "overlay/parallel"):
         for path in sorted((ROOT / "tests" / folder).rglob("test_*.py")):
             name, source = path.relative_to(ROOT).as_posix(), path.read_text(encoding="utf-8")
             if "vectors" in path.name:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import json
+from pathlib import Path
+
 import pytest
 import trio
 from hypothesis import given, settings
@@ -14,10 +17,11 @@ from p2pfl_torrent.overlay.limits import INITIAL_WINDOW
 from p2pfl_torrent.overlay.parallel.further_connection import FurtherConnection
 from p2pfl_torrent.overlay.parallel.messages import JOIN, Wish, decode_join, decode_wish
 from tests.example_counts import scaled
-from tests.fuzz.parallel import VECTORS
 from tests.overlay.connection.test_yamux import NoSession, a_conn, data, feed, header
 
 TEXT = bytes(range(200))
+
+VECTORS = json.loads((Path(__file__).parents[2] / "vectors/parallel-connections.json").read_text())
 
 
 def segment(offset, body, number=2):
