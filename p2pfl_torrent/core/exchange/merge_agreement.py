@@ -91,10 +91,13 @@ class NeighbourMerge:
         Selecting from these gives the neighbour's contributions, with the same older chunks in
         place of missing ones.
         """
-        registry = copy_registry(
-            self._exchange,
-            lambda known: self._chunks(known.manifest.update).intersection(known.held),
-        )
+
+        def chunks_of(known: KnownUpdate) -> Set[int]:
+            update = known.manifest.update
+            merged = self._exchange.downloader.merged_chunks(self.neighbour, update)
+            return (merged or self._chunks(update)).intersection(known.held)
+
+        registry = copy_registry(self._exchange, chunks_of)
         for known in registry:
             if known.manifest.update not in self.updates:
                 known.merged_in = 0  # which keeps it from being merged now
@@ -347,9 +350,9 @@ def copy_registry(
         if manifest.round > exchange.round or is_excluded:
             continue
         copy = registry.add(manifest, wanted=known.wanted)
-        copy.merged_in = known.merged_in
         for chunk in chunks_of(known):
             registry.add_chunk(manifest.update, chunk)
+        copy.merged_in = known.merged_in
     return registry
 
 

@@ -159,13 +159,18 @@ class UpdateRegistry:
         return frozenset(ranked[: math.ceil(self._critical_share * len(ranked))])
 
     def add_chunk(self, update: UpdateId, chunk: int) -> None:
-        """Record that a verified chunk is here."""
+        """Record that a verified chunk is here.
+
+        It becomes no substitute if its update is merged already. Peers that have merged the same
+        chunks then also have the same substitutes.
+        """
         known = self._updates[update]
         if known.held.add(chunk):
             known.num_missing -= chunk in known.wanted
             known.num_critical_missing -= chunk in known.critical_chunks
         key = (known.manifest.owner, chunk)
-        if self._latest.get(key, (0, update))[0] <= known.manifest.round:
+        is_latest = self._latest.get(key, (0, update))[0] <= known.manifest.round
+        if is_latest and known.merged_in is None:
             self._latest[key] = (known.manifest.round, update)
 
     def publishers(self, round: int) -> set[PeerId]:

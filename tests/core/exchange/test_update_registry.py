@@ -79,6 +79,14 @@ def test_the_latest_version_of_a_chunk_is_the_substitute() -> None:
     assert registry.find_substitute(A, 8, 4, 5) == late.update
 
 
+def test_a_chunk_that_arrives_after_its_update_was_merged_is_no_substitute() -> None:
+    old, new = update(1), update(2)
+    registry = make_registry((old, "#########"), (new, "##......."))
+    registry.mark_merged(new.update, [0, 1], 2)
+    registry.add_chunk(new.update, 8)
+    assert registry.find_substitute(A, 8, 3, 5) == old.update
+
+
 def test_a_deleted_update_is_no_substitute() -> None:
     old = update(1)
     registry = make_registry((old, "#########"))
