@@ -39,6 +39,9 @@ _COMMON = {"--help", "--debug"}
 """Options of every command, which the sections leave out."""
 
 _EXPLAINED_BY = {
+    "p2pfl-torrent join": "p2pfl-torrent demo",
+    "p2pfl-torrent topology": "p2pfl-torrent join",
+    "p2pfl-torrent invite": "p2pfl-torrent join",
     "p2pfl-torrent next": "p2pfl-torrent init",
     "p2pfl-torrent doctor": "p2pfl-torrent topology",
     "python -m testnet up": "python -m testnet plan",
