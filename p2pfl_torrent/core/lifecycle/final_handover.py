@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Collection
 
 from p2pfl_torrent.core.exchange.state_votes import ASK_PATIENCE, FINAL_PATIENCE
@@ -48,6 +49,7 @@ class FinalHandover:
         self._progress: object = None  # what `_has_progressed` saw last
         self._overdue: set[PeerId] = set()  # members whose last answer did not arrive in time
         self._slow: set[PeerId] = set()  # members that have been overdue at any time
+        self._very_slow: set[PeerId] = set()  # live members that have exceeded `SLOW_ANSWER`
         self._requests_at_report = math.inf  # earlier requests to go on were meant for a round
 
     async def run(self, *, is_restart: bool) -> TakenState | None:
@@ -82,9 +84,8 @@ class FinalHandover:
             # Do not wait until `linger` is over for members that are still downloading: the others
             # leave then, and could no longer provide their weights.
             must_wait = is_restart and self._lacks_members()
-            if idle >= linger / 2 or (
-                all(peer in self._final for peer in others) and not must_wait
-            ):
+            have_all_finished = all(peer in self._final for peer in others) and not must_wait
+            if idle >= linger / 2 or have_all_finished or self._is_outvoted():
                 taken = await self._adopt_majority() or taken
             # A member that is away may have counted in the last round, and lack only its result.
             must_wait |= (
@@ -98,7 +99,9 @@ class FinalHandover:
                 return taken
             if self._runtime.now() >= began_at + QUIET_STAY:
                 self._report_once({*others, *(wait.member for wait in waits)}, limit - idle)
-            await self._runtime.sleep(pause)
+            # The requests of all members together would take most of a very slow link.
+            is_link_full = not self._very_slow.isdisjoint(self._lacking(others))
+            await self._runtime.sleep(SLOW_ANSWER if is_link_full else pause)
             pause = min(MAX_PAUSE, 2 * pause)
 
     def overdue(self) -> set[PeerId]:
@@ -110,17 +113,27 @@ class FinalHandover:
         life = self._life
         if self._requests_at_report == math.inf:
             self._requests_at_report = life.pace.num_requests
-            lacking = sorted(peer for peer in members if self._final.get(peer) != life.base_hash)
+            lacking = sorted(self._lacking(members))
             file = life.wait_reports.go_on_file
             self._runtime.emit(WaitingToLeave(tuple(lacking), round(seconds), file))
 
     def _others(self) -> list[PeerId]:
-        """The members that this peer waits for."""
+        """The members that this peer waits for.
+
+        A full link gets its site declared dead again and again, so a very slow member stays among
+        them until it has left.
+        """
         others = self._runtime.others()
         if len(others) > MAX_ASKED:
             asked = {*self._runtime.neighbours(), *self._sample}
             others = [peer for peer in others if peer in asked]
-        return [peer for peer in others if peer not in self._ahead]
+        membership = self._life.membership
+        dead = self._very_slow.difference(others, membership.left(), membership.revoked())
+        return [peer for peer in (*others, *sorted(dead)) if peer not in self._ahead]
+
+    def _lacking(self, members: Collection[PeerId]) -> list[PeerId]:
+        """Return the members that are not known to have this peer's final model."""
+        return [peer for peer in members if self._final.get(peer) != self._life.base_hash]
 
     def _has_left_finished(self, member: PeerId) -> bool:
         """Whether a member was interrupted only after its last round."""
@@ -171,22 +184,30 @@ class FinalHandover:
 
     async def _update_final_hashes(self, others: Collection[PeerId]) -> None:
         """Ask which members have finished, and with which weights."""
-        different = [peer for peer in others if self._final.get(peer) != self._life.base_hash]
+        different = self._lacking(others)
         if any(peer in self._final for peer in different):
             different = list(others)  # any of them may have taken over the other weights
         joining = self._life.membership.joining() - {self._life.membership.local}
         patience = ASK_PATIENCE if self._overdue.isdisjoint(others) else SLOW_ANSWER
-        overdue_at = self._runtime.now() + ASK_PATIENCE
+        asked_at = self._runtime.now()
         claims = await self._runtime.ask_claims([*different, *sorted(joining)], patience)
-        is_slow = self._runtime.now() >= overdue_at  # a member without a claim answers at once
+        # A member without a claim answers at once.
+        is_slow = self._runtime.now() >= asked_at + ASK_PATIENCE
         self._overdue = set(different) - claims.keys() if is_slow else set()
         self._slow |= self._overdue
+        if self._runtime.now() >= asked_at + SLOW_ANSWER:
+            self._very_slow |= self._overdue.intersection(self._runtime.others())
         self._is_awaited = not joining.isdisjoint(claims)
         for peer, (round, base_hash) in claims.items():
             if round == self._life.round:
                 self._final[peer] = base_hash
             elif round > self._life.round:
                 self._ahead.add(peer)
+
+    def _is_outvoted(self) -> bool:
+        """Whether most members have one other model, so that further answers change nothing."""
+        counts = Counter(model for model in self._final.values() if model != self._life.base_hash)
+        return 2 * max(counts.values(), default=0) > self._num_members()
 
     def _common_model(self) -> bytes | None:
         """Return the hash of the most common final weights; None if too few members have them."""
@@ -304,15 +325,17 @@ class FinalHandover:
         before = self._progress
         runtime = self._runtime
         downloaders = runtime.downloaders() & set(others)
-        self._progress = runtime.bytes_sent(), len(others), dict(self._final), downloaders
+        num_live = len(set(others).intersection(runtime.others()))
+        self._progress = runtime.bytes_sent(), num_live, dict(self._final), downloaders
         return before != self._progress
 
     def _has_slow_link(self, others: Collection[PeerId]) -> bool:
         """Whether bytes may be on their way to or from a member, although no progress is visible.
 
         Bytes count as sent when the system accepts them, and a slow link delivers them much later.
-        A member that is frozen or cut off does not count for long, since it is declared dead.
+        A member that is frozen or cut off does not count for long, since it is declared dead before
+        it can be found very slow.
         """
-        reached = self._slow & {*self._runtime.neighbours(), *self._final}
-        lacking = {peer for peer in reached if self._final.get(peer) != self._life.base_hash}
+        reached = self._slow & {*self._runtime.neighbours(), *self._final, *self._very_slow}
+        lacking = set(self._lacking(reached))
         return not lacking.union(self._runtime.downloaders()).isdisjoint(others)

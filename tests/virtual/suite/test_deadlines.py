@@ -57,6 +57,12 @@ def test_sites_wait_for_a_slow_site_that_has_answered_and_is_no_neighbour(passes
     passes(with_holds(draw_deadline_case(92079)))
 
 
+def test_a_very_slow_site_that_is_declared_dead_at_times_gets_the_final_model(passes):
+    links = (SlowLink(5, 2000, 2, None), SlowLink(6, 1000, 2, None))
+    settings = {"bittorrent.timeout": 4, "bittorrent.fill": "recycle", **LAYERS}
+    passes(with_holds(deadline_case(9, links, settings, seed=92089)))
+
+
 @pytest.mark.first_level
 def test_a_site_that_is_lost_for_good_is_counted(run):
     outcome = run(deadline_case(3, (SlowLink(2, 100, 1, None),), {}))
