@@ -136,9 +136,14 @@ class Pair:
             others_have_kept=any(pair.has_kept_further for pair in others),
             failed_rates=tuple(filter(None, (pair._rule.failed_rate(now) for pair in others))),
         )
-        if self._rule.record(sample, situation, now):
-            self._start()
-            self._owner.host.start_soon(self._request)
+        if not self._rule.record(sample, situation, now):
+            return
+        self._start()
+        self._owner.host.start_soon(self._request)
+        if failed_rate := self._rule.failed_rate(now):
+            for pair in others:
+                if pair._rule.share_failure(failed_rate, now):
+                    self._owner.host.start_soon(pair._request)
 
     # The agreement
 

@@ -30,7 +30,7 @@ SAME_RATE = 1.5  # factor within which two rates are taken to have the same limi
 SINGLE_SAMPLES = 4  # the latest ones, which give the rate of one connection
 STARTING_SAMPLES = 2  # of a trial; they do not count, since new connections begin slowly
 TRIAL_SAMPLES = 6  # that count
-SLOW_TRIAL_SAMPLES = 3  # that suffice below SLOW_RATE, where a trial delays other messages
+SLOW_TRIAL_SAMPLES = 2  # that suffice below SLOW_RATE, where a trial delays other messages
 
 TRIAL_PAUSE = 600.0  # seconds after a failed trial; doubles with each
 MAX_EARLY_TRIALS = 2
@@ -126,6 +126,10 @@ def pays(single_rate: float, parallel_rate: float) -> bool:
     return parallel_rate >= single_rate * (GAIN if parallel_rate >= SLOW_RATE else SLOW_GAIN)
 
 
+def _is_same_limit(rate: float, other: float) -> bool:
+    return rate / SAME_RATE < other < rate * SAME_RATE
+
+
 class TrialRule:
     """Tries further connections during a long transfer, and keeps them if they pay.
 
@@ -162,6 +166,18 @@ class TrialRule:
                 return not self.is_kept
         return self._request_again(situation, now)
 
+    def share_failure(self, failed_rate: float, now: float) -> bool:
+        """End a trial on a slow uplink that another trial has found full. Returns whether it has.
+
+        The transfer may be over, and then no sample would end the trial before the next round.
+        """
+        if not self.is_wanted or self.is_kept or failed_rate >= SLOW_RATE:
+            return False
+        if not _is_same_limit(_mean_rate(self._single), failed_rate):
+            return False
+        self._fail(failed_rate, now)
+        return True
+
     def _record_single(self, sample: Sample, situation: Situation, now: float) -> bool:
         """Record a sample of one connection, and return whether a trial begins."""
         if self._is_starting:
@@ -178,7 +194,7 @@ class TrialRule:
 
     def _is_trial_due(self, situation: Situation, now: float) -> bool:
         rate = _mean_rate(self._single)
-        if any(rate / SAME_RATE < failed < rate * SAME_RATE for failed in situation.failed_rates):
+        if any(_is_same_limit(rate, failed) for failed in situation.failed_rates):
             return False  # the uplink is full, and that holds for all peers
         has_fallen = (
             len(self._single) == SINGLE_SAMPLES
@@ -190,7 +206,7 @@ class TrialRule:
 
     def _is_trial_over(self) -> bool:
         counted = self._trial[STARTING_SAMPLES:]
-        is_slow = len(counted) == SLOW_TRIAL_SAMPLES and _mean_rate(counted) < SLOW_RATE
+        is_slow = len(counted) >= SLOW_TRIAL_SAMPLES and _mean_rate(counted) < SLOW_RATE
         return is_slow or len(counted) == TRIAL_SAMPLES
 
     def _end_trial(self, situation: Situation, now: float) -> None:
@@ -199,11 +215,15 @@ class TrialRule:
         peer_gains = pays(_mean_own_rate(self._single), _mean_own_rate(counted))
         self.is_wanted = self.is_kept = host_gains or (peer_gains and situation.others_have_kept)
         if not self.is_kept:
-            self._failed_rate = _mean_rate(counted)
-            self._next_trial_at = now + TRIAL_PAUSE * 2**self._num_failed
-            self._num_failed += 1
-            self._single.clear()
-            self._trial.clear()
+            self._fail(_mean_rate(counted), now)
+
+    def _fail(self, rate: float, now: float) -> None:
+        self.is_wanted = False
+        self._failed_rate = rate
+        self._next_trial_at = now + TRIAL_PAUSE * 2**self._num_failed
+        self._num_failed += 1
+        self._single.clear()
+        self._trial.clear()
 
     def _request_again(self, situation: Situation, now: float) -> bool:
         """Record a request for missing connections if one is due, and return whether it is."""

@@ -37,7 +37,7 @@ class Transfer:
         (40, 55, 10 * MB, [(1, True)]),
         (0.15, 1, 10 * MB, [(1, True)]),
         (12, 12.5, 10 * MB, [(1, True), (5, False)]),
-        (0.9, 1.3, 10 * MB, [(1, True), (3.5, False)]),
+        (0.9, 1.3, 10 * MB, [(1, True), (3, False)]),
         (2, 8, MB // 2, []),
         (0.05, 0.4, 10 * MB, []),
     ],
@@ -72,6 +72,32 @@ def test_an_uplink_that_another_trial_has_found_full_is_not_tried_again(failed_r
     for second in range(5):
         rule.record(Sample(MB, MB, 10 * MB), situation, second)
     assert rule.is_wanted == is_tried
+
+
+@pytest.mark.parametrize(
+    ("seconds", "single", "failed_rate", "is_ended"),
+    [
+        (2, 1.2, 1.1, True),
+        (2, 0.3, 1.1, False),
+        (2, 10, 11, False),
+        (0.5, 1.2, 1.1, False),
+        (10, 1.2, 1.1, False),
+    ],
+    ids=["a full link", "a lower rate", "a fast link", "no trial yet", "kept already"],
+)
+def test_a_failure_on_a_slow_uplink_ends_the_other_trials(seconds, single, failed_rate, is_ended):
+    transfer = Transfer()
+    transfer.send(seconds, single, 8)
+    was_wanted = transfer.rule.is_wanted
+    assert transfer.rule.share_failure(failed_rate * MB, transfer.now) == is_ended
+    assert transfer.rule.is_wanted == (was_wanted and not is_ended)
+
+
+def test_a_burst_on_a_slow_link_prolongs_a_trial_only_until_the_mean_is_slow():
+    transfer = Transfer()
+    transfer.send(2.5, 1.2, 1.2)
+    transfer.send(0.5, 1.2, 3)
+    assert transfer.send(10, 1.2, 1.2) == [(1, True), (3.5, False)]
 
 
 def test_a_short_transfer_tries_connections_that_are_open_already():
