@@ -139,7 +139,8 @@ def start_weights_error(local: LocalPeer, genesis: Genesis, setup: SwarmSetup) -
         return JoinError(
             f"federate.start_weights is same, but the model's weights differ from those of "
             f"{creator}, which started the swarm: load the same file at every site, or "
-            "build the model after the same torch.manual_seed."
+            "build the model after the same torch.manual_seed. The swarm keeps the weights with "
+            "which it was started: docs/how-to/privacy.md says how to replace wrong ones."
         )
     rounds, brought = (
         [],
