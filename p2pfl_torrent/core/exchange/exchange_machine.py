@@ -489,7 +489,7 @@ class ExchangeMachine:
         for known in expired:
             known.reported_dropped = True
         dropped = {(known.manifest.owner, known.manifest.round) for known in expired}
-        missing = tuple(member for member in progress.waiting_for if member not in present)
+        missing = tuple(sorted({*progress.waiting_for, *self.route.left_out()} - present))
         dropped.update(
             self.inbox.missed_updates.close_round(
                 state.round, missing, state.live.keys(), state.dead, contributions

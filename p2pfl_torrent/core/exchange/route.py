@@ -271,6 +271,10 @@ class Route(ABC):
         """Whether the round's result has nothing of any other member."""
         return all(each.manifest.owner == self.local for each in contributions)
 
+    def left_out(self) -> Set[PeerId]:
+        """Return members whose updates the round may omit, although they have arrived here."""
+        return frozenset()
+
     def complete_close(self, close: ev.CloseRound) -> tuple[list[ev.ReportEvent], ev.CloseRound]:
         """Return the events to report of a closed round, and its result with the route's part."""
         return [], close

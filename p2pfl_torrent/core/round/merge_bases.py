@@ -57,6 +57,7 @@ class BaseChooser:
         self._had_chance: dict[int, Set[PeerId]] = {}  # owners, in the last two rounds
         self._local = context.local
         self._unreachable: set[int] = set()  # rounds whose own base the others could not download
+        self._downloaded_start: Mapping[bytes, Arrays] = {}  # by its hash; kept for one round
 
     async def choose(
         self,
@@ -74,6 +75,8 @@ class BaseChooser:
         Args:
             repair: the start to take if the round's updates need no particular one.
         """
+        last_start = self._downloaded_start
+        self._downloaded_start = {}
         # The start comes first, since it decides which updates have another base. A peer that
         # cannot get it merges from its own weights, and tries again in a later round.
         common = self._common_start(close)
@@ -104,7 +107,7 @@ class BaseChooser:
             if m.owner not in passed_over and not self._is_unreachable(m)
         }
         sought = [m for m in needing if m.header.base_hash in counting]
-        others = await self._find_bases(close, sought, downloads)
+        others = await self._find_bases(close, sought, last_start, downloads)
         lacking = {m.update for m in needing} - others.keys()
         merged = {each.manifest.update for each in close.contributions}.union(plan.recycled)
         rebased = {m.update for m in needing if self._has_changes(m)} & merged & lacking
@@ -137,7 +140,12 @@ class BaseChooser:
         for stored in (await self._storage.bases(naming[:1], fetch=False)).values():
             if stored is not None:
                 return stored
-        return await downloads.fetch_start(close, *wanted)
+        start = await downloads.fetch_start(close, *wanted)
+        # A missing update may count in the next round. Most peers will then have its base among
+        # their checkpoints, and this peer must not be the only one that rebases it.
+        if start is not None and close.missing:
+            self._downloaded_start = {wanted.base_hash: start}
+        return start
 
     # --- the other bases ---------------------------------------------------------------------
 
@@ -169,10 +177,15 @@ class BaseChooser:
         return before
 
     async def _find_bases(
-        self, close: ev.CloseRound, manifests: list[Manifest], downloads: ModelDownloads
+        self,
+        close: ev.CloseRound,
+        manifests: list[Manifest],
+        last_start: Mapping[bytes, Arrays],
+        downloads: ModelDownloads,
     ) -> dict[UpdateId, Arrays]:
         """Return the bases of these updates that are stored, or can be downloaded quickly."""
-        bases = dict(await self._storage.bases(manifests, fetch=False))
+        stored = await self._storage.bases(manifests, fetch=False)
+        bases = {m.update: last_start.get(m.header.base_hash, stored[m.update]) for m in manifests}
         # A link that has not brought an update in time will not bring a model.
         slow = {each.manifest.owner for each in close.contributions if each.status == "partial"}
         asked = [m for m in manifests if bases[m.update] is None and m.owner not in slow]

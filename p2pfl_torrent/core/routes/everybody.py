@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
@@ -323,6 +323,11 @@ class EverybodyRoute(Route):
             downloads=_MemberDownloads(exchange.picker, live),
             expected=self._expected(live),
         )
+
+    def left_out(self) -> Set[PeerId]:
+        if self._agreement is None or self._agreement.followed is None:
+            return frozenset()
+        return self.registry.publishers(self.exchange.round) & self.exchange.live.keys()
 
     def contributions(self, *, without_late: bool) -> tuple[ev.Contribution, ...]:
         exchange = self.exchange

@@ -63,6 +63,20 @@ def test_a_very_slow_site_that_is_declared_dead_at_times_gets_the_final_model(pa
     passes(with_holds(deadline_case(9, links, settings, seed=92089)))
 
 
+def test_sites_that_have_downloaded_the_start_add_a_late_update_to_it_too(passes):
+    links = (SlowLink(5, 4000, 2, 2), SlowLink(6, 1000, 2, 2))
+    settings = {"topology.type": "ring", "bittorrent.timeout": 6, "bittorrent.fill": "recycle"}
+    passes(with_holds(deadline_case(7, links, settings | DELTA, seed=104038)))
+
+
+def test_a_follower_does_not_report_a_member_as_absent_whose_update_it_has_left_out(run):
+    links = (SlowLink(0, 2000, 2, None), SlowLink(4, 2000, 2, None))
+    settings = {"topology.type": "tree", "bittorrent.timeout": 10, "bittorrent.fill": "renormalise"}
+    log = run(with_holds(deadline_case(6, links, settings | LAYERS, seed=104016))).log
+    assert any("s4 ChunkReceived(owner='s2', round=4" in line for line in log)
+    assert "s2:missing" in next(line for line in log if "s4 ROUND 4" in line)
+
+
 @pytest.mark.first_level
 def test_a_site_that_is_lost_for_good_is_counted(run):
     outcome = run(deadline_case(3, (SlowLink(2, 100, 1, None),), {}))
