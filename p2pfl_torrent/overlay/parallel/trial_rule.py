@@ -50,11 +50,13 @@ class Sample:
         rate: bytes per second that the host has sent meanwhile, on all its long paths.
         own_rate: the part of it that has gone to this peer.
         transfer_bytes: what it has sent to this peer since the transfer began.
+        begins_transfer: whether it is the transfer's first sample.
     """
 
     rate: float
     own_rate: float
     transfer_bytes: int
+    begins_transfer: bool = False
 
 
 class Sampler:
@@ -89,7 +91,8 @@ class Sampler:
         if seconds < max(MIN_SAMPLE_SECONDS, SAMPLE_ROUND_TRIPS * round_trip):
             return None
         rate = (host_bytes - self._host_bytes) / seconds
-        sample = Sample(rate, self._own_bytes / seconds, self._transfer_bytes)
+        begins_transfer = self._own_bytes == self._transfer_bytes
+        sample = Sample(rate, self._own_bytes / seconds, self._transfer_bytes, begins_transfer)
         self._own_bytes = 0
         self._began_at = now
         self._host_bytes = host_bytes
@@ -159,8 +162,10 @@ class TrialRule:
         if not self.is_wanted:
             return self._record_single(sample, situation, now)
         if not self.is_kept:
-            # Without further connections, they are being opened or were refused.
-            (self._trial if situation.has_further else self._single).append(sample)
+            if not situation.has_further:  # they are being opened, or were refused
+                self._single.append(sample)
+            elif not self._is_slow_start(sample):
+                self._trial.append(sample)
             if self._is_trial_over():
                 self._end_trial(situation, now)
                 return not self.is_kept
@@ -203,6 +208,14 @@ class TrialRule:
         )
         is_early = has_fallen and self._num_failed <= MAX_EARLY_TRIALS
         return rate >= MIN_RATE and (now >= self._next_trial_at or is_early)
+
+    def _is_slow_start(self, sample: Sample) -> bool:
+        """Whether a sample is too early in its transfer to reach the rate of one connection.
+
+        Otherwise the short transfers of rounds with layers would make a trial fail, and the exact
+        round that follows them would begin with one connection.
+        """
+        return sample.begins_transfer and _mean_rate(self._single) >= SLOW_RATE
 
     def _is_trial_over(self) -> bool:
         counted = self._trial[STARTING_SAMPLES:]

@@ -93,6 +93,17 @@ def test_a_failure_on_a_slow_uplink_ends_the_other_trials(seconds, single, faile
     assert transfer.rule.is_wanted == (was_wanted and not is_ended)
 
 
+@pytest.mark.parametrize(("single", "is_wanted"), [(10, True), (1.2, False)])
+def test_short_transfers_end_a_trial_only_on_a_slow_link(single, is_wanted):
+    transfer = Transfer()
+    transfer.send(1, single, single)
+    short = Sample(single * MB / 2, single * MB / 2, MB, begins_transfer=True)
+    situation = Situation(has_further=True, has_lost=False, others_have_kept=False)
+    for second in range(2, 20):
+        transfer.rule.record(short, situation, second)
+    assert transfer.rule.is_wanted == is_wanted
+
+
 def test_a_burst_on_a_slow_link_prolongs_a_trial_only_until_the_mean_is_slow():
     transfer = Transfer()
     transfer.send(2.5, 1.2, 1.2)
@@ -147,9 +158,10 @@ def test_a_sample_has_the_rate_of_the_host_and_no_pause():
     assert sampler.end_pause(0, 0.1, 0.0)
     assert sampler.add(100, 300, 0.1, 0.25) is None
     assert not sampler.end_pause(300, 0.1, 0.3)
-    assert sampler.add(100, 600, 0.1, 0.5) == Sample(1200, 400, 200)
+    assert sampler.add(100, 600, 0.1, 0.5) == Sample(1200, 400, 200, begins_transfer=True)
+    assert sampler.add(100, 900, 0.1, 1.0) == Sample(600, 200, 300, begins_transfer=False)
     assert sampler.end_pause(5000, 0.1, 10.0)
-    assert sampler.add(50, 5050, 0.1, 11.0) == Sample(50, 50, 50)
+    assert sampler.add(50, 5050, 0.1, 11.0) == Sample(50, 50, 50, begins_transfer=True)
 
 
 @pytest.mark.parametrize(("neighbours", "count"), [(0, 8), (2, 8), (3, 5), (8, 2), (9, 1), (99, 1)])
