@@ -103,7 +103,7 @@ def test_slow_links_and_a_share_decide_how_deep_updates_count() -> None:
     layered = replace(SMALL, mode="reduce", chunks=2, compression="progressive", patient=True)
     unequal = replace(layered, peers=5, links="unequal")
     steady, changing = run(unequal, 0), run(replace(unequal, changing=True), 0)
-    assert steady.depths[0] < 0.01
+    assert 0.01 < steady.depths[0] < 0.02  # leads wait a little for the slowest peer
     assert 2 * steady.depths[-1] - 1 == pytest.approx(0.105, abs=0.005)  # the last round is exact
     assert steady.loss[1] < steady.loss[0]
     assert changing.seconds != steady.seconds
