@@ -66,6 +66,8 @@ class Absences:
         self._joined: Mapping[PeerId, int] = {}
         self._by_short_id: dict[str, PeerId] = {}  # the peers that are not live, and may return
         self._replaced: set[PeerId] = set()
+        self._last_predecessor: PeerId | None = None  # is kept after this peer has counted
+        self._chosen_at = -math.inf  # when ``choose_predecessor`` chose it
         self._dismissed: set[PeerId] = set()
 
     # --- what happens ------------------------------------------------------------------------
@@ -204,10 +206,12 @@ class Absences:
         self._give_up_members(now, ahead)
         return True
 
-    def choose_predecessor(self, now: float, *, is_settled: bool) -> bool:
+    def choose_predecessor(self, now: float, published: Set[PeerId], *, is_settled: bool) -> bool:
         """Take the place of the member that was lost last; return whether this call has done so.
 
         Args:
+            published: the members with an update in this round. They are replaced first, so that
+                after a wrong guess the round still waits for the update that it lacks.
             is_settled: whether this peer has begun the run or has finished an exchange, and so
                 replaces no member that it has met.
         """
@@ -216,8 +220,33 @@ class Absences:
         vacant = [m for m in vacant if not (is_settled and absences[m].first_round)]
         if self.predecessor is not None or not vacant or not self._is_open:
             return False
-        self.predecessor = max(vacant, key=lambda member: (absences[member].lost_at, member))
+        self._chosen_at = now
+        self._replace_last_lost([member for member in vacant if member in published] or vacant)
         return True
+
+    def correct_predecessor(self, now: float) -> None:
+        """Take another place if the chosen member is back, or another newcomer has replaced it.
+
+        A site does not know its old key, so it can only guess among several members that are away.
+        After a wrong guess, the others would wait for its old key until their patience ends.
+        """
+        if self._last_predecessor is None or not self._is_occupied(self._last_predecessor):
+            return
+        # A member that was lost much later ran beside this peer, and so is another site.
+        lost_by = self._chosen_at + AGREEMENT_SECONDS
+        if vacant := [m for m in self.awaited(now) if self._absences[m].since <= lost_by]:
+            self._replace_last_lost(vacant)
+
+    def _is_occupied(self, member: PeerId) -> bool:
+        """Whether a member is live, or a newcomer with a lower id announces that it replaces it."""
+        facts = self._facts
+        lower = (each for other, each in facts.activities.items() if other < facts.local)
+        is_replaced = any(each.stance_on(member) is Stance.REPLACED for each in lower)
+        return member in facts.live or is_replaced
+
+    def _replace_last_lost(self, members: Iterable[PeerId]) -> None:
+        self.predecessor = max(members, key=lambda member: (self._absences[member].lost_at, member))
+        self._last_predecessor = self.predecessor
 
     def waive(self, members: Iterable[PeerId], now: float) -> None:
         """Record that the user wants to go on without members that are away."""

@@ -280,9 +280,11 @@ class Pace:
         return members_to_gather(self._facts, usual, given_up, final_leavers)
 
     def stances_on_this_peer(self) -> set[Stance]:
-        """Return what the live members announce about this peer's absence."""
+        """Return what the live members announce about their wait for this peer's return."""
         stances = (each.stance_on(self._facts.local) for each in self._facts.activities.values())
-        return {stance for stance in stances if stance is not None} - {Stance.DISMISSED}
+        # A newcomer that has taken this peer's place by mistake does not end that wait.
+        unrelated = {Stance.DISMISSED, Stance.REPLACED}
+        return {stance for stance in stances if stance is not None} - unrelated
 
     def waits(self, goal: Goal, now: float) -> list[Wait]:
         """Return what keeps this peer from a goal now."""

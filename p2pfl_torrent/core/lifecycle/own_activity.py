@@ -98,6 +98,7 @@ class OwnActivity:
         self._recent: deque[float] = deque(maxlen=RECENT_TRAININGS)
         self._spent = 0.0  # outside the library, since the last exchange
         self._returned_at = self._worked_at = self._exchanged_at = runtime.now()
+        self._joined_at = math.inf
         self._called_at = math.inf
         self._stuck_at = -math.inf
         self._fetching_since = math.inf
@@ -172,15 +173,16 @@ class OwnActivity:
         """Announce each change of the activity, until this peer leaves."""
         runtime = self._runtime
         now = self._returned_at = self._worked_at = self._exchanged_at = runtime.now()
-        new_until = now + LONG_ROUND / 2
+        self._joined_at = now
         try:
             while not self._has_ended:
                 before, now = now, runtime.now()
                 if now - before > LONG_ROUND:  # the whole process was suspended
                     self.note_work()
-                is_new = now < new_until
+                is_new = now < self._joined_at + LONG_ROUND / 2
                 if is_new or not self._recent:  # the others begin to wait once the round is long
                     self._take_vacant_place(now, is_new=is_new)
+                self._pace.absences.correct_predecessor(now)
                 if is_new:
                     self._check_if_failing()
                 if self._task is Task.TRAINING and self._pace.absences.is_dismissed():
@@ -324,13 +326,16 @@ class OwnActivity:
         absences = self._pace.absences
         if not self.has_temporary_key or (self._recent and self._has_taken_place):
             return
-        is_awaited = absences.awaited(now)
+        awaited = absences.awaited(now)
+        if len(awaited) > 1 and now < self._joined_at + INTERVAL:
+            return  # the choice depends on the round's manifests, which have yet to arrive
         # A quick first exchange, as with overlap, can be over before the others name the member.
         is_settled = state.joined.get(state.local) == 1 or bool(self._recent) or not is_new
-        is_chosen = absences.choose_predecessor(now, is_settled=is_settled)
+        published = state.registry.publishers(state.round)
+        is_chosen = absences.choose_predecessor(now, published, is_settled=is_settled)
         self._has_taken_place |= is_chosen
         has_update = state.phase == "training" or state.registry.find(state.local, state.round)
-        if is_chosen and is_awaited and has_update:
+        if is_chosen and awaited and has_update:
             self._readiness.report(Ready(state.round))
 
     @property

@@ -112,6 +112,47 @@ def test_only_an_open_swarm_lets_a_member_take_the_place_of_another(is_open):
     assert list(pace.absences.first_rounds()) == ["b" if is_open else "c"]
 
 
+def newcomer_after_two_losses(published=frozenset()):
+    """Return the pace of "n", which has chosen a place while "c" and "d" are away."""
+    pace = Pace("n", TERMS)
+    pace.set_patience(replace(UNSET, away=600))
+    set_roster(pace, "abnz", away=frozenset("cd"))
+    pace.begin_round(2, 0, is_caught_up=True)
+    stances = ("c", Stance.AWAITED), ("d", Stance.AWAITED)
+    pace.set_activity("a", Activity(2, Task.WAITING, stances=stances), 0)
+    assert pace.absences.choose_predecessor(0, published, is_settled=False)
+    return pace
+
+
+@pytest.mark.parametrize("member", "cd")
+def test_a_newcomer_replaces_the_member_whose_update_the_round_has(member):
+    assert newcomer_after_two_losses({"a", member}).absences.predecessor == member
+
+
+def test_a_newcomer_takes_the_other_place_if_its_predecessor_returns():
+    pace = newcomer_after_two_losses()
+    pace.absences.correct_predecessor(50)
+    assert pace.absences.predecessor == "d"
+    set_roster(pace, "abdnz", 100, away=LOST)
+    pace.absences.correct_predecessor(100)
+    assert pace.absences.predecessor == "c"
+
+
+@pytest.mark.parametrize(("rival", "predecessor"), [("b", "c"), ("z", "d")])
+def test_of_two_newcomers_the_lower_id_keeps_a_place(rival, predecessor):
+    pace = newcomer_after_two_losses()
+    pace.set_activity(rival, Activity(2, Task.TRAINING, stances=(("d", Stance.REPLACED),)), 1)
+    pace.absences.correct_predecessor(1)
+    assert pace.absences.predecessor == predecessor
+
+
+def test_a_newcomer_does_not_replace_a_member_that_ran_beside_it():
+    pace = newcomer_after_two_losses()
+    set_roster(pace, "acdnz", 100, away=frozenset("b"))
+    pace.absences.correct_predecessor(100)
+    assert ("b", Stance.AWAITED) in pace.absences.stances(100)
+
+
 def test_a_peer_follows_an_earlier_version_that_has_gone_on():
     pace = after_loss()
     pace.set_activity("b", Activity(3, Task.TRAINING), 1)

@@ -136,6 +136,34 @@ def test_nobody_stalls_if_a_site_returns_with_a_new_key(trainings, phase, settin
     passes(Case(trainings, 3, (fault,), uses_init=False, settings=settings, values=4096))
 
 
+TWO_AWAY = {
+    "the other site is frozen": (
+        Fault("freeze", 3, 1, "training", 0.8, 60),
+        Fault("interrupt", 2, 1, "training", 1.9, 5.9, has_new_key=True),
+    ),
+    "the other site returns without weights": (
+        Fault("lost weights", 3, 2, "training", 0.8, 60),
+        Fault("interrupt", 2, 2, "training", 1.9, 20, has_new_key=True),
+    ),
+    "both sites have new keys": (
+        Fault("interrupt", 3, 1, "training", 1, 20, has_new_key=True),
+        Fault("interrupt", 2, 1, "training", 1, 20, has_new_key=True),
+    ),
+    "the old key has published": (
+        Fault("outage", 2, 1, "training", 3, 60),
+        Fault("interrupt", 3, 1, "waiting", 1, 20, has_new_key=True),
+    ),
+}
+
+
+@pytest.mark.parametrize("seed", range(3))  # the keys decide whose place a newcomer takes first
+@pytest.mark.parametrize("name", TWO_AWAY)
+def test_all_count_if_a_site_returns_with_a_new_key_while_another_is_away(name, seed, passes):
+    settings = {"federate.mode": "swarm" if seed else "auto", PATIENCE: 600}
+    trainings = (2.1, 5.8, 6.5, 1.7)
+    passes(Case(trainings, 3, TWO_AWAY[name], uses_init=False, settings=settings, seed=seed))
+
+
 def test_long_rounds_wait_for_a_site_with_nothing_set(passes):
     case = Case((10, 20, 75), faults=(Fault("kill", 2, 2, "training", 30, 45),), uses_init=False)
     assert case.is_patient
