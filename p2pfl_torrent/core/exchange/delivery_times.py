@@ -31,10 +31,15 @@ class _Underway(NamedTuple):
 
 
 class _Sample(NamedTuple):
-    """The size of an update, and the rate at which all updates together arrived meanwhile."""
+    """The size of an update, and the rate at which all updates together arrived meanwhile.
+
+    Attributes:
+        is_burst: whether half of its chunks have arrived together with its manifest.
+    """
 
     size: int
     rate: float
+    is_burst: bool
 
 
 class DeliveryTimes:
@@ -54,6 +59,7 @@ class DeliveryTimes:
         self._rounds: dict[PeerId, int] = {}  # of each owner's last update
         self._underway: dict[PeerId, _Underway] = {}
         self._samples: dict[PeerId, _Sample] = {}  # from the updates that arrived in this round
+        self._bursts: set[PeerId] = set()  # the owners whose last updates were bursts
         self._own: float | None = None  # the seconds that this peer's exact update would need
         self._to_first = math.inf  # the same, to reach one neighbour
         self._to_half = math.inf  # and half of them
@@ -65,20 +71,27 @@ class DeliveryTimes:
         exchange = self._exchange
         if exchange.local in self._underway:
             self._measure_own(now)
-        if now < self._next_look and not exchange.may_close:
-            return
-        self._next_look = now + INTERVAL
+        is_due = now >= self._next_look or exchange.may_close
+        if is_due:
+            self._next_look = now + INTERVAL
+            self._find_new_updates(now)
+        for owner, (known, began, _) in list(self._underway.items()):
+            if now < began + rules.MIN_SECONDS and known.held.count >= known.num_missing:
+                self._bursts.add(owner)
+            if is_due and known.is_complete and owner != exchange.local:
+                self._end(owner, now)
+
+    def _find_new_updates(self, now: float) -> None:
+        exchange = self._exchange
         for known in exchange.registry:
             owner, round = known.manifest.owner, known.manifest.round
             is_new = round >= exchange.round and round > self._rounds.get(owner, 0)
             if is_new and not self._is_awaited(owner):
                 self._rounds[owner] = round
+                self._bursts.discard(owner)
                 self._underway[owner] = _Underway(known, now, exchange.downloader.bytes_verified)
                 if owner == exchange.local:
                     self._to_first = self._to_half = math.inf
-        for owner, underway in list(self._underway.items()):
-            if underway.known.is_complete and owner != exchange.local:
-                self._end(owner, now)
 
     def _is_awaited(self, owner: PeerId) -> bool:
         """Whether a member's update of this round is underway, so that its next one must wait."""
@@ -151,7 +164,8 @@ class DeliveryTimes:
             # Once the others send little for this peer's sake, their updates are quick on its slow
             # link too. So a quick update may only double the estimate.
             rate = arrived / max(seconds - rules.LATENCY, seconds / 2, rules.MIN_SECONDS / 2)
-        return _Sample(underway.known.manifest.header.payload_bytes, rate)
+        manifest = underway.known.manifest
+        return _Sample(manifest.header.payload_bytes, rate, manifest.owner in self._bursts)
 
     def _estimates(self, now: float) -> list[int]:
         """Return the estimates of the recent rounds, and that of the current one if it has any."""
@@ -166,11 +180,16 @@ class DeliveryTimes:
         }
         if 2 * len(samples) <= self._num_updates():
             return exchange.seen.recent_downlinks
+        usable = list(samples.values())
+        # A small update can share a frame with its manifest, and then seems to take no time on any
+        # link. So a few bursts do not show that a slow link has recovered.
+        if exchange.seen.downlink and 2 * sum(each.is_burst for each in usable) < len(usable):
+            usable = [each for each in usable if not each.is_burst]
         # The best rate counts, since the others may be those of slow owners. But a tiny update may
         # have passed in a single burst, so it would promise too much.
         least = exchange.layout.compression.layers.shares[MIN_AVERAGE_DEPTH] * self._exact_bytes / 2
-        large = [each for each in samples.values() if each.size >= least]
-        rate = max(each.rate for each in large or samples.values())
+        large = [each for each in usable if each.size >= least]
+        rate = max(each.rate for each in large or usable)
         is_fast = self._num_updates() * self._exact_bytes <= rate * rules.MIN_SPARE_SECONDS
         return [*exchange.seen.recent_downlinks, 0 if is_fast else max(1, round(rate))]
 

@@ -23,6 +23,7 @@ from collections.abc import Callable, Iterable, Mapping, Set
 from p2pfl_torrent.core.exchange.delivery_times import DeliveryTimes
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
 from p2pfl_torrent.core.exchange.overtime import MOST_ROUNDS
+from p2pfl_torrent.core.exchange.round_closing import common_start
 from p2pfl_torrent.core.model_votes import CutMerge, Verdict, vote_on_merge
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.manifest import UpdateId
@@ -65,6 +66,12 @@ class NeighbourMerge:
                 return False
         return True
 
+    @property
+    def start_hash(self) -> bytes | None:
+        """The hash of the weights from which the merge begins. It requires ``is_here``."""
+        manifests = (self._exchange.registry[update].manifest for update in self.updates)
+        return common_start(m.header for m in manifests if m.round == self._exchange.round)
+
     def includes(self, update: UpdateId, chunks: Set[int]) -> bool:
         """Whether the neighbour has merged these chunks, or has them in its open round."""
         is_left_out = bool(self.updates) and update not in self.updates
@@ -85,21 +92,27 @@ class NeighbourMerge:
             return set(downloader.merged_chunks(self.neighbour, update))
         return set(downloader.announced_by(self.neighbour, update) or ())
 
-    def as_registry(self) -> UpdateRegistry:
+    def as_registry(self, added: Set[UpdateId]) -> UpdateRegistry:
         """Return the updates that are here as the neighbour had them when it closed the round.
 
         Selecting from these gives the neighbour's contributions, with the same older chunks in
         place of missing ones.
+
+        Args:
+            added: updates that count with all chunks that are here, whatever the neighbour had.
         """
 
         def chunks_of(known: KnownUpdate) -> Set[int]:
             update = known.manifest.update
+            if update in added:
+                return set(known.held)
             merged = self._exchange.downloader.merged_chunks(self.neighbour, update)
             return (merged or self._chunks(update)).intersection(known.held)
 
         registry = copy_registry(self._exchange, chunks_of)
+        counting = self.updates | added
         for known in registry:
-            if known.manifest.update not in self.updates:
+            if known.manifest.update not in counting:
                 known.merged_in = 0  # which keeps it from being merged now
         return registry
 
@@ -150,12 +163,36 @@ class MergeAgreement:
         """Return the updates from which to select the round's contributions."""
         exchange = self._exchange
         if self.followed is not None:
-            return self.followed.as_registry()
+            return self.followed.as_registry(self._updates_to_add(self.followed))
         own = exchange.registry.find(exchange.local, exchange.round)
         if own is None or not self._is_one_of_many_slow():
             return exchange.registry
         delivered = self._delivered_chunks(own)
         return copy_registry(exchange, lambda known: delivered if known is own else known.held)
+
+    def _updates_to_add(self, merge: NeighbourMerge) -> set[UpdateId]:
+        """Return the others' updates of this round, if a merge cannot give this peer its model.
+
+        Omitting chunks is the price of one model. A peer that lacks the merge's start weights, and
+        cannot download them by a deadline, would pay it in vain.
+        """
+        exchange = self._exchange
+        own = exchange.registry.find(exchange.local, exchange.round)
+        if own is None or own.manifest.header.base_hash == merge.start_hash:
+            return set()
+        downloadable = self._usable_downlink * exchange.round_terms.exchange_timeout
+        if exchange.layout.spec.nbytes <= downloadable:
+            return set()
+        return {each.manifest.update for each in self._others_updates() if each.held.count}
+
+    def _others_updates(self) -> list[KnownUpdate]:
+        """Return the updates that other members have published in this round."""
+        exchange = self._exchange
+        return [
+            each
+            for each in self._mergeable()
+            if each.manifest.round == exchange.round and each.manifest.owner != exchange.local
+        ]
 
     def _is_one_of_many_slow(self) -> bool:
         """Whether this peer lacks chunks of most others, and no neighbour can be followed.
@@ -165,11 +202,7 @@ class MergeAgreement:
         exchange = self._exchange
         if not exchange.seen.downlink or exchange.round >= exchange.round_terms.total:
             return False
-        others = [
-            each
-            for each in self._mergeable()
-            if each.manifest.round == exchange.round and each.manifest.owner != exchange.local
-        ]
+        others = self._others_updates()
         num_cut = sum(not each.is_complete for each in others)
         return self.waits_until == math.inf and 2 * num_cut > len(others)
 

@@ -69,12 +69,17 @@ def test_sites_that_have_downloaded_the_start_add_a_late_update_to_it_too(passes
     passes(with_holds(deadline_case(7, links, settings | DELTA, seed=104038)))
 
 
-def test_a_follower_does_not_report_a_member_as_absent_whose_update_it_has_left_out(run):
-    links = (SlowLink(0, 2000, 2, None), SlowLink(4, 2000, 2, None))
-    settings = {"topology.type": "tree", "bittorrent.timeout": 10, "bittorrent.fill": "renormalise"}
-    log = run(with_holds(deadline_case(6, links, settings | LAYERS, seed=104016))).log
-    assert any("s4 ChunkReceived(owner='s2', round=4" in line for line in log)
-    assert "s2:missing" in next(line for line in log if "s4 ROUND 4" in line)
+@pytest.mark.parametrize(
+    ("slow", "fill", "spare", "seed"),
+    [((0, 4), "renormalise", 3, 104016), ((2,), "last", 30, 104180), ((2,), "last", 30, 2)],
+    ids=["two slow sites", "an update comes with its manifest", "most of one does"],
+)
+def test_a_slow_site_between_two_parts_of_a_tree_counts_both(slow, fill, spare, seed, passes):
+    links = tuple(SlowLink(site, 2000, 2, None) for site in slow)
+    settings = {"topology.type": "tree", "bittorrent.timeout": 10, "bittorrent.fill": fill}
+    case = deadline_case(6, links, settings | LAYERS, spare=spare, seed=seed)
+    log = "\n".join(passes(with_holds(case)).log)
+    assert not re.search(rf"s{slow[-1]} ROUND 4: .*:absent", log)
 
 
 @pytest.mark.first_level
