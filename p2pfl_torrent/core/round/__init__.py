@@ -11,6 +11,7 @@
     layer_encoder      the same for a codec with layers
     round_merger       combine and step: averages what the route has delivered
     merge_bases        chooses the weights to which the changes in updates are added
+    late_updates       finds the late updates that those weights contain already
     model_downloads    decides when a merge may wait for other members' weights
     carry_over         carries changes that missed the average into the next round
     unsent             stores the changes that a codec has left out

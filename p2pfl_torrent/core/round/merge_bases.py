@@ -10,7 +10,7 @@ the models still differ in the next round, all peers rebase its change, even tho
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Set
+from collections.abc import Callable, Mapping, Set
 from dataclasses import dataclass, field
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
@@ -34,6 +34,7 @@ class MergeBases:
         others: the bases that are not the start, by update.
         rebased: updates whose changes are added to the start, although they have another base.
         baseless: old updates that cannot replace missing chunks, because their base is missing.
+        contained: late updates that are left out, because they have counted in the start.
     """
 
     start_hash: bytes
@@ -41,6 +42,7 @@ class MergeBases:
     others: Mapping[UpdateId, Arrays] = field(default_factory=dict)
     rebased: Set[UpdateId] = frozenset()
     baseless: Set[UpdateId] = frozenset()
+    contained: Set[UpdateId] = frozenset()
 
     def base_of(self, update: UpdateId) -> Arrays:
         """Return the weights with which to read an update."""
@@ -66,6 +68,7 @@ class BaseChooser:
         base_hash: bytes,
         repair: CommonStart | None,
         downloads: ModelDownloads,
+        contained_in: Callable[[bytes], Set[UpdateId]],
     ) -> MergeBases:
         """Load or download the weights for a round that this peer began from ``base_hash``.
 
@@ -74,6 +77,7 @@ class BaseChooser:
 
         Args:
             repair: the start to take if the round's updates need no particular one.
+            contained_in: returns the late updates that the weights with a given hash contain.
         """
         last_start = self._downloaded_start
         self._downloaded_start = {}
@@ -89,7 +93,14 @@ class BaseChooser:
         else:
             start_hash = base_hash
             start = self._storage.checkpoint(close.round - 1)
-        needing = [m for m in self._needing_bases(plan) if m.header.base_hash != start_hash]
+        # Updates that need no start hold whole weights, and so all that their bases contain.
+        usual_base = common_start(m.header for m in _current_updates(close))
+        contained = contained_in(usual_base if usual_base and common is None else start_hash)
+        needing = [
+            m
+            for m in self._needing_bases(plan)
+            if m.header.base_hash != start_hash and m.update not in contained
+        ]
         # Owners whose bases had their chance in the round before are rebased by everybody.
         passed_over: Set[PeerId] = frozenset()
         if common is not None and self._trusts(common, close):
@@ -111,7 +122,7 @@ class BaseChooser:
         lacking = {m.update for m in needing} - others.keys()
         merged = {each.manifest.update for each in close.contributions}.union(plan.recycled)
         rebased = {m.update for m in needing if self._has_changes(m)} & merged & lacking
-        return MergeBases(start_hash, start, others, rebased, lacking - rebased)
+        return MergeBases(start_hash, start, others, rebased, lacking - rebased, contained)
 
     # --- the start ---------------------------------------------------------------------------
 

@@ -24,6 +24,7 @@ from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.model_votes import Verdict, vote_on_start
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.context import Context, File, hold_chunks
+from p2pfl_torrent.core.round.late_updates import without_updates
 from p2pfl_torrent.core.round.merge_bases import BaseChooser, MergeBases
 from p2pfl_torrent.core.round.model_downloads import ModelDownloads
 from p2pfl_torrent.core.routes.reduce.jobs import (
@@ -52,7 +53,7 @@ class MergedRound:
     Attributes:
         model_hash: of the new weights.
         start_hash: of the start weights that were used.
-        rebased, baseless: as in ``MergeBases``.
+        rebased, baseless, contained: as in ``MergeBases``.
         sources_hash: as ``Derivation.sources``.
         download_seconds: for which the merge has waited for other members' weights.
     """
@@ -64,6 +65,7 @@ class MergedRound:
     baseless: Set[UpdateId]
     sources_hash: bytes
     download_seconds: float
+    contained: Set[UpdateId] = frozenset()
 
 
 class RoundMerger:
@@ -92,18 +94,25 @@ class RoundMerger:
         base_hash: bytes,
         common: CommonStart | None,
         downloads: ModelDownloads,
+        contained_in: Callable[[bytes], Set[UpdateId]],
     ) -> MergedRound:
         """Average a round that this peer started from ``base_hash`` into its checkpoint.
 
         Args:
             common: replaces this peer's start weights, unless the round's files need others.
+            contained_in: as in ``BaseChooser.choose``.
         """
         plan = plan_merge(self._layout, close, self._plan.terms, self._own_source(close.round))
         downloads.seconds = 0.0
         if close.averages is None:
-            bases = await self._bases.choose(close, plan, base_hash, common, downloads)
+            bases = await self._bases.choose(
+                close, plan, base_hash, common, downloads, contained_in
+            )
         else:
             bases = await self._start_of_averages(close, base_hash, common, downloads)
+        if bases.contained:
+            close = without_updates(close, bases.contained)
+            plan = plan_merge(self._layout, close, self._plan.terms, self._own_source(close.round))
         sources = {
             chunk: [source for source in listed if source[1] not in bases.baseless]
             for chunk, listed in plan.sources.items()
@@ -129,6 +138,7 @@ class RoundMerger:
             bases.baseless,
             sources_hash,
             downloads.seconds,
+            bases.contained,
         )
 
     def _hash_sources(self, plan: AggregationPlan, rebased: Set[UpdateId]) -> bytes:

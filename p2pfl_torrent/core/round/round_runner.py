@@ -22,6 +22,7 @@ from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.round.carry_over import carry_over
 from p2pfl_torrent.core.round.context import Context
 from p2pfl_torrent.core.round.hand_in import HandIn
+from p2pfl_torrent.core.round.late_updates import find_contained, without_updates
 from p2pfl_torrent.core.round.model_downloads import ModelDownloads
 from p2pfl_torrent.core.round.reports import RoundReporter
 from p2pfl_torrent.core.round.round_merger import MergedRound, RoundMerger
@@ -208,11 +209,11 @@ class RoundRunner:
             close, report = None, reporter.report_taken(outcome, metrics)
         else:
             await self._keep_as_received(outcome, start)
-            common = await self._model_check.run()
-            merged = await self.merger.merge(outcome, self.base_hash, common, self._downloads)
-            close, report = outcome, reporter.report_merged(outcome, merged, metrics)
-            await self._record_round(report, outcome, merged)
-            self._warn_of_lost_base(outcome, merged)
+            merged = await self._merge(outcome)
+            close = without_updates(outcome, merged.contained)
+            report = reporter.report_merged(close, merged, metrics)
+            await self._record_round(report, close, merged)
+            self._warn_of_lost_base(close, merged)
             life.finish(Derivation(merged.sources_hash, merged.start_hash, merged.model_hash))
         result = await self._carry_over(start, close, report)
         self._reporter = None
@@ -297,6 +298,17 @@ class RoundRunner:
         """Protect, encode, sign and store this round's update; None if it cannot be masked."""
         offer = partial(self._machine.route.choose_offer, self.now())
         return await self.updates.make(self.round, self.base_hash, arrays, num_samples, offer)
+
+    async def _merge(self, close: ev.CloseRound) -> MergedRound:
+        common = await self._model_check.run()
+        contained_in = partial(find_contained, self._machine, close)
+        merged = await self.merger.merge(
+            close, self.base_hash, common, self._downloads, contained_in
+        )
+        # These are then stored as merged too, and do not count after a restart either.
+        for update in sorted(merged.contained):
+            self.context.registry.mark_merged(update, (), close.round - 1)
+        return merged
 
     async def _keep_as_received(self, close: ev.CloseRound, start: Arrays) -> None:
         own = self._stored_update(close.round)

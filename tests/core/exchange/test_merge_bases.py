@@ -22,7 +22,8 @@ async def rebased_in(chooser, registry, round, base_hash, updates, **links):
     close = SimpleNamespace(round=round, contributions=contributions, missing=())
     plan = SimpleNamespace(sources={0: [(m.owner, m.update, 1.0) for m in updates]}, recycled=())
     downloads = SimpleNamespace(**{"was_slow": False, "can_all_fetch_bases": True, **links})
-    return (await chooser.choose(close, plan, base_hash, None, downloads)).rebased
+    bases = await chooser.choose(close, plan, base_hash, None, downloads, lambda start: set())
+    return bases.rebased
 
 
 @pytest.mark.parametrize(
