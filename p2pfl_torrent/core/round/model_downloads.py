@@ -108,13 +108,14 @@ class ModelDownloads:
     def _is_paused(self, close: ev.CloseRound, holders: Collection[PeerId]) -> bool:
         """Whether a download would probably be in vain, and the last one was too costly to risk it.
 
-        After a cut round, models may differ again whatever their start was.
+        If the deadline has cut transfers, models may differ again whatever their start was. That is
+        unlikely if all published updates have arrived, and only a lagging member is missing.
         """
         last = self._last
         if last is None or close.round > last.paused_until:
             return False
         if not last.has_failed:
-            return _is_cut(close)
+            return close.completeness < 1.0
         has_recovered = last.was_cut and not _is_cut(close)
         is_faster = self._rate() > FASTER * last.rate
         return not (has_recovered or is_faster or last.holders.isdisjoint(holders))
