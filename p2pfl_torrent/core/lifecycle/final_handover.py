@@ -49,7 +49,7 @@ class FinalHandover:
         self._progress: object = None  # what `_has_progressed` saw last
         self._overdue: set[PeerId] = set()  # members whose last answer did not arrive in time
         self._slow: set[PeerId] = set()  # members that have been overdue at any time
-        self._very_slow: set[PeerId] = set()  # live members that have exceeded `SLOW_ANSWER`
+        self._very_slow: set[PeerId] = set()  # running members whose links seem full
         self._requests_at_report = math.inf  # earlier requests to go on were meant for a round
 
     async def run(self, *, is_restart: bool) -> TakenState | None:
@@ -70,6 +70,8 @@ class FinalHandover:
             self._sample = set(await self._runtime.ask_claims(distant, ASK_PATIENCE))
         began_at = progress_at = self._runtime.now()
         while True:
+            recently = self._runtime.now() - SLOW_ANSWER
+            self._very_slow |= self._life.membership.dead_but_sending(recently)
             others = self._others()
             await self._update_final_hashes(others)
             if self._has_progressed(others):
@@ -195,7 +197,9 @@ class FinalHandover:
         is_slow = self._runtime.now() >= asked_at + ASK_PATIENCE
         self._overdue = set(different) - claims.keys() if is_slow else set()
         self._slow |= self._overdue
-        if self._runtime.now() >= asked_at + SLOW_ANSWER:
+        if self._life.membership.away_at >= asked_at:  # most seem dead, so the fault is here
+            self._very_slow |= self._overdue
+        elif self._runtime.now() >= asked_at + SLOW_ANSWER:
             self._very_slow |= self._overdue.intersection(self._runtime.others())
         self._is_awaited = not joining.isdisjoint(claims)
         for peer, (round, base_hash) in claims.items():
@@ -325,7 +329,8 @@ class FinalHandover:
         before = self._progress
         runtime = self._runtime
         downloaders = runtime.downloaders() & set(others)
-        num_live = len(set(others).intersection(runtime.others()))
+        # If finished members counted, each one that gives up would restart the wait of the rest.
+        num_live = len(set(self._lacking(others)).intersection(runtime.others()))
         self._progress = runtime.bytes_sent(), num_live, dict(self._final), downloaders
         return before != self._progress
 
@@ -336,6 +341,6 @@ class FinalHandover:
         A member that is frozen or cut off does not count for long, since it is declared dead before
         it can be found very slow.
         """
-        reached = self._slow & {*self._runtime.neighbours(), *self._final, *self._very_slow}
+        reached = self._very_slow | (self._slow & {*self._runtime.neighbours(), *self._final})
         lacking = set(self._lacking(reached))
         return not lacking.union(self._runtime.downloaders()).isdisjoint(others)

@@ -146,6 +146,7 @@ class Membership:
         self._roster = Roster(self.member_table, self._votes, seed)
         # Members that were asked to confirm a suspicion and have been silent since this time.
         self._silent_confirmers: dict[PeerId, float] = {}
+        self._declared_dead_at: dict[PeerId, float] = {}
         self._last_tick = now
         self._must_refute = False
         self._foreign_records = 0  # received records of this peer that another process signed
@@ -171,6 +172,17 @@ class Membership:
     def dead(self) -> frozenset[PeerId]:
         """Members that were declared dead."""
         return self._roster.with_status("dead")
+
+    def dead_but_sending(self, since: float) -> frozenset[PeerId]:
+        """Dead members from which bytes have arrived after the verdict, and after ``since``.
+
+        On a slow link, their refutation can wait behind chunks for minutes.
+        """
+        return frozenset(
+            peer
+            for peer in self.dead().intersection(self._declared_dead_at)
+            if self._seen_since(peer, max(since, self._declared_dead_at[peer]))
+        )
 
     def left(self) -> frozenset[PeerId]:
         """Members that have left."""
@@ -571,6 +583,7 @@ class Membership:
             self._probe(subject)  # it is alive, and the probe has the suspicions to refute
             return
         self._votes.declare_dead(subject)
+        self._declared_dead_at[subject] = now
         self._update_status(subject)
 
     def _retry_confirmation(self, subject: PeerId, state: SuspicionState, now: float) -> None:

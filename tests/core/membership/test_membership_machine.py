@@ -201,6 +201,20 @@ def test_a_dead_member_stays_dead_when_its_witnesses_leave() -> None:
     assert m.left() == {C, D}
 
 
+def test_a_dead_member_is_sending_only_if_recent_bytes_have_followed_the_verdict() -> None:
+    m = swarm_of("abcd")
+    m.mark_seen(B, 0.5)
+    tick_until(m, 0, 1)
+    receive(m, suspicion("c", "b"), suspicion("d", "b"), now=1)
+    assert tick_until(m, 1, 3) == "b dead"
+    assert not m.dead_but_sending(since=0)
+    m.mark_seen(B, 4)
+    assert m.dead_but_sending(since=0) == {B}
+    assert not m.dead_but_sending(since=5)
+    receive(m, record("b", 2), now=5)
+    assert not m.dead_but_sending(since=0)
+
+
 def test_a_member_that_answers_is_not_declared_dead_but_told_its_suspicions() -> None:
     m = swarm_of("abcd")
     effects = m.receive_statements(encode_batch([suspicion("c", "b"), suspicion("d", "b")]), C, 0.0)

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 
 import pytest
 
 from tests.virtual.cases import Case, SlowLink
+from tests.virtual.deadline_cases import NOBODY_LOST, deadline_case
 from tests.virtual.ledger import TENSORS
 
 pytestmark = pytest.mark.slow
@@ -60,3 +62,18 @@ def test_a_link_that_carries_nothing_is_named_and_does_not_keep_the_others(run):
     assert any("s0 Participation" in line and "silent={'s3': 3}" in line for line in outcome.log)
     assert any(line.split()[1] == "s3" and "link may carry nothing" in line for line in outcome.log)
     assert any(line.split()[1] == "s3" and "p2pfl-torrent export" in line for line in outcome.log)
+
+
+@pytest.mark.parametrize(
+    "seed", [2, 9], ids=["the others declare it dead", "it declares the others dead"]
+)
+def test_a_site_whose_link_is_full_of_chunks_gets_the_final_model(seed, run):
+    settings = {
+        "bittorrent.timeout": 6,
+        "bittorrent.fill": "renormalise",
+        "chunk.compression": "int8",
+    }
+    case = deadline_case(5, (SlowLink(3, 1000, 2, None),), settings, spare=30, seed=seed)
+    outcome = run(replace(case, held_share=0.0239))
+    assert not outcome.problems
+    assert NOBODY_LOST not in outcome.exemptions
