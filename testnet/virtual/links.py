@@ -219,6 +219,8 @@ class Flow:
         round_trip = self.source.round_trip(self.target)
         self._count_acknowledged(now, round_trip)
         is_cut = not self.source.reaches(self.target)
+        # A closed end first delivers its own data, unless nobody is left to read that.
+        is_reset = self.reverse.is_closed and (self.is_closed or not self.reverse._is_sending)
         if is_cut and waited >= UNANSWERED_TIMEOUT:
             self.fail(now, errno.ETIMEDOUT)
         elif is_cut:
@@ -226,7 +228,7 @@ class Flow:
                 self._window.note_timeout(now)
             pause = min(waited + round_trip + MIN_RETRANSMISSION, UNANSWERED_TIMEOUT - waited)
             self._agenda.call_at(now + pause, self._send, waited + pause)
-        elif self.reverse.is_closed and self._unsent and not self.reverse._is_sending:
+        elif is_reset and self._unsent:
             self.fail(now + 2 * self.target.delay, errno.ECONNRESET)
         elif now < self._window.closed_until:
             self._agenda.call_at(self._window.closed_until, self._send)

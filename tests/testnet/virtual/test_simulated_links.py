@@ -127,6 +127,17 @@ def test_a_connection_survives_only_a_short_partition(seconds, survives):
         assert [each.error for each in fleet.of(host, Failed)] == [errno.ETIMEDOUT] * (not survives)
 
 
+def test_a_connection_that_both_ends_have_closed_frees_the_link():
+    fleet = Fleet(LinkShape(up=8e3, down=8e3), FAST)
+    fleet.dial(0, 1)
+    for host in (0, 1):
+        fleet.send(host, Data(1.0, host, bytes(50_000)))
+        fleet.send(host, Close(2.0, host))
+    fleet.run()
+    assert fleet.hosts[0].up.free_at < 5
+    assert fleet.hosts[0].down.free_at < 5
+
+
 def test_a_closed_end_delivers_its_data_and_then_resets_the_other():
     fleet = Fleet(LinkShape(up=1e6), FAST)
     fleet.dial(0, 1)
