@@ -1,8 +1,8 @@
 """Finds the late updates that the start of a merge contains already.
 
-An update that arrives around a deadline is in time at some peers, and late at others. If those go
-on from the model of the former, they must not add the update again. It would count twice, and the
-models would differ for another round.
+An update that arrives around a deadline is in time at some peers, and late at others. A peer that
+takes over a model with that update must not add it again. It would count twice, and the models
+would differ for another round.
 """
 
 from __future__ import annotations
