@@ -191,7 +191,7 @@ BUGS = (
         (waiting, "_for_absent"), lambda right: lambda facts, goal: ()),
     Bug("closing: a second update is signed after a restart", "farewell", 5,
         (Lifecycle, "signed_update"), lambda right: lambda self, round: None),
-    Bug("catching up: updates in the fetched weights are merged again", "churn", 0,
+    Bug("catching up: updates in the fetched weights are merged again", "churn", 4,
         (Lifecycle, "begin"), _forget_takeover),
     Bug("overlap: the training during an exchange is dropped", "calm", 0,
         (overlapped_rounds, "apply_delayed_average"),
