@@ -47,12 +47,14 @@ def train(place: int, address: list[str], **options: Any) -> list[p2pfl_torrent.
         **options,
     )
     for _ in range(EPOCHS):
+        losses = []
         for batch in torch.randperm(len(x)).split(32):
             loss = nn.functional.cross_entropy(model(x[batch]), y[batch])
             optimizer.zero_grad()
             loss.backward()
             optimizer.step()
-        site.step(loss)
+            losses.append(loss.item())
+        site.step(sum(losses) / len(losses))
     accuracy, last = (model(x_test).argmax(1) == y_test).float().mean(), site.reports[-1]
     print(f"round {last.round}: accuracy {accuracy:.3f}, model {last.model_hash[:16]}")
     return site.reports

@@ -32,11 +32,13 @@ site = p2pfl_torrent.attach(
     optimizer=optimizer,
 )
 for _ in range(EPOCHS):
+    losses = []
     for inputs, labels in loader:
         with accelerator.accumulate(model):
             loss = torch.nn.functional.cross_entropy(model(inputs), labels)
             accelerator.backward(loss)
             optimizer.step()
             optimizer.zero_grad()
-    site.step(loss)
+        losses.append(loss.item())
+    site.step(sum(losses) / len(losses))
     accelerator.save_model(model, f"model-{number}")

@@ -8,6 +8,7 @@ docs/results/pooled.md says how often that is right.
 from __future__ import annotations
 
 import math
+import statistics
 from dataclasses import dataclass
 
 WINDOWS = 10  # losses are averaged over a tenth of the run's rounds, since single batches are noisy
@@ -63,7 +64,7 @@ class LossHistory:
 
     @property
     def is_failing(self) -> bool:
-        """Whether the last loss is far above the lowest.
+        """Whether the last loss is far above the lowest, as is that of most of the latest rounds.
 
         That means nothing if the loss can be negative, or if it has never fallen, as the penalty
         that reinforcement learning reports.
@@ -71,13 +72,20 @@ class LossHistory:
         lowest = self.lowest
         if lowest is None or not self.is_comparable or not 0 <= lowest < self.first:
             return False
-        has_risen = self.last - lowest >= FAILING_RISE * self.first
-        return has_risen and self.last >= FAILING_RATIO * lowest
+        high = max(lowest + FAILING_RISE * self.first, FAILING_RATIO * lowest)
+        # One unlucky batch can raise the mean, but not the median.
+        median = statistics.median_low(mean for mean, _ in self.recent)
+        return self.last >= high and median >= high
 
 
-def window_of(total_rounds: int) -> int:
-    """Return the number of rounds over which losses are averaged."""
-    return max(1, total_rounds // WINDOWS)
+def window_of(total_rounds: int, *, has_one_loss: bool = False) -> int:
+    """Return the number of rounds over which losses are averaged.
+
+    Args:
+        has_one_loss: whether only one loss is known for a round. It may be that of a single batch,
+            so one such round is too few.
+    """
+    return max(2 if has_one_loss else 1, total_rounds // WINDOWS)
 
 
 def is_at_end(step: int, steps: int) -> bool:

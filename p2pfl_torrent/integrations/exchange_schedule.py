@@ -482,7 +482,8 @@ class ExchangeSchedule(ABC):
     def add_loss(self, loss: Any) -> None:
         """Take the loss of the step that ``step`` is about to count: a number or a tensor."""
         step = self.step_count + 1 - self._round_begin
-        if not self.is_over and is_at_end(step, self._round_end - self._round_begin):
+        steps = self._round_end - self._round_begin
+        if not self.is_over and steps > 1 and is_at_end(step, steps):
             self._end_loss.add(loss)
 
     def step(self, loss: Callable[[], float | None]) -> bool:

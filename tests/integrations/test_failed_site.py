@@ -56,11 +56,15 @@ def warnings_of(program, **keys):
 
 
 @pytest.mark.parametrize(
-    ("caller", "goals", "loss"), [(with_attach, [1, -9], "98"), (with_join, [-1, -9], "62.7")]
+    ("caller", "goals", "loss"),
+    [
+        (with_attach, [1, -9], "98 in the last round"),
+        (with_join, [-1, -9], "62.7 in the last 2 rounds"),
+    ],
 )
 def test_only_the_small_site_with_another_goal_is_warned(caller, goals, loss):
     (message,) = warnings_of(caller(goals))
-    assert f"its training loss was {loss} in the last round" in message
+    assert f"its training loss was {loss}" in message
     assert "standardise the inputs at each site or set federate.drift_correction: auto" in message
     assert warnings_of(caller([1, 1])) == []
 
@@ -73,6 +77,31 @@ def test_a_loss_that_has_never_fallen_gives_no_warning():
             site.step(0.01 * site.steps_done)  # as the penalty in reinforcement learning
 
     assert warnings_of(program) == []
+
+
+def reporting(caller, losses):
+    """Return a program that gives one loss for each round, such as that of its last batch."""
+
+    def attached(number, model, options):
+        site = attach(model, num_samples=1, steps_per_round=1, **options)
+        for loss in losses:
+            model.learn(1)
+            site.step(loss)
+
+    def joined(number, model, options):
+        with join(model, **options) as peer:
+            for round in peer.rounds():
+                model.learn(1)
+                peer.exchange(1, metrics={"loss": losses[round - 1]})
+
+    return attached if caller is attach else joined
+
+
+@pytest.mark.parametrize(("caller", "rounds"), [(attach, 6), (join, 6), (attach, 20)])
+def test_one_unlucky_batch_gives_no_warning_but_a_lasting_rise_does(caller, rounds):
+    falling = [0.8, *[0.05] * (rounds - 3)]
+    assert warnings_of(reporting(caller, [*falling, 0.05, 0.5]), rounds=rounds) == []
+    assert warnings_of(reporting(caller, [*falling, 0.5, 0.5]), rounds=rounds) != []
 
 
 def test_the_correction_of_drift_is_not_advised_where_it_is_refused():

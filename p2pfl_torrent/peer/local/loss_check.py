@@ -19,27 +19,28 @@ class LossCheck:
     """Keeps the history of this site's training losses. None of it is sent.
 
     Attributes:
-        end_loss: the mean loss of the current round's last steps, if a schedule knows it. Otherwise
-            the round's loss stands in for it.
+        end_loss: the mean loss of the current round's last steps, if the round has several and a
+            schedule knows their losses. Otherwise the round's loss stands in for it.
     """
 
     def __init__(self, config: PeerConfig) -> None:
         self._config = config
-        self._window = window_of(config.federate.total_round_num)
         self._state_dir = Path(config.storage.state_dir) if config.storage.state_dir else None
         self._history: LossHistory | None = None  # until this process has a loss
         self.end_loss: float | None = None
 
     def record(self, round: int, loss: float | None) -> None:
         """Add the loss that the program has given for a round. This may wait for the disk."""
-        end_loss = loss if self.end_loss is None else self.end_loss
+        has_one_loss = self.end_loss is None
+        end_loss = loss if has_one_loss else self.end_loss
         self.end_loss = None
         if loss is None or end_loss is None or not self._config.bittorrent.enable:
             return
+        window = window_of(self._config.federate.total_round_num, has_one_loss=has_one_loss)
         history = self._history or self._load(round)
-        self._history = history = history.after(loss, end_loss, self._window)
+        self._history = history = history.after(loss, end_loss, window)
         # Saving every round would slow short rounds down. A restart forgets less than a window.
-        if self._state_dir is not None and history.rounds % self._window == 0:
+        if self._state_dir is not None and history.rounds % window == 0:
             with suppress(StoreError):  # such as a full disk, which the peer reports
                 save_losses(self._state_dir, history)
 
