@@ -225,6 +225,16 @@ def test_an_adapter_that_transformers_has_added(tmp_path, export):
     check_adapter(llama(), model, tmp_path, export, name="mine")
 
 
+def test_other_exports_of_a_model_with_an_adapter_name_the_adapters_file(tmp_path, export):
+    llama().save_pretrained(tmp_path / "base")
+    train(peft.get_peft_model(llama(), lora()), tmp_path)
+    assert f"such as {tmp_path / 'base' / ADAPTER}." in export("base")[1]
+    for options in ([], ["--base", tmp_path / "base"]):
+        code, note = export("model.safetensors", *options)
+        assert code == 0
+        assert f"Export ADAPTER/{ADAPTER}" in note
+
+
 def test_the_active_one_of_two_adapters(tmp_path, export):
     model = peft.get_peft_model(llama(), lora())
     model.add_adapter("second", lora(target_modules=["q_proj", "k_proj"]))

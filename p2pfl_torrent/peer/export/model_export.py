@@ -27,7 +27,12 @@ from p2pfl_torrent.peer.export.exported_tensors import (
     tensors_of_base,
 )
 from p2pfl_torrent.peer.export.model_record import NoRecordError, record_path, sealed_record
-from p2pfl_torrent.peer.export.pretrained_folder import check_folder, note_on_modules
+from p2pfl_torrent.peer.export.pretrained_folder import (
+    check_folder,
+    has_adapter,
+    note_on_adapter,
+    note_on_modules,
+)
 from p2pfl_torrent.store import check_format, load_genesis, replace_file
 from p2pfl_torrent.store.checkpoints import checkpoint_files, read_checkpoint
 from p2pfl_torrent.store.database import recorded_hash
@@ -73,17 +78,19 @@ def export_model(
             would be taken for more than it is.
     """
     check_format(state_dir)
-    genesis, files = load_genesis(state_dir), checkpoint_files(state_dir)
+    genesis = load_genesis(state_dir)
+    files = checkpoint_files(state_dir)
     if genesis is None or not files:
         raise ExportError(f"{state_dir} holds no model: {_where_else(state_dir)}")
-    if output.is_dir():
-        raise ExportError(
-            f"{output} is a directory: give another file, such as {output / WHOLE_FILE}."
-        )
     round = max(files)
     if not round:
         raise ExportError(f"The peer of {state_dir} has finished no round: export when it has.")
-    stored, unshared = load_spec(state_dir), load_unshared(state_dir)
+    stored = load_spec(state_dir)
+    unshared = load_unshared(state_dir)
+    prefix = f"{prefix.removesuffix('.')}." if prefix else ""
+    if output.is_dir():
+        name = ADAPTER_FILE if unshared and has_adapter(unshared, prefix) else WHOLE_FILE
+        raise ExportError(f"{output} is a directory: give another file, such as {output / name}.")
     spec = stored or spec_of_file(files[round])
     spec.validate()
 
@@ -96,7 +103,6 @@ def export_model(
         round = _best_round(genesis.terms, round, arrays, files)
         arrays = read(round)
     tensors = exchanged_tensors(spec, arrays)
-    prefix = f"{prefix.removesuffix('.')}." if prefix else ""
     is_current = stored is not None and unshared is not None
     notes = [] if is_current else [_earlier_version(has_tied_names=stored is not None)]
     if output.name == WHOLE_FILE and unshared is not None:
@@ -130,6 +136,7 @@ def export_model(
             lacking = ["the frozen tensors"]
     if lacking:
         notes.append(_check_partial_file(output, lacking))
+    notes += note_on_adapter(output, unshared, prefix)
     if output.suffix in OTHER_FORMATS:
         notes.append(
             f"Despite its name, {output.name} is a safetensors file: read it with "

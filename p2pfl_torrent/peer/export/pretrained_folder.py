@@ -52,6 +52,19 @@ def note_on_modules(output: Path, left_out: Sequence[str]) -> list[str]:
     ]
 
 
+def note_on_adapter(output: Path, unshared: Unshared | None, prefix: str) -> list[str]:
+    """Return a note if the model has an adapter, and the output is not the adapter's file."""
+    if output.name == ADAPTER_FILE or unshared is None or not has_adapter(unshared, prefix):
+        return []
+    problem = "The model has an adapter, so from_pretrained cannot load this file."
+    return [f"{problem} {_merging(unshared)}"]
+
+
+def has_adapter(unshared: Unshared, prefix: str) -> bool:
+    """Return whether a module below the prefix has an adapter of PEFT."""
+    return any(adapter.path.startswith(prefix) for adapter in unshared.adapters)
+
+
 def _read_config(folder: Path) -> dict[str, Any] | None:
     """Return the folder's ``config.json`` if it is one of transformers."""
     try:
