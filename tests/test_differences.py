@@ -32,8 +32,9 @@ def terms(spec: ModelSpec = LINEAR, **values: object) -> Terms:
     [
         ({"federate__total_round_num": 4}, "federate.total_round_num is 10 here and 4 there"),
         ({"federate__client_num": 4}, "federate.client_num is 2 here and 4 there"),
-        ({"federate__quorum": 1.0}, "federate.quorum is 0.5 here and 1.0 there"),
-        ({"bittorrent__timeout": 4.0}, "bittorrent.timeout is 600.0 here and 4.0 there"),
+        ({"federate__quorum": 1.0}, "federate.quorum is unset here and 1.0 there"),
+        ({"bittorrent__timeout": 4.0}, "bittorrent.timeout is unset here and 4.0 there"),
+        ({"federate__train_timeout": 9}, "federate.train_timeout is unset here and 9.0 there"),
         (
             {"bittorrent__critical_share": 1.0},
             "bittorrent.critical_share is 0.3 here and 1.0 there",

@@ -54,7 +54,6 @@ _KEYS = {
     "topology.groups": "the number of groups (topology.group_size)",
     "secure_sums.range": "federate.secure_range",
     "rounds.total": "federate.total_round_num",
-    "rounds.exchange_timeout": "bittorrent.timeout",
     "rounds.min_completion_ratio": "bittorrent.min_completion_ratio",
     "rounds.critical_share": "bittorrent.critical_share",
     "rounds.fill_max_age": "bittorrent.fill_max_age",
@@ -127,19 +126,20 @@ def explain_differences(ours: Terms, theirs: Terms) -> str:
     Its possible causes are listed if model and ``chunk.architecture`` are the same, as a difference
     in these explains it.
     """
-    found = _switched_features(ours, theirs) + _set_on_one_side(ours.rounds, theirs.rounds)
+    found = _switched_features(ours, theirs) + _timing_differences(ours.rounds, theirs.rounds)
     if is_registered(ours.topology.type) or is_registered(theirs.topology.type):
         found += _graph_differences(ours, theirs)
         theirs = replace(theirs, topology=replace(theirs.topology, graph=ours.topology.graph))
     theirs = _without_consequences(ours, theirs)
     is_even = EVEN_CUT in (ours.architecture, theirs.architecture)  # no key chooses that
+    timing = {term: getattr(ours.rounds, term) for term in TIMING_KEYS}
     alike = replace(
         theirs,
         model=ours.model,
         layout=ours.layout,
         architecture=ours.architecture if is_even else theirs.architecture,
         compared=ours.compared,
-        rounds=replace(theirs.rounds, written=ours.rounds.written),
+        rounds=replace(theirs.rounds, written=ours.rounds.written, **timing),
         admission=replace(theirs.admission, allowed=ours.admission.allowed),
         compression=_as_configured(theirs.compression),
     )
@@ -204,13 +204,18 @@ def _graph_differences(ours: Terms, theirs: Terms) -> list[str]:
     ]
 
 
-def _set_on_one_side(ours: RoundTerms, theirs: RoundTerms) -> list[str]:
-    """Describe the time-outs that have the same value, but are a deadline at only one side."""
-    return [
-        f"{key} is set {'here and not there' if term in ours.written else 'there and not here'}"
-        for term, key in TIMING_KEYS.items()
-        if getattr(ours, term) == getattr(theirs, term) and ours.is_set(term) != theirs.is_set(term)
-    ]
+def _timing_differences(ours: RoundTerms, theirs: RoundTerms) -> list[str]:
+    """Describe the differences in the terms that make a deadline.
+
+    A default is shown as "unset": a user who copied its number would set a deadline.
+    """
+    found = []
+    for term, key in TIMING_KEYS.items():
+        here = getattr(ours, term) if ours.is_set(term) else "unset"
+        there = getattr(theirs, term) if theirs.is_set(term) else "unset"
+        if here != there:
+            found.append(f"{key} is {here} here and {there} there")
+    return found
 
 
 def _have_other_lists(ours: Terms, theirs: Terms) -> bool:

@@ -113,7 +113,11 @@ class Refusals:
         if theirs in (ours, self._genesis.terms):
             proposed = decode_genesis(join.genesis) if join.genesis else self._genesis
             if ours.start_weights == "same" and proposed.initial_hash != self._genesis.initial_hash:
-                return "it has other start weights, and federate.start_weights is same."
+                return (
+                    "it has other start weights, and federate.start_weights is same. If the "
+                    "swarm's weights are the wrong ones, docs/how-to/privacy.md says how to "
+                    "replace them."
+                )
             return ""
         if compare_versions(ours, theirs) > 0:
             return "it runs an older version of p2pfl-torrent, and must upgrade."

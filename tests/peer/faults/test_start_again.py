@@ -245,7 +245,7 @@ async def test_a_member_whose_time_out_differs_is_warned(tmp_path: Path) -> None
 async def test_another_changed_key_is_named_and_the_rounds_are_kept(tmp_path: Path) -> None:
     first, _ = sites = [Site(tmp_path, number) for number in (1, 2)]
     await run_first_rounds(sites)
-    with pytest.raises(P2PFLError, match=r"federate\.quorum is 0\.9 here and 0\.5 there"):
+    with pytest.raises(P2PFLError, match=r"federate\.quorum is 0\.9 here and unset there"):
         await first.take_part(first.peer([], 2, quorum=0.9))
     assert (first.state_dir / "checkpoints" / f"round-{FIRST_ROUNDS}.safetensors").exists()
 

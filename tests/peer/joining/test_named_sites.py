@@ -70,6 +70,7 @@ async def test_other_start_weights_are_reported_on_both_sides(processor_clock):
     error, reported = await refused(site("north"), site("east", seed=2))
     assert "the model's weights differ from those of north, which started" in error
     assert reported.startswith("east was refused: it has other start weights")
+    assert "docs/how-to/privacy.md says how to replace them" in reported
 
 
 async def test_the_file_of_another_run_is_reported_on_both_sides(processor_clock):
