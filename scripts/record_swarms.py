@@ -100,6 +100,17 @@ LARGE: Sections = {"swarm": {"name": "large"}, "chunk": {"block_size": 65_536}}
 COARSE: Sections = merged(LAYERS, LARGE, {"federate": {"client_num": 10}})
 """In the mode ``reduce``, only a swarm of seven or more members gets the coarse cut."""
 
+COMPARED: Sections = {"swarm": {"name": "compared"}, "federate": {"mode": "auto"}}
+"""A swarm of this name has a frozen tensor, and its peers pass ``SAME``."""
+
+SAME = {
+    "classes": ["benign", "malignant"],
+    "columns": [f"Größe {number}" for number in range(40)],
+    "scales": torch.arange(40) / 4,
+    "vocabulary": {f"word{number}": number for number in range(300)},
+}
+"""All values but the first are so long that the genesis has only their hashes."""
+
 SWARMS: Mapping[str, Sections] = {
     "plain": {"federate": {"client_num": 3}},
     "invited": {"security": {"admission": "invitation"}},
@@ -142,6 +153,7 @@ SWARMS: Mapping[str, Sections] = {
     "killed-coarse-reduce": COARSE,
     "large-mesh": merged(MESH, LARGE),
     "killed-large-mesh": merged(MESH, LARGE),
+    "killed-compared": COMPARED,
     "corrected": CORRECTED,
     "killed-corrected": CORRECTED,
     "secure-corrected": {
@@ -241,6 +253,9 @@ async def run_swarm(
         model = small_model(has_buffers=is_corrected or not is_plain, is_large=is_large)
         optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
         options: dict[str, Any] = {"optimizer": optimizer} if is_corrected else {}
+        if config.swarm.name == COMPARED["swarm"]["name"]:
+            model.register_parameter("frozen", nn.Parameter(torch.ones(8), requires_grad=False))
+            options["same"] = SAME
         if config.federate.aggregator == "scaffold":
             options["controls"] = Scaffold(model, optimizer)
             options["gradients"] = GradientStats(model, optimizer)

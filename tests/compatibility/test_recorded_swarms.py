@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 from safetensors.numpy import load_file
 
-from p2pfl_torrent import RoundFinished
+from p2pfl_torrent import P2PFLError, RoundFinished
 from p2pfl_torrent.peer.export.model_export import export_model
 from p2pfl_torrent.peer.export.model_record import verify_files
 from p2pfl_torrent.runlog import read_events
-from scripts.record_swarms import RECORDED_ROUNDS, SWARMS, TOTAL_ROUNDS, run_swarm
+from scripts.record_swarms import RECORDED_ROUNDS, SAME, SWARMS, TOTAL_ROUNDS, run_swarm
 from tests.compatibility.archives import FORMATS, each_recorded, unpack
 
 # Protected swarms get advice on their settings, such as that two of three sites can read the third.
@@ -69,6 +69,14 @@ async def test_a_recorded_swarm_continues_to_its_last_round(archive: Path, tmp_p
     signed = list(range(1, TOTAL_ROUNDS + 1)) if has_record else rounds
     assert [each.round for each in verified.rounds if each.counted] == signed
     assert len(verified.confirmed_by) == len(reports)
+
+
+@each_recorded("killed-compared.tar.xz")
+async def test_a_recorded_swarm_refuses_a_long_value_that_has_changed(path, tmp_path, monkeypatch):
+    monkeypatch.setitem(SAME, "columns", SAME["columns"][::-1])
+    with pytest.raises(Exception, match="nursery") as raised:  # of one peer, or of both
+        await run_swarm(unpack(path, tmp_path), TOTAL_ROUNDS)
+    assert raised.group_contains(P2PFLError, match="columns is a value with the hash")
 
 
 def mean_weight(state_dir: Path, round: int) -> float:
