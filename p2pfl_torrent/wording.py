@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import pairwise
 from typing import TypeVar
 
 MAX_NAMED = 5  # most peers to name; of more, only their number is given
+MAX_EQUAL_ROWS = 6  # of a table; more become a sentence
 MAX_RANGES = 8  # most ranges of numbers to list
 
 _Id = TypeVar("_Id", bound=str)
@@ -21,6 +23,24 @@ def printable(text: str) -> str:
 def counted(count: int, thing: str) -> str:
     """Return a number with a noun: ``1 chunk``, ``2 chunks``."""
     return f"{count} {thing}" if count == 1 else f"{count} {thing}s"
+
+
+def name_order(name: str) -> list[tuple[str, int]]:
+    """Return a key that sorts ``peer-9`` before ``peer-10``."""
+    return [(text, int(digits or -1)) for text, digits in re.findall(r"(\D*)(\d{0,18})", name)]
+
+
+def sorted_names(names: Iterable[str]) -> list[str]:
+    """Sort names by ``name_order``."""
+    return sorted(names, key=name_order)
+
+
+def describe_equal_rows(heads: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+    """Return a sentence for a long table whose rows differ only in their first cell; else ""."""
+    if len(rows) <= MAX_EQUAL_ROWS or len({tuple(row[1:]) for row in rows}) > 1:
+        return ""
+    cells = (f"{head} {cell}" for head, cell in zip(heads[1:], rows[0][1:], strict=True) if cell)
+    return f"All {len(rows)} are alike, from {rows[0][0]} to {rows[-1][0]}: {', '.join(cells)}."
 
 
 def joined(words: Sequence[str]) -> str:
@@ -156,8 +176,8 @@ def describe_privacy_loss(updates: int, epsilon: float, record_epsilon: float, d
 def describe_unsummed(names: Sequence[str]) -> str:
     """Warn that some members were missing from secure sums."""
     return (
-        f"sums lacked {named(sorted(names))}, and comparing sums with and without a member can "
-        "reveal its update"
+        f"sums lacked {named(sorted_names(names))}, and comparing sums with and without a member "
+        "can reveal its update"
     )
 
 
@@ -216,8 +236,8 @@ def describe_weak_links(
         most = max(rounds.values())
         worst = [name_of(site) for site, count in rounds.items() if count == most]
         fewer = {name_of(site): count for site, count in rounds.items() if count < most}
-        text = clause.format(some_of(worst), counted(most, "round"))
+        text = clause.format(some_of(sorted_names(worst)), counted(most, "round"))
         if fewer:
-            text += f" ({some_of(list(fewer))} in up to {max(fewer.values())})"
+            text += f" ({some_of(sorted_names(fewer))} in up to {max(fewer.values())})"
         clauses.append(text)
     return ", and ".join(clauses)

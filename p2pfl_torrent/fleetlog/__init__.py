@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import dataclasses
 import os
-import re
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -35,7 +34,7 @@ from p2pfl_torrent.runlog import (
     read_statistics,
 )
 from p2pfl_torrent.system.files import replace, try_lock
-from p2pfl_torrent.wording import joined
+from p2pfl_torrent.wording import joined, name_order
 
 FLEET = "fleet.json"
 FLEET_EVENTS_FILE = "fleet.jsonl"
@@ -130,6 +129,7 @@ class FleetEvent:
         others: the peers on the other side of a partition.
         ends: whether this event ends the fault.
         ok: whether it succeeded.
+        round: the latest round that any peer had begun, for a fault of the fleet's file; else 0.
     """
 
     t: float
@@ -140,6 +140,7 @@ class FleetEvent:
     others: tuple[str, ...] = ()
     ends: bool = False
     ok: bool = True
+    round: int = field(default=0, kw_only=True)
 
 
 N = TypeVar("N", bound=FleetEvent)
@@ -291,11 +292,8 @@ def log_folders(directory: Path) -> list[Path]:
     """Find the peers' run directories: this one, or those in it (``peer-2`` before ``peer-10``)."""
     if (directory / EVENTS).exists():
         return [directory]
-
-    def place(path: Path) -> list[int | str]:
-        return [int(part) if part.isdigit() else part for part in re.split(r"(\d+)", path.name)]
-
-    return sorted((path.parent for path in directory.glob(f"*/{EVENTS}")), key=place)
+    folders = (path.parent for path in directory.glob(f"*/{EVENTS}"))
+    return sorted(folders, key=lambda folder: name_order(folder.name))
 
 
 def write_fleet(directory: Path, fleet: FleetFile) -> None:

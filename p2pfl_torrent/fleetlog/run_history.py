@@ -148,6 +148,7 @@ class Fault:
         name: its name in the logs.
         what: the kind of fault, such as ``freeze``.
         ended: None while it lasts; equal to ``began`` if it is momentary.
+        round: of a kill or a start, as in ``FleetEvent``.
     """
 
     name: str
@@ -155,6 +156,7 @@ class Fault:
     peers: tuple[str, ...]
     began: float
     ended: float | None = None
+    round: int = 0
 
     def __str__(self) -> str:
         """Describe a peer that has it."""
@@ -330,11 +332,24 @@ class RunHistory(Generic[P]):
             for fault in same:
                 fault.ended = event.t
         if event.what in ("kill", "start"):
-            self.faults.append(Fault(event.fault, event.what, event.peers, event.t, event.t))
+            self.faults.append(
+                Fault(event.fault, event.what, event.peers, event.t, event.t, event.round)
+            )
             change = self.down.update if event.what == "kill" else self.down.difference_update
             change(event.peers)
         elif not is_over and not same:
             self.faults.append(Fault(event.fault, event.what, event.peers, event.t))
+
+    def ending_round(self, label: str) -> int:
+        """Return the round in which a peer has ended.
+
+        For a kill, that is the fleet's round, which the peer itself may not have reached.
+        """
+        if label not in self.down:
+            return self.peers[label].round
+        kills = [each for each in self.faults if each.what == "kill" and label in each.peers]
+        round = kills[-1].round or self.peers[label].round
+        return min(round, self.total_rounds or round)
 
     def active_faults(self, label: str) -> list[str]:
         """Describe a peer's current faults."""

@@ -30,7 +30,8 @@ def split_indices(
         part: which part, from 1 to ``parts``.
         scheme: ``iid`` draws parts of equal size. ``dirichlet(0.3)`` divides each class by random
             shares, which differ more for smaller numbers, and gives each part at least ten samples.
-            ``label_skew(2)`` gives each part two classes.
+            ``label_skew(2)`` gives each part two classes. An empty text, the default of
+            ``task.partition``, means ``iid``.
 
     Raises:
         ConfigError: an argument is wrong, a sample has no class although the scheme needs it, or
@@ -42,6 +43,8 @@ def split_indices(
         raise ConfigError(f"part is {part}, but there are {parts} parts: count from 1 to {parts}.")
     rng = np.random.default_rng(_whole_number("seed", seed, 0))
     count = _count_samples(labels)
+    if scheme == "":
+        scheme = "iid"
     classes = np.zeros(count) if parse_scheme(scheme)[0] == "iid" else _classes(labels, scheme)
     indices: list[int] = partition(scheme, classes, parts, rng)[part - 1].tolist()
     return indices

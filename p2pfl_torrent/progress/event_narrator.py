@@ -24,6 +24,7 @@ from p2pfl_torrent.wording import (
     number,
     rounded_up,
     some_of,
+    sorted_names,
 )
 
 MAX_REPEATED = 60  # characters of a repeated warning: enough to recognise it
@@ -230,7 +231,7 @@ class EventNarrator:
         attendance = self._run.attendance(round)
         merged = "" if together else "no peer merged another's update"
         if attendance is not None:
-            missing = sorted(map(self._run.name_of, attendance.lacking))
+            missing = sorted_names(map(self._run.name_of, attendance.lacking))
             merged = describe_counted_updates(len(attendance.counted), attendance.expected, missing)
         parts = [
             f"merging took accuracy from {number(before)} to {number(after)}" if after else "",

@@ -21,6 +21,7 @@ from p2pfl_torrent.wording import (
     rounded_up,
     size,
     some_of,
+    sorted_names,
 )
 
 NameOf = Callable[[str], str]
@@ -145,7 +146,7 @@ def _describe_participation(event: events.Participation, name_of: NameOf) -> str
     parts = []
     for number in sorted(set(event.counted.values()), reverse=True):
         names = [name_of(member) for member, count in event.counted.items() if count == number]
-        who = "every site" if len(names) == len(event.counted) > 1 else some_of(names)
+        who = "every site" if len(names) == len(event.counted) > 1 else some_of(sorted_names(names))
         parts.append(f"{who} counted in {number}")
     text = f"of {counted(event.rounds, 'round')}, {'; '.join(parts)}"
     losses = describe_weak_links(event.from_other_model, event.cut_off, event.silent, name_of)
@@ -172,7 +173,7 @@ def _usual_time(seconds: float) -> str:
 
 
 def _describe_standstill(event: events.WaitingForData, name_of: NameOf) -> str:
-    whom = some_of(list(map(name_of, event.members))) if event.members else "other sites"
+    whom = some_of(sorted_names(map(name_of, event.members))) if event.members else "other sites"
     return (
         f"round {event.round}: waits up to {duration(event.in_seconds)} for data from {whom}, "
         f"whose output may show the cause; {event.key} can limit this wait"
@@ -180,7 +181,7 @@ def _describe_standstill(event: events.WaitingForData, name_of: NameOf) -> str:
 
 
 def _describe_stay(event: events.WaitingToLeave, name_of: NameOf) -> str:
-    whom = some_of(list(map(name_of, event.members))) if event.members else "other sites"
+    whom = some_of(sorted_names(map(name_of, event.members))) if event.members else "other sites"
     advice = f"create the file {event.go_on_file}"
     if not event.go_on_file:
         advice = "stop this program: `p2pfl-torrent export` writes the model"
@@ -248,7 +249,7 @@ def describe_round(report: events.RoundReport, name_of: NameOf) -> str:
     if report.alone:
         parts.append("no other member's update arrived")
     else:
-        missing = sorted(map(name_of, report.lacking))
+        missing = sorted_names(map(name_of, report.lacking))
         text = describe_counted_updates(len(report.counted), report.expected, missing)
         parts += [text] if text else []
     is_whole = (
@@ -274,7 +275,7 @@ def describe_shortcomings(report: events.RoundReport, name_of: NameOf) -> list[s
         viability = " and viable" if report.viable else " and not viable"
         parts.append(f"{report.completeness:.0%} complete{'' if report.late else viability}")
     timely = (each for each in report.owners if each.merged and each.trained_round == report.round)
-    if rebased := sorted(name_of(each.owner) for each in timely if each.is_rebased):
+    if rebased := sorted_names(name_of(each.owner) for each in timely if each.is_rebased):
         parts.append(f"{some_of(rebased)} had trained from another model")
     if report.doubtful:
         parts.append("too few updates for the aggregator's guarantee")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 
 from p2pfl_torrent.fleetlog.run_history import average_kind, count_models
+from p2pfl_torrent.progress.peer_state import current_score
 from p2pfl_torrent.progress.swarm_state import SwarmState
 from p2pfl_torrent.progress.text_lines import Cell, Line, justified_line
 from p2pfl_torrent.wording import (
@@ -12,7 +13,6 @@ from p2pfl_torrent.wording import (
     counted,
     describe_average,
     describe_shared,
-    mean,
     number,
     some_of,
 )
@@ -96,7 +96,8 @@ def describe_endings(swarm: SwarmState) -> list[str]:
     labels: defaultdict[str, list[str]] = defaultdict(list)
     for peer in swarm.peers.values():
         if peer.is_unfinished:
-            when = f"in round {peer.round}" if peer.round else "before round 1"
+            round = swarm.ending_round(peer.label)
+            when = f"in round {round}" if round else "before round 1"
             why = peer.problem or (peer.reason if peer.shown_phase == "stopped" else "")
             labels[f"{peer.shown_phase} {when}{why and f' ({why})'}"].append(peer.label)
     return [f"{some_of(peers)}: {ending}" for ending, peers in labels.items()]
@@ -136,8 +137,10 @@ def _swarm_summary(swarm: SwarmState) -> list[str]:
         if peer.snapshot is not None and not peer.has_ended
     ]
     members = max((len(snapshot.members) for snapshot in snapshots), default=0)
-    dead = {peer for snapshot in snapshots for peer in snapshot.dead}
-    accuracy = mean([peer.accuracies[-1] for peer in swarm.peers.values() if peer.accuracies])
+    dead: Counter[str] = Counter(peer for snapshot in snapshots for peer in snapshot.dead)
+    # A peer that is cut off declares all others dead, so it takes a majority.
+    live = [peer for peer in swarm.peers.values() if 2 * dead[peer.peer] <= len(snapshots)]
+    accuracy = current_score(live, "accuracy")
     parts = [
         swarm.topology,
         swarm.mode and f"mode {'auto' if swarm.choice else swarm.mode}",

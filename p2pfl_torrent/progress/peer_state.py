@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass
 
-from p2pfl_torrent.fleetlog.run_history import PeerHistory, why_left
+from p2pfl_torrent.fleetlog.run_history import PeerHistory, mean_score, why_left
 from p2pfl_torrent.statistics import (
     Joined,
     Left,
     PeerEvent,
     PeerStatistics,
     RoundClosed,
+    RoundFinished,
     RoundStarted,
     StateProgress,
     TrainingProgress,
@@ -131,6 +133,8 @@ class PeerState(PeerHistory):
         elif isinstance(event, TrainingProgress):
             self.batches = (event.done, event.total)
             self.loss = event.loss if event.loss is not None else self.loss
+        elif isinstance(event, RoundFinished):
+            self.loss = event.report.metrics.get("loss", self.loss)
         elif isinstance(event, RoundClosed):
             self.phase = "aggregating"
         elif isinstance(event, StateProgress):
@@ -155,3 +159,24 @@ class PeerState(PeerHistory):
     def mark_failed(self, problem: str) -> None:
         """Record that the peer has ended with an error."""
         self.phase, self.problem = "failed", printable(problem)
+
+
+def current_peers(peers: Collection[PeerState]) -> list[PeerState]:
+    """Return the peers that count in a current mean: those that have not dropped out.
+
+    If all have, these are the peers that came furthest.
+    """
+    if remaining := [peer for peer in peers if not peer.is_unfinished and peer.phase != "silent"]:
+        return remaining
+    furthest = max((max(peer.reports, default=0) for peer in peers), default=0)
+    return [peer for peer in peers if max(peer.reports, default=0) == furthest]
+
+
+def current_score(peers: Collection[PeerState], name: str) -> float | None:
+    """Return the ``mean_score`` that the ``current_peers`` had after their latest scored merge."""
+    scores = []
+    for peer in current_peers(peers):
+        scored = (each for each in reversed(peer.reports.values()) if name in each.scores("after"))
+        if report := next(scored, None):
+            scores.append((report.scores("after")[name], report.test_samples))
+    return mean_score(scores)

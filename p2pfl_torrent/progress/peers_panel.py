@@ -10,7 +10,7 @@ from rich.cells import cell_len
 
 from p2pfl_torrent.progress.glyphs import GlyphSet
 from p2pfl_torrent.progress.header import PHASE_STYLES, phase_name
-from p2pfl_torrent.progress.peer_state import PeerState
+from p2pfl_torrent.progress.peer_state import PeerState, current_peers, current_score
 from p2pfl_torrent.progress.swarm_state import SwarmState
 from p2pfl_torrent.progress.text_lines import Cell, Line, fitted
 from p2pfl_torrent.wording import byte_share, mean, number, rate, size
@@ -171,8 +171,7 @@ def _score_column(name: str) -> _Column:
     """Return the column of a score of ``evaluate``, with its latest value after a merge."""
 
     def cell(context: _TableContext, peers: Sequence[PeerState]) -> Cell:
-        reports = (peer.last_scored for peer in peers)
-        return number(mean(each.scores("after").get(name) for each in reports if each)), ""
+        return number(current_score(peers, name)), ""
 
     title = EVAL_LOSS if name == "loss" else name
     return _Column(title, max(SCORE_WIDTH, cell_len(title)), cell)
@@ -254,14 +253,14 @@ def _total(field: str) -> CellText:
 
 def _trend(context: _TableContext, peers: Sequence[PeerState]) -> Cell:
     """Draw the mean accuracy after each round that all these peers have finished."""
-    curves = [peer.accuracies for peer in peers if peer.accuracies]
+    curves = [peer.accuracies for peer in current_peers(peers) if peer.accuracies]
     means = [sum(scores) / len(scores) for scores in zip(*curves, strict=False)]
     return context.glyphs.sparkline(means, *context.accuracy_range, _TREND.width), "cyan"
 
 
 def _depth(context: _TableContext, peers: Sequence[PeerState]) -> Cell:
     """Return the mean share of the bytes with which the peers' last updates have counted."""
-    depth = mean(peer.depth for peer in peers)
+    depth = mean(peer.depth for peer in current_peers(peers))
     return ("" if depth is None else byte_share(depth)), ""
 
 
@@ -314,10 +313,12 @@ _RECEIVED, _SENT = (
     _Column("received", 8, _total("bytes_down")),
     _Column("sent", 8, _total("bytes_up")),
 )
-_LOSS = _Column("loss", 6, lambda context, peers: (number(mean(peer.loss for peer in peers)), ""))
+_LOSS = _Column(
+    "loss", 6, lambda context, peers: (number(mean(peer.loss for peer in current_peers(peers))), "")
+)
 _ACCURACY = _Column(
     "accuracy", SCORE_WIDTH,
-    lambda context, peers: (number(mean(p.accuracies[-1] for p in peers if p.accuracies)), ""),
+    lambda context, peers: (number(current_score(peers, "accuracy")), ""),
 )  # fmt: skip
 _TREND = _Column("by round", 8, _trend, align_right=False)
 _SECOND_SCORE = _Column("", len(EVAL_LOSS), lambda context, peers: ("", ""))

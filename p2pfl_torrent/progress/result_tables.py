@@ -28,6 +28,7 @@ def rounds_table(run: RunHistory[P]) -> Table:
     """Create a table with one row per round.
 
     "to merge" is the longest time from the end of a peer's training to its merged model.
+    "used" and "unused" are bytes of chunks, at all peers that finished the round.
     The column "viable" appears only if a round was incomplete, "counted" only if a member's
     update was missing, and "average" only if one was lossy. A narrow terminal gets fewer columns.
     """
@@ -38,7 +39,7 @@ def rounds_table(run: RunHistory[P]) -> Table:
     counted = ("counted",) if lacking else ()
     is_lossy = any(report.is_exact is False for _, reports in rounds for report in reports)
     average = ("average",) if is_lossy else ()
-    table = FittedTable(["unused", "viable", "received", "complete", "counted"])
+    table = FittedTable(["unused", "viable", "used", "complete", "counted"])
     for name in (
         "round",
         "to merge",
@@ -46,7 +47,7 @@ def rounds_table(run: RunHistory[P]) -> Table:
         "complete",
         *viable,
         *average,
-        "received",
+        "used",
         "unused",
     ):
         table.add_column(name, justify="right", no_wrap=True)

@@ -10,7 +10,7 @@ from statistics import median_low
 
 from p2pfl_torrent.progress.event_text import CLOSE_REASONS, NameOf, describe_shortcomings
 from p2pfl_torrent.statistics import RoundReport
-from p2pfl_torrent.wording import describe_counted_updates, duration, rounded_up
+from p2pfl_torrent.wording import describe_counted_updates, duration, rounded_up, sorted_names
 
 TRL_STATISTIC = re.compile(r"^eval_.*(num_tokens$|mean_token_accuracy$|rewards/|logps/)")
 WIDTH = 80  # columns
@@ -132,7 +132,7 @@ def _notes(report: RoundReport, name_of: NameOf) -> list[str]:
     notes = []
     if report.closed_by != "complete":
         notes.append(CLOSE_REASONS.get(report.closed_by, report.closed_by))
-    missing = sorted(map(name_of, report.lacking))
+    missing = sorted_names(map(name_of, report.lacking))
     if report.alone:
         notes.append("no other member's update arrived")
     elif text := describe_counted_updates(len(report.counted), report.expected, missing):

@@ -67,7 +67,7 @@ def _swarm_rows(swarm: SwarmState) -> list[_UpdateRow]:
     rows = []
     for peer in swarm.peers.values():
         update = swarm.replication.latest_update(peer.peer)
-        if update is None:
+        if update is None or (peer.is_lost and update.round < swarm.replication.latest_round):
             continue
         shares = update.holder_shares(running - {peer.label})
         if update.round < swarm.replication.latest_round:  # this owner is still training

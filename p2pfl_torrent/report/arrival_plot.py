@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from p2pfl_torrent.report.plotting import INK, PAPER, RANKS, Plot
 from p2pfl_torrent.report.run_summary import PeerSummary, RunSummary
 from p2pfl_torrent.report.traffic_plots import label_rows, plot_height
+from p2pfl_torrent.wording import name_order
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -29,7 +30,7 @@ def plot_arrivals(run: RunSummary) -> Plot | None:
         chunks[chunk.owner].append(chunk.rank)
     number = peer.arrivals[0][1].round
     report = peer.rounds[number].report
-    rows = sorted(chunks.items(), key=lambda each: run.name_of(each[0]))[:MAX_ROWS]
+    rows = sorted(chunks.items(), key=lambda each: name_order(run.name_of(each[0])))[:MAX_ROWS]
     highest_rank = max(max(ranks) for _, ranks in rows)
     total = max([highest_rank + 1, *(owner.total for owner in report.owners)])
     every = max(1, -(-total // MAX_COLUMNS))

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from itertools import groupby
 
 from p2pfl_torrent.report.run_summary import RunSummary
-from p2pfl_torrent.wording import named, ranges
+from p2pfl_torrent.wording import name_order, named, ranges, sorted_names
 
 HEADS = ("rounds", "peers", "choice", "rule", "because")
 TABLES = {
@@ -32,11 +32,12 @@ def choice_rows(run: RunSummary, verbs: Mapping[str, str]) -> list[tuple[str, ..
                 peers[made.round, choice, made.rule, made.reason].add(peer.label)
     rounds: defaultdict[tuple[str, ...], list[int]] = defaultdict(list)
     for (round, *cells), labels in sorted(peers.items()):
-        who = "all" if len(labels) == len(run.peers) > 1 else named(sorted(labels))
+        who = "all" if len(labels) == len(run.peers) > 1 else named(sorted_names(labels))
         rounds[(who, *cells)].append(round)
     rows = [
         ([round for _, round in consecutive], row)
         for row, numbers in rounds.items()
         for _, consecutive in groupby(enumerate(numbers), key=lambda each: each[1] - each[0])
     ]
-    return [(ranges(numbers), *row) for numbers, row in sorted(rows)]
+    rows.sort(key=lambda each: (each[0], [*map(name_order, each[1])]))
+    return [(ranges(numbers), *row) for numbers, row in rows]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from p2pfl_torrent.report.run_summary import RunSummary
+from p2pfl_torrent.wording import name_order, sorted_names
 
 TITLE = "Parallel connections"
 HEADS = ("peer", "other peer", "connections")
@@ -18,6 +19,7 @@ def connection_rows(run: RunSummary) -> list[tuple[str, str, str]]:
     for peer in run.peers.values():
         for sample in peer.samples:
             for neighbour, count in sample.connections.items():
-                first, second = sorted((peer.label, run.name_of(neighbour)))
+                first, second = sorted_names((peer.label, run.name_of(neighbour)))
                 most[first, second] = max(count, most.get((first, second), 0))
-    return [(*pair, str(count)) for pair, count in sorted(most.items())]
+    pairs = sorted(most, key=lambda pair: [*map(name_order, pair)])
+    return [(*pair, str(most[pair])) for pair in pairs]

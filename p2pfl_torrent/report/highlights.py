@@ -40,11 +40,13 @@ from p2pfl_torrent.wording import (
     describe_weak_links,
     duration,
     in_rounds,
+    name_order,
     named,
     printable,
     score_title,
     size,
     some_of,
+    sorted_names,
 )
 
 MAX_SENTENCES = 5  # most peers with a sentence each; more are summarised
@@ -81,7 +83,8 @@ def headline(run: RunSummary) -> str:
     )
     lacking = describe_attendance(run, round_attendance(run))
     complete = _completeness(run)
-    parts = [f"{which} by {peers}", *([] if lacking and complete == ALL_COMPLETE else [complete])]
+    is_explained = lacking and (complete == ALL_COMPLETE or _lacks_only_the_dead(run))
+    parts = [f"{which} by {peers}", *([] if is_explained else [complete])]
     if lossy := _rounds_with_average(run, "lossy"):
         parts.append(f"with a lossy average in {counted(len(lossy), 'round')}")
     return f"{', '.join(parts)}{lacking and f': {lacking}'}."
@@ -166,6 +169,17 @@ def _completeness(run: RunSummary) -> str:
     if whole == 1:
         return ALL_COMPLETE
     return f"{min(whole, 0.999):.1%} of the updates' bytes arrived in time"
+
+
+def _lacks_only_the_dead(run: RunSummary) -> bool:
+    """Whether updates were incomplete, but only because their owners had died."""
+    gaps = {
+        (own.owner, number + 1 if own.status in ("absent", "dead") else number)
+        for number, by_peer in run.rounds()
+        for done in by_peer.values()
+        for own in done.incomplete_owners
+    }  # a peer can finish a round, and die before its update has spread
+    return bool(gaps) and all(owner in run.dead_in(number) for owner, number in gaps)
 
 
 def _mode(run: RunSummary) -> Iterator[str]:
@@ -315,6 +329,9 @@ def _weak_links(run: RunSummary) -> Iterator[str]:
         if 2 * len(event.silent) < len(event.counted):  # or that peer was cut off itself
             silent |= Counter(event.silent)
         advice = event.advice or advice
+    for label in run.down:  # the kill has a sentence of its own
+        del silent[PeerId(run.peers[label].peer)]
+        del from_other_model[PeerId(run.peers[label].peer)]
     if losses := describe_weak_links(from_other_model, cut_off, silent, run.name_of):
         yield f"Some training may have been lost: {losses}. {printable(advice)}".rstrip()
 
@@ -403,10 +420,11 @@ def _absent(run: RunSummary, links: Sequence[SlowLink]) -> Iterator[str]:
     ids = {peer.label: peer.peer for peer in run.peers.values()}
     absent, partly, refused, dropped = (_RoundsByPeer() for _ in range(4))
     for number, by_peer in run.rounds():
+        dead = run.dead_in(number)
         for label, done in by_peer.items():
             for owner in done.incomplete_owners:
                 is_explained = owner.status == "partial" and slow & {ids[label], owner.owner}
-                if is_explained or owner.status in HEADLINE_STATUSES:
+                if is_explained or owner.status in HEADLINE_STATUSES or owner.owner in dead:
                     continue
                 if owner.status == "dropped":  # reported some rounds after it was trained
                     dropped.add(owner.owner, owner.trained_round, label)
@@ -466,7 +484,7 @@ def _describe_rounds(
     """
     groups: defaultdict[tuple[tuple[int, ...], str], list[str]] = defaultdict(list)
     affected = {peer: rounds for peer, rounds in seen.items() if rounds}
-    for peer in sorted(affected, key=run.name_of):
+    for peer in sorted(affected, key=lambda peer: name_order(run.name_of(peer))):
         where = _name_observers(run, peer, affected[peer], witness)
         groups[tuple(sorted(affected[peer])), where].append(run.name_of(peer))
     if len(groups) > MAX_SENTENCES:
@@ -490,23 +508,26 @@ def _name_observers(
         for each in run.peers.values()
         if each.peer != peer and rounds.keys() & each.rounds
     }
-    return f" {witness} {named(sorted(saw))}" if saw and not others.issubset(saw) else ""
+    return f" {witness} {named(sorted_names(saw))}" if saw and not others.issubset(saw) else ""
 
 
 def _ends(run: RunSummary) -> Iterator[str]:
     """Describe the peers that did not finish the run."""
     silent: list[PeerSummary] = []
+    killed: defaultdict[int, list[str]] = defaultdict(list)
     left: defaultdict[tuple[int, str], list[str]] = defaultdict(list)
     for peer in run.peers.values():
         if not peer.joined:
             why = f": {peer.stopped[1].rstrip('.')}" if peer.stopped is not None else ""
             yield f"{peer.label} never joined{why}."
         elif peer.stopped is None and peer.label in run.down:
-            yield f"{peer.label} was killed in round {peer.round} and not started again."
+            killed[run.ending_round(peer.label)].append(peer.label)
         elif peer.stopped is None:
             silent.append(peer)
         elif peer.stopped[1] != "finished":
             left[peer.round, peer.stopped[1].rstrip(".")].append(peer.label)
+    for number, labels in sorted(killed.items()):
+        yield describe_rounds("{who} {was} killed {when} and not started again.", labels, [number])
     for (number, why), labels in left.items():
         yield f"{named(labels)} left in round {number}: {why}."
     if not silent:

@@ -22,6 +22,7 @@ from p2pfl_torrent.report.network_plots import plot_connect_times, plot_topology
 from p2pfl_torrent.report.plotting import DARK, NARROW, WIDE, Plot, format_bytes, to_svg, variables
 from p2pfl_torrent.report.round_attendance import (
     HEADS,
+    TITLE,
     attendance_rows,
     round_attendance,
     rounds_by_member,
@@ -39,7 +40,16 @@ from p2pfl_torrent.report.run_summary import PeerSummary, RunSummary
 from p2pfl_torrent.report.site_warnings import describe_warnings
 from p2pfl_torrent.report.timeline_plot import plot_timeline
 from p2pfl_torrent.report.traffic_plots import peer_traffic, plot_memory, plot_speeds, plot_traffic
-from p2pfl_torrent.wording import byte_share, duration, in_rounds, mean, named
+from p2pfl_torrent.wording import (
+    byte_share,
+    describe_equal_rows,
+    duration,
+    in_rounds,
+    mean,
+    name_order,
+    named,
+    size,
+)
 from p2pfl_torrent.wording import number as format_number
 
 MAX_ROWS = 500  # most rows of a table; of more rounds, only the last are listed
@@ -128,7 +138,13 @@ def html_figure(plot: Plot) -> str:
 def html_table(
     title: str, heads: Sequence[str], rows: Sequence[Sequence[str]], caption: str = ""
 ) -> str:
-    """Create a table that can be scrolled if it is wider than the screen."""
+    """Create a table that can be scrolled if it is wider than the screen.
+
+    Many equal rows become a sentence.
+    """
+    note = caption and f"<p class=when>{escape(caption)}</p>"
+    if sentence := describe_equal_rows(heads, rows):
+        return f"<section><h2>{escape(title)}</h2><p>{escape(sentence)}</p>{note}</section>"
     head = "".join(f"<th scope=col>{escape(text)}</th>" for text in heads)
     body = "\n".join(
         "<tr>" + "".join(f"<td>{escape(text)}</td>" for text in row) + "</tr>" for row in rows
@@ -136,7 +152,7 @@ def html_table(
     return (
         f"<section><h2>{escape(title)}</h2><div class=scroll tabindex=0><table>"
         f"<thead><tr>{head}</tr></thead><tbody>{body}</tbody></table></div>"
-        f"{caption and f'<p class=when>{escape(caption)}</p>'}</section>"
+        f"{note}</section>"
     )
 
 
@@ -148,7 +164,7 @@ def _warnings(run: RunSummary, shown: Collection[str]) -> Iterator[str]:
 def _attendance(run: RunSummary, rounds: Sequence[RoundAttendance]) -> Iterator[str]:
     rows = attendance_rows(rounds_by_member(run, rounds))
     if rows:
-        yield html_table("Whose update was merged", HEADS, rows)
+        yield html_table(TITLE, HEADS, rows)
 
 
 def _depths(run: RunSummary) -> Iterator[str]:
@@ -157,10 +173,9 @@ def _depths(run: RunSummary) -> Iterator[str]:
         for owner, depths in run.depths().items()
     ]
     if rows:
+        rows.sort(key=lambda row: name_order(row[0]))
         heads = ("member", "least", "median", "most")
-        yield html_table(
-            "Share of each update's bytes that counted", heads, sorted(rows)[:MAX_ROWS]
-        )
+        yield html_table("Share of each update's bytes that counted", heads, rows[:MAX_ROWS])
 
 
 def _rounds(run: RunSummary, attended: Sequence[RoundAttendance]) -> Iterator[str]:
@@ -169,7 +184,7 @@ def _rounds(run: RunSummary, attended: Sequence[RoundAttendance]) -> Iterator[st
         return
     heads = (
         "round", "peers", "counted", "seconds", "to merge", "complete", "average", "received",
-        "unused", "before", "after", "models", "closed by",
+        "used", "unused", "before", "after", "models", "closed by",
     )  # fmt: skip
     counted = {each.round: f"{len(each.counted)} of {each.expected}" for each in attended}
     what = "accuracy" if run.means("accuracy_after") else "loss"
@@ -183,7 +198,9 @@ def _rounds(run: RunSummary, attended: Sequence[RoundAttendance]) -> Iterator[st
         for (number, _), cost in list(zip(rounds, costs, strict=True))[-MAX_ROWS:]
     ]
     caption = (
-        "A round ends at the median of its peers. The received chunks include the unused ones. "
+        "A round ends at the median of its peers. Received: all chunks that reached any peer. "
+        "Used and unused: those that the peers which finished the round have merged, and those "
+        "that they got twice or no longer needed. "
         "Before and after the merge: the mean of the score named accuracy, or else the loss."
     )
     if len(rounds) > MAX_ROWS:
@@ -210,8 +227,9 @@ def _round(
         f"{max(report.seconds for report in reports):.1f} s",
         _percent(mean(run.arrived_shares(number))),
         average_cell(reports),
-        format_bytes(at_end.chunk_bytes - at_start.chunk_bytes),
-        format_bytes(sum(report.bytes_duplicate for report in reports)),
+        size(at_end.chunk_bytes - at_start.chunk_bytes),
+        size(sum(report.bytes_payload for report in reports)),
+        size(sum(report.bytes_duplicate for report in reports)),
         format_number(before),
         format_number(after),
         str(len({report.model_hash for report in reports})),
@@ -249,7 +267,9 @@ def _scores(run: RunSummary) -> Iterator[str]:
 
 
 def _scores_by_site(run: RunSummary) -> Iterator[str]:
-    shown = sorted(run.shown_scores.items(), key=lambda each: (each[0][0], run.name_of(each[0][1])))
+    shown = sorted(
+        run.shown_scores.items(), key=lambda each: (each[0][0], name_order(run.name_of(each[0][1])))
+    )
     shown = shown[-MAX_ROWS:]
     names = list(dict.fromkeys(name for _, scores in shown for name in scores))[:MAX_SCORES]
     rows = [
@@ -279,6 +299,8 @@ def _peer(
     final = peer.last_scored
     if peer.stopped is not None:
         end = peer.stopped[1]
+    elif peer.joined and peer.label in run.down:
+        end = f"killed in round {run.ending_round(peer.label)}"
     else:
         end = f"log ends {in_rounds([peer.round])}" if peer.joined else "never joined"
     return (

@@ -58,6 +58,8 @@ def load_run(directory: Path) -> RunSummary:
             reader.handle_event(logged.t, logged.event)
             if isinstance(shown := logged.event, events.ScoresShown):
                 run.shown_scores.setdefault((shown.round, shown.member), {}).update(shown.scores)
+            elif isinstance(logged.event, events.MemberChanged) and logged.event.change == "dead":
+                run.declared_dead.add(logged.event.member)
         samples = list(_accumulate_counts(read_samples(run_dir, errors.append)))
         count_received(peer, samples)
         for sample in samples:

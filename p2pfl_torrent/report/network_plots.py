@@ -22,7 +22,7 @@ from p2pfl_torrent.report.plotting import (
     set_log_axis,
 )
 from p2pfl_torrent.report.run_summary import RunSummary
-from p2pfl_torrent.wording import counted, duration
+from p2pfl_torrent.wording import counted, duration, sorted_names
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -39,7 +39,7 @@ def plot_topology(run: RunSummary) -> Plot | None:
     load: Counter[tuple[str, str]] = Counter()
     for peer in run.peers.values():
         for source, size in peer.bytes_by_sender.items():
-            a, b = sorted((peer.label, run.name_of(source)))
+            a, b = sorted_names((peer.label, run.name_of(source)))
             load[a, b] += size
     if not load:
         return None

@@ -8,10 +8,11 @@ from dataclasses import dataclass
 
 from p2pfl_torrent.fleetlog.run_history import RoundAttendance
 from p2pfl_torrent.report.run_summary import RunSummary
-from p2pfl_torrent.wording import describe_counted_updates, in_rounds, ranges
+from p2pfl_torrent.wording import describe_counted_updates, in_rounds, ranges, sorted_names
 
 MAX_GROUPS = 3  # most groups of rounds in the headline; of more, only the worst
-MAX_ROWS = 40  # most members with a row of their own, unless an update is missing
+MAX_ROWS = 12  # most members with a row of their own, if some lack an update
+TITLE = "Whose update was merged"
 HEADS = ("member", "counted in rounds", "not counted")
 
 REASONS = {
@@ -39,7 +40,7 @@ def describe_attendance(run: RunSummary, rounds: Sequence[RoundAttendance]) -> s
     alike: defaultdict[tuple[int, int, tuple[str, ...]], list[int]] = defaultdict(list)
     for each in rounds:
         if len(each.counted) < each.expected:
-            missing = tuple(sorted(map(run.name_of, each.lacking)))
+            missing = tuple(sorted_names(map(run.name_of, each.lacking)))
             alike[len(each.counted), each.expected, missing].append(each.round)
     texts = {
         key: describe_counted_updates(*key, f" {in_rounds(numbers)}")
@@ -85,6 +86,7 @@ def rounds_by_member(run: RunSummary, rounds: Sequence[RoundAttendance]) -> list
     places = {peer.peer: place for place, peer in enumerate(run.peers.values())}
     members = {member for each in rounds for member in (*each.counted, *each.lacking)}
     late = late_updates(run)
+    dead = {each.round: run.dead_in(each.round) for each in rounds}
     found = []
     for member in sorted(members, key=lambda member: (places.get(member, len(places)), member)):
         reasons: defaultdict[str, list[int]] = defaultdict(list)
@@ -93,7 +95,7 @@ def rounds_by_member(run: RunSummary, rounds: Sequence[RoundAttendance]) -> list
             if member in each.lacking and (member, each.round) in late:
                 counted_late.append(each.round)
             elif member in each.lacking:
-                status = each.lacking[member]
+                status = "absent" if member in dead[each.round] else each.lacking[member]
                 reasons[REASONS.get(status, status)].append(each.round)
         counted = [each.round for each in rounds if member in each.counted]
         found.append(MemberRounds(run.name_of(member), counted, reasons, counted_late))
@@ -103,7 +105,7 @@ def rounds_by_member(run: RunSummary, rounds: Sequence[RoundAttendance]) -> list
 def attendance_rows(members: Sequence[MemberRounds]) -> list[tuple[str, str, str]]:
     """Return a row of text for each member; if there are many, those without gaps share one."""
     with_gaps = [each for each in members if each.not_counted or each.counted_late]
-    shown = with_gaps if len(members) > MAX_ROWS else members
+    shown = with_gaps if with_gaps and len(members) > MAX_ROWS else members
     rows = [
         (
             each.member,

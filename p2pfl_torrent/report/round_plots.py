@@ -153,12 +153,13 @@ def plot_completeness(run: RunSummary) -> Plot | None:
         everything = "the average of every chunk, with all updates in it"
     elif run.mode in PARTIAL_MODES:
         everything = "all chunks that it wanted from its neighbours"
+    lacking = f"In {short} of {len(shares)} rounds, a merge lacked an update or a part of one."
+    if run.down:
+        lacking += " The updates of killed peers count as missing."
     return Plot(
         "completeness",
         "Updates that arrived in time",
-        f"Every peer received {everything}."
-        if not short
-        else f"In {short} of {len(shares)} rounds, a merge lacked an update or a part of one.",
+        f"Every peer received {everything}." if not short else lacking,
         draw,
     )
 

@@ -172,6 +172,7 @@ class RunSummary(RunHistory[PeerSummary]):
     Attributes:
         fleet_events: the events of the fleet, in order.
         shown_scores: the scores that members have shown in sums, by round and PeerId.
+        declared_dead: the PeerIds that any peer has declared dead.
         unreadable_lines: number of log lines that could not be read.
         is_running: whether the run has not ended yet.
         simulated_time: a sentence if the run was on virtual time; else "".
@@ -183,6 +184,7 @@ class RunSummary(RunHistory[PeerSummary]):
         super().__init__(fleet.name, fleet.topology, fleet.rounds, fleet.seats, PeerSummary)
         self.fleet_events: list[FleetEvent] = []
         self.shown_scores: dict[tuple[int, str], dict[str, float]] = {}
+        self.declared_dead: set[str] = set()
         self.unreadable_lines = 0
         self.is_running = is_running
         self.simulated_time = describe_simulated_time(fleet.settings)
@@ -208,6 +210,16 @@ class RunSummary(RunHistory[PeerSummary]):
             return peers
         off = {name for each in self.faults if each.what == "clock_skew" for name in each.peers}
         return [peer for peer in peers if peer.label not in off] or peers
+
+    def dead_in(self, round: int) -> set[str]:
+        """Return the PeerIds whose logs break off for good before the end of a round."""
+        return {
+            peer.peer
+            for label, peer in self.peers.items()
+            if peer.stopped is None
+            and (peer.last_report is None or peer.last_report.next_round <= round)
+            and (label in self.down or peer.peer in self.declared_dead)
+        }
 
     def name_with_device(self, peer: str) -> str:
         """Return the name of a PeerId and, in a fleet, its device."""

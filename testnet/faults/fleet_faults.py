@@ -215,7 +215,7 @@ class FaultApplier:
         )
         return FaultRecord(
             self._run.clock.time(), action.what, f"{text}: {why}" if why else text, action.fault,
-            peers, action.others, action.ends, not why, action.value, by,
+            peers, action.others, action.ends, not why, action.value, by, round=action.round,
         )  # fmt: skip
 
     @contextmanager

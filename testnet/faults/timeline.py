@@ -14,7 +14,7 @@ from __future__ import annotations
 import random
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
 from p2pfl_torrent.core.errors import quoted
@@ -44,6 +44,7 @@ class Action:
         value: ``slow_link`` and ``battery_drain``: factor of what is planned; ``lossy_link``: share
             of packets; ``cpu_throttle``: cores; ``clock_skew``: seconds.
         ends: the fault is over, and its effect is undone.
+        round: the latest round that had begun when it became due; 0 until then.
     """
 
     fault: str
@@ -52,6 +53,7 @@ class Action:
     others: tuple[str, ...] = ()
     value: float = 0.0
     ends: bool = False
+    round: int = field(default=0, compare=False, repr=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -260,7 +262,9 @@ class ActionScheduler:
         for timed in self._waiting:
             began = self._began.get(timed.round)
             if began is not None and began + timed.after <= now:
-                ready.append((began + timed.after, timed.action))
+                due_at = began + timed.after
+                round = max(number for number, start in self._began.items() if start <= due_at)
+                ready.append((due_at, replace(timed.action, round=round)))
             else:
                 waiting.append(timed)
         self._waiting = waiting

@@ -9,8 +9,10 @@ from pathlib import Path
 from rich.console import Console
 
 from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.config.open_keys import is_given
 from p2pfl_torrent.progress.fitted_table import FittedTable
 from testnet import units
+from testnet.faults.fault_list import describe_faults
 from testnet.plans.description import Fleet, own_topology, swarm_config
 from testnet.plans.graph_checks import describe_centre, graph_changes
 from testnet.plans.plan import GpuShare, LinkShape, PeerPlan, Plan
@@ -61,6 +63,10 @@ def show(plan: Plan, fleet: Fleet, console: Console) -> None:
         if share is not None:
             peers = list(group)
             print_line(f"{_span(peers[0], peers[-1])}: {_describe_gpu(share)}", markup=False)
+    if fleet.faults:
+        print_line("Faults:")
+    for line in describe_faults(fleet, plan):
+        print_line(f"- {line}", markup=False, soft_wrap=True)
     if plan.not_enforced:
         print_line("Different from what the fleet asks for:", markup=False)
     for sentence in plan.not_enforced:
@@ -120,6 +126,8 @@ def _describe_workload(fleet: Fleet, config: PeerConfig) -> str:
     """Say what the peers run, and how they average."""
     program = Path(fleet.workload.program).name
     parts = [f"mode {config.federate.mode}", f"compression {config.chunk.compression}"]
+    if is_given(config, "bittorrent.timeout"):
+        parts.append(f"deadline {config.bittorrent.timeout:g} s")
     if config.federate.secure_sums:
         parts.append("secure sums")
     if config.privacy.noise_multiplier:

@@ -16,7 +16,7 @@ from p2pfl_torrent.progress import result_tables
 from p2pfl_torrent.progress.fleet_state import FleetState
 from p2pfl_torrent.progress.peer_state import PeerState
 from p2pfl_torrent.statistics import RoundReport
-from p2pfl_torrent.wording import mean, named, number, printable
+from p2pfl_torrent.wording import counted, describe_equal_rows, mean, named, number, printable
 from testnet.faults.fleet_faults import FaultRecord
 from testnet.plans.plan import Plan
 from testnet.processes.resource_limits import LimitCheck
@@ -174,11 +174,9 @@ def print_results(
     console.print(_peers(state, outcome))
     if faults:
         refused = sum(not record.ok for record in faults)
-        console.print(
-            f"{len(faults) - refused} faults were applied, {refused} failed"
-            if refused
-            else f"{len(faults)} faults were applied"
-        )
+        applied = len(faults) - refused
+        text = f"{counted(applied, 'fault')} {'was' if applied == 1 else 'were'} applied"
+        console.print(f"{text}, {refused} failed" if refused else text)
     for sentence in _limit_sentences(outcome):
         console.print(sentence, markup=False, soft_wrap=True)
 
@@ -211,7 +209,7 @@ def _first_and_count(sentences: Sequence[str]) -> str:
     return first.rstrip(".") + more if more else first
 
 
-def _peers(state: FleetState, outcome: RunOutcome) -> Table:
+def _peers(state: FleetState, outcome: RunOutcome) -> Table | Text:
     table = Table(box=None, padding=(0, 2, 0, 0), header_style="dim")
     table.add_column("device", no_wrap=True)
     table.add_column("peer", no_wrap=True)
@@ -238,7 +236,11 @@ def _peers(state: FleetState, outcome: RunOutcome) -> Table:
     if many:
         done = sum(outcome.finished(p, state.total_rounds) for p in state.peers.values())
         table.add_row("", f"{done} peers", "", "", *("" for _ in shown), Text("finished", "green"))
-    return table
+    without_device = table.columns[1:]
+    heads = [str(column.header) for column in without_device]
+    rows = list(zip(*(map(str, column.cells) for column in without_device), strict=True))
+    sentence = "" if many else describe_equal_rows(heads, rows)
+    return Text(sentence) if sentence else table
 
 
 def _final_score(report: RoundReport | None, name: str) -> str:

@@ -7,7 +7,7 @@ import pandas as pd
 import pytest
 import torch
 
-from p2pfl_torrent import ConfigError, split_indices
+from p2pfl_torrent import ConfigError, PeerConfig, split_indices
 from p2pfl_torrent.learning.demo.partition import partition
 
 LABELS = np.arange(200) % 5
@@ -65,3 +65,9 @@ def test_other_schemes_name_gaps(label, gap, container):
 def test_wrong_arguments_are_refused(arguments, sentence):
     with pytest.raises(ConfigError, match=sentence):
         split_indices(*arguments)
+
+
+def test_the_default_of_the_key_partition_splits_evenly():
+    labels = [0, 1] * 50
+    default = PeerConfig().task.partition
+    assert split_indices(labels, 1, 2, default) == split_indices(labels, 1, 2, "iid")

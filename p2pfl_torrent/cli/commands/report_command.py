@@ -34,6 +34,7 @@ from p2pfl_torrent.report.load_run import load_run
 from p2pfl_torrent.report.plotting import plot_style, to_png, to_svg_file
 from p2pfl_torrent.report.round_attendance import (
     HEADS,
+    TITLE,
     attendance_rows,
     round_attendance,
     rounds_by_member,
@@ -41,6 +42,7 @@ from p2pfl_torrent.report.round_attendance import (
 from p2pfl_torrent.report.site_scores import site_findings
 from p2pfl_torrent.report.targets import parse_target
 from p2pfl_torrent.system.files import replace
+from p2pfl_torrent.wording import describe_equal_rows
 
 PAGE = "report.html"
 
@@ -125,7 +127,7 @@ def _report(arguments: Namespace, directory: Path) -> Path:
     print(first, *(f"- {sentence}" for sentence in more), sep="\n", file=view)
     updates = rounds_by_member(summary, round_attendance(summary))
     if updates:
-        _print_table(HEADS, attendance_rows(updates), create_console(view))
+        _print_table(HEADS, attendance_rows(updates), create_console(view), TITLE)
         print(file=view)
     print(f"The report is in {out / PAGE}", file=view)
     written = {"page": str(out / PAGE), "plots": list(plots)}
@@ -135,7 +137,12 @@ def _report(arguments: Namespace, directory: Path) -> Path:
     return out / PAGE
 
 
-def _print_table(heads: Sequence[str], rows: Sequence[Sequence[str]], console: Console) -> None:
+def _print_table(
+    heads: Sequence[str], rows: Sequence[Sequence[str]], console: Console, title: str = ""
+) -> None:
+    if sentence := describe_equal_rows(heads, rows):
+        console.print(f"\n{title or heads[0]}. {sentence}", markup=False, soft_wrap=True)
+        return
     columns = (Column(Text(head), overflow="fold") for head in heads)
     shown = Table(*columns, box=None, padding=(0, 2, 0, 0))
     for row in rows:

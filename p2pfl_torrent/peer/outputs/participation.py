@@ -42,13 +42,14 @@ def participation(
                 from_other_model.update(_with_other_model(record, round))
     unanswered = sorted(lost.union(overdue))
     silent = {member: count for member in unanswered if (count := _silent_rounds(record, member))}
+    affected = {*from_other_model, *cut_off, *silent}
     yield Participation(
         len(rounds),
         {member: counts[member] for member in members},
         dict(sorted(from_other_model.items())),
         dict(sorted(cut_off.items())),
         silent,
-        _advice(life.round_terms) if from_other_model or cut_off or silent else "",
+        _advice(life.round_terms, are_dead=affected <= lost and not cut_off) if affected else "",
     )
     slow = [
         "this site" if member == life.machine.local else member
@@ -119,8 +120,10 @@ def _silent_rounds(record: Record, member: PeerId) -> int:
     return sum(round > last for round in record.digests())
 
 
-def _advice(terms: RoundTerms) -> str:
+def _advice(terms: RoundTerms, *, are_dead: bool) -> str:
     loss = "The common model may lack what only such a site knows."
     if terms.is_set("exchange_timeout"):
+        if are_dead:  # no round with a deadline waits for them, however long it is
+            return f"{loss} Check that site and its link."
         return f"{loss} Check that site and its link, or raise bittorrent.timeout at every peer."
     return f"{loss} Check that site and its link, or raise federate.absence_timeout at every peer."

@@ -162,14 +162,15 @@ def _missing_updates(
             late += " With secure sums, a site that is too slow counts in no round."
         yield "late update", f"{late} {_advice(terms)}"
     others = [each for each in report.owners if each.owner != local]
-    slow = {each.owner for each in others if each.status in ("missing", "dropped")}
+    running = [each for each in others if each.owner in live]
+    slow = {each.owner for each in running if each.status in ("missing", "dropped")}
     how = "in time" if slow else "in time, except for a part that has counted"
     if report.below_min_completion:
-        slow |= {each.owner for each in others if each.status == "partial"}
+        slow |= {each.owner for each in running if each.status == "partial"}
     if slow:
         names = named(sorted(slow))
         yield "slow members", f"the updates of {names} did not arrive {how}. {_advice(terms)}"
-    gone = {each.owner for each in others if each.status in ("absent", "left", "dead")}
+    gone = {each.owner for each in others if each.status in ("absent", "left", "dead", "missing")}
     absent: list[str] = sorted(gone.difference(live))
     if (unknown := min(report.never_joined, report.expected - report.members)) > 0:
         absent.append(f"{unknown} that never joined")

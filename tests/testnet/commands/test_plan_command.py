@@ -108,3 +108,12 @@ def test_values_are_read_as_in_a_swarms_file(written: dict[str, object], tmp_pat
     values = {"name": '"mine"', "peers": '"1"', "round": 2, "length": 60, "loss": 0.05, **written}
     (tmp_path / "fleet.toml").write_text(FAULTY.format(**values))
     assert main(["plan", str(tmp_path / "fleet.toml")]) == 0
+
+
+@pytest.mark.parametrize("backend", ["virtual", "docker"])
+def test_the_plan_of_the_fleet_edge_has_its_deadline_and_faults(backend, capsys) -> None:
+    assert main(["plan", "edge", "--backend", backend]) == 0
+    shown = capsys.readouterr().out
+    assert f"10 peers on {backend}, mesh" in shown
+    assert "deadline 600 s" in shown
+    assert "Faults:\n- when round 3 begins: kill peer-2, peer-5, peer-8\n" in shown

@@ -225,3 +225,11 @@ def test_peers_that_will_be_restarted_are_known() -> None:
     assert not player.will_start("peer-2")
     player.pop_due(5.0)
     assert not player.will_start("peer-1")
+
+
+def test_an_action_has_the_round_in_which_it_became_due() -> None:
+    kill = Action("faults[1]", "kill", ("peer-1",))
+    scheduler = ActionScheduler([TimedAction(2, at, kill) for at in (0, 15)])
+    for round in (1, 2, 3):
+        scheduler.round_started(round, 10.0 * round)
+    assert [action.round for action in scheduler.pop_due(40.0)] == [2, 3]
