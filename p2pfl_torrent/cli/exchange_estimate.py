@@ -13,7 +13,7 @@ from pathlib import Path
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.config.open_keys import is_given
 from p2pfl_torrent.core.errors import ConfigError
-from p2pfl_torrent.core.exchange.exchange_time import exchange_seconds, least_timeout
+from p2pfl_torrent.core.exchange.exchange_time import exchange_seconds, least_timeout, round_seconds
 from p2pfl_torrent.core.model.chunk_files import files_of
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
@@ -107,6 +107,10 @@ def estimate_exchange(
         return None
     updates = updates_received(config, neighbours)
     seconds = exchange_seconds(update, updates, rate)
+    needed = seconds
+    if MODES[config.federate.mode].has_committees:
+        one_way = max(update / rate, seconds / 2)
+        needed = round_seconds(one_way, one_way, config.federate.collect_share)
     timeout = config.bittorrent.timeout
     return ExchangeEstimate(
         updates,
@@ -114,7 +118,7 @@ def estimate_exchange(
         rate,
         seconds,
         timeout,
-        least_timeout(seconds),
+        least_timeout(needed),
         is_given(config, "bittorrent.timeout"),
     )
 

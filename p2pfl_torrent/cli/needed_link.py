@@ -5,18 +5,20 @@ Used by the commands ``topology`` and ``testnet plan``.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from p2pfl_torrent.cli.exchange_estimate import example_layout, update_bytes, updates_received
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.config.open_keys import is_given
 from p2pfl_torrent.core.adaptation.rules import SPREAD_SHARE, describe_rate
-from p2pfl_torrent.core.exchange.exchange_time import HEADROOM
+from p2pfl_torrent.core.exchange.exchange_time import HEADROOM, SENT_COPIES
 from p2pfl_torrent.core.model.depths import MIN_AVERAGE_DEPTH
 from p2pfl_torrent.core.routes import MODES
 from p2pfl_torrent.wording import duration, size
 
+ROUND_TRIPS = 6  # of a round in which a link is idle: for announcements, requests and slow start
 MESSAGE_BYTES = 6000  # for each member in a round: its manifests, requests and announcements
 
 
@@ -28,6 +30,12 @@ class NeededLink:
     timeout: float
     down: float
     up: float
+
+    def with_round_trip(self, seconds: float) -> NeededLink:
+        """Return the higher rates that a distant site needs."""
+        busy = self.timeout - ROUND_TRIPS * seconds
+        factor = self.timeout / busy if busy > 0 else math.inf
+        return replace(self, down=factor * self.down, up=factor * self.up)
 
     def __str__(self) -> str:
         return (
@@ -67,9 +75,17 @@ def estimate_needed_link(
         nbytes = update + others * MESSAGE_BYTES / 2
         down = nbytes / (timeout - collecting)
         up = nbytes / collecting
+        if not compression.is_layered:
+            # The averages delay its next update, so both must fit, as in ``round_seconds``.
+            up *= 2
+            down = max(down, up)
     else:
         down = updates_received(config, neighbours) * (update + MESSAGE_BYTES) / timeout
-        up = (update + (len(neighbours) - 1) * MESSAGE_BYTES / 2) / timeout
+        most_neighbours = max(map(len, neighbours.values()), default=0)
+        copies = 1.0 if compression.is_layered else min(SENT_COPIES, most_neighbours)
+        if not MODES[config.federate.mode].has_common_model:
+            copies = updates_received(config, neighbours)  # no neighbour passes its update on
+        up = (copies * update + (len(neighbours) - 1) * MESSAGE_BYTES / 2) / timeout
     return NeededLink(megabytes * 1e6, timeout, headroom * down, headroom * up)
 
 

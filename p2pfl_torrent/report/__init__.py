@@ -5,6 +5,9 @@ load_run             reads a run directory into a run summary
 run_figures          times, bytes and shares, for a run's page and for comparisons
 round_attendance     whose updates were merged in which rounds
 slow_links           finds links that slowed down the exchange
+deadline_advice      estimates the deadline that they need
+link_findings        describes them
+opening              the page's first sentence
 highlights           describes a run in sentences
 site_warnings        describes the warnings that the sites have logged
 plotting             creates plots as SVG and PNG files, with matplotlib

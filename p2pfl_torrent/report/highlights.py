@@ -8,11 +8,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain, islice
 from statistics import median
 
-from p2pfl_torrent.core.exchange.exchange_time import least_timeout
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.fleetlog import SERVER, describe_congestion
 from p2pfl_torrent.fleetlog.run_history import average_kind, count_models, score
-from p2pfl_torrent.report.plotting import format_bit_rate
+from p2pfl_torrent.report.link_findings import describe_links, describe_slowest_uplink
 from p2pfl_torrent.report.round_attendance import (
     describe_attendance,
     late_updates,
@@ -24,7 +23,7 @@ from p2pfl_torrent.report.run_figures import (
 from p2pfl_torrent.report.run_summary import PeerSummary, RunSummary
 from p2pfl_torrent.report.score_direction import direction
 from p2pfl_torrent.report.site_warnings import POOR_MODEL, describe_warnings
-from p2pfl_torrent.report.slow_links import RECEIVED, SENT, SlowLink, slow_links, slowest_uplink
+from p2pfl_torrent.report.slow_links import SlowLink, slow_links
 from p2pfl_torrent.wording import (
     ALONE,
     LATE,
@@ -65,9 +64,6 @@ MODE_TEXTS = {
     "fragment": "each peer averaged random chunks of its neighbours, so it has a model of its own",
 }
 
-RATES = {RECEIVED: "it received at", SENT: "its updates came at"}
-"""How to describe the speed of a slow link in each direction."""
-
 
 def headline(run: RunSummary) -> str:
     """Describe the run in one sentence."""
@@ -107,12 +103,12 @@ def findings(run: RunSummary) -> tuple[list[str], list[str]]:
         _attacks(run),
         describe_warnings(run, POOR_MODEL),
         _ends(run),
-        _links(run, cutting),
+        describe_links(run, cutting),
         _absent(run, links),
         _late(run),
         _privacy(run),
         _restarts(run),
-        () if cutting else chain(_slowest_uplink(run, links), _links(run, links)),
+        () if cutting else chain(describe_links(run, links), describe_slowest_uplink(run, links)),
         _not_emulated(run),
     )
     sentences = highlights(run)
@@ -137,8 +133,8 @@ def highlights(run: RunSummary) -> list[str]:
         *_why_lossy(run),
         *_privacy(run),
         *_secure_sums(run),
-        *_slowest_uplink(run, links),
-        *_links(run, links),
+        *describe_slowest_uplink(run, links),
+        *describe_links(run, links),
         *filter(None, [describe_congestion([run.congestion])]),
         *_relayed(run),
         *_absent(run, links),
@@ -371,36 +367,6 @@ def _secure_sums(run: RunSummary) -> Iterator[str]:
         yield f"Warning: {when}, {describe_unsummed([run.name_of(peer) for peer in unsummed])}."
     yield from _describe_rounds(run, cut, VALUES_CUT, "beyond federate.secure_range")
     yield from _describe_rounds(run, rounded, ROUNDED_TO_ZERO, "with most changes rounded to 0")
-
-
-def _slowest_uplink(run: RunSummary, links: Sequence[SlowLink]) -> Iterator[str]:
-    if (slowest := slowest_uplink(run)) and all(link.peer != slowest[0] for link in links):
-        name, rate = run.name_of(slowest[0]), format_bit_rate(slowest[1])
-        yield f"{name} had the slowest measured uplink, {rate}."
-
-
-def _links(run: RunSummary, links: Sequence[SlowLink]) -> Iterator[str]:
-    """Describe slow links, and suggest a sufficient ``bittorrent.timeout``."""
-    for link in links[:MAX_SENTENCES]:
-        why = f"{run.name_of(link.peer)}'s link was slow" if link.peer else "Most links were slow"
-        rates = [
-            f"{RATES[way]} {format_bit_rate(8 * median(found))}"
-            for way, found in sorted(link.rates.items())
-            if found and link.peer
-        ]
-        why += f" ({', '.join(rates)})" if rates else ""
-        if not link.cut_rounds:
-            longer = duration(median(link.lost_seconds))
-            yield f"{why}: the exchange took {longer} longer {in_rounds(link.rounds)}."
-            continue
-        text = f"{why}: the exchange ended too early {in_rounds(link.cut_rounds)}"
-        if link.seconds_allowed and link.needed_seconds:
-            long = link.usual_need
-            text += (
-                f", after {duration(link.seconds_allowed)} where it needed {duration(long)}. Set "
-                f"bittorrent.timeout to {least_timeout(long):g} or more"
-            )
-        yield f"{text}."
 
 
 def _relayed(run: RunSummary) -> Iterator[str]:

@@ -19,6 +19,7 @@ from p2pfl_torrent.report import choice_tables, connection_table, traffic_table
 from p2pfl_torrent.report.arrival_plot import plot_arrivals
 from p2pfl_torrent.report.highlights import findings, headline
 from p2pfl_torrent.report.network_plots import plot_connect_times, plot_topology
+from p2pfl_torrent.report.opening import opening
 from p2pfl_torrent.report.plotting import DARK, NARROW, WIDE, Plot, format_bytes, to_svg, variables
 from p2pfl_torrent.report.round_attendance import (
     HEADS,
@@ -77,7 +78,8 @@ def html_page(run: RunSummary, drawn: Sequence[Plot]) -> str:
     parts = [
         html_head(f"{run.name}: report"),
         f"<header><h1>{escape(run.name)}</h1><p class=when>{when}, {took}</p>",
-        f"<p class=headline>{escape(headline(run))}</p>",
+        f"<p class=headline>{escape(opening(run))}</p>",
+        f"<p>{escape(headline(run))}</p>",
         _html_list([*main, describe_usual_round(run)] if run.reports() else main),
         "</header><main>",
         *(html_figure(plot) for plot in drawn),

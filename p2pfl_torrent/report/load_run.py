@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from array import array
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -23,6 +24,7 @@ from p2pfl_torrent.fleetlog.run_history import why_left
 from p2pfl_torrent.fleetlog.run_origin import read_origin
 from p2pfl_torrent.report.run_figures import (
     count_received,
+    measure_peak_rates,
 )
 from p2pfl_torrent.report.run_summary import (
     MAX_ARRIVALS,
@@ -62,6 +64,7 @@ def load_run(directory: Path) -> RunSummary:
                 run.declared_dead.add(logged.event.member)
         samples = list(_accumulate_counts(read_samples(run_dir, errors.append)))
         count_received(peer, samples)
+        measure_peak_rates(peer, samples)
         for sample in samples:
             peer.samples.add(sample)
     run.unreadable_lines += len(errors)
@@ -134,6 +137,7 @@ class _UnfinishedRound:
         owner_bytes: bytes of each owner's update that arrived before ``closed``.
         seconds_allowed: seconds until the deadline; None before it was set.
         arrivals: the received chunks with their times.
+        arrived: for each chunk, when it last arrived from each owner before ``closed``.
     """
 
     began: float | None = None
@@ -145,6 +149,30 @@ class _UnfinishedRound:
     owner_bytes: Counter[str] = field(default_factory=Counter)
     seconds_allowed: float | None = None
     arrivals: list[tuple[float, events.ChunkReceived]] = field(default_factory=list)
+    arrived: dict[int, dict[str, float]] = field(default_factory=dict)
+
+    def transfer_seconds(self, report: RoundReport, called: float, mode: str) -> Sequence[float]:
+        """Return ``PeerRound.transfer_seconds``, as an array since long runs have millions."""
+        seconds: dict[str, float] = {}
+        for by_owner in self.arrived.values():
+            if mode == "reduce" and len(by_owner) == 1:
+                continue  # an average, which had to wait for all updates
+            for owner, t in by_owner.items():
+                began = max(called, self.published.get(owner, called))
+                seconds[owner] = max(seconds.get(owner, 0.0), t - began)
+        return array("f", (seconds.get(own.owner, -1.0) for own in report.owners))
+
+    def awaited_seconds(
+        self, report: RoundReport, called: float, closed: float, local: str
+    ) -> dict[str, float]:
+        """Return ``PeerRound.awaited_seconds`` of the peer ``local``."""
+        return {
+            own.owner: closed - max(called, self.published[own.owner])
+            for own in report.owners
+            if own.status in ("partial", "missing")
+            and own.owner != local
+            and own.owner in self.published
+        }
 
     def owner_rates(self, report: RoundReport, closed: float) -> dict[str, float]:
         """Return ``PeerRound.owner_rates``."""
@@ -213,6 +241,7 @@ class _PeerLogReader:
             unfinished.arrivals.append((t, event))
         if unfinished.closed is None:
             unfinished.last_owner = event.owner
+            unfinished.arrived.setdefault(event.chunk, {})[event.owner] = t
             unfinished.late_bytes += event.size
             unfinished.owner_bytes[event.owner] += event.size
 
@@ -224,6 +253,8 @@ class _PeerLogReader:
             unfinished.closed = t
         elif isinstance(event, events.DeadlineSet):
             unfinished.seconds_allowed = (unfinished.seconds_allowed or 0.0) + event.in_seconds
+            if event.why == "quorum":
+                self._peer.deadline = max(self._peer.deadline, event.in_seconds)
         elif unfinished.closed is None:
             self._peer.update_bytes = max(self._peer.update_bytes, event.payload_bytes)
             unfinished.announced = t
@@ -259,7 +290,8 @@ class _PeerLogReader:
             last_trainer=max(
                 report.counted, key=lambda p: unfinished.published.get(p, 0.0), default=""
             ),
-            last_owner=unfinished.last_owner,
+            transfer_seconds=unfinished.transfer_seconds(report, called, peer.mode),
+            awaited_seconds=unfinished.awaited_seconds(report, called, closed, peer.peer),
             late_rate=unfinished.late_bytes / max(0.001, closed - (unfinished.announced or called)),
             owner_rates=unfinished.owner_rates(report, closed),
             seconds_allowed=unfinished.seconds_allowed,

@@ -12,6 +12,9 @@ from p2pfl_torrent.report.run_summary import PeerRound, PeerSummary, Received, R
 from p2pfl_torrent.runlog import Sample
 from p2pfl_torrent.wording import mean
 
+BUSY_SHARE = 0.75  # of a deadline, over which a link's rate is measured
+MIN_RATE_SECONDS = 4.0  # a shorter time would measure buffers
+
 
 def arrived_in_run(run: RunSummary) -> float | None:
     """Return the mean ``PeerHistory.arrived_share`` of all peers and rounds."""
@@ -81,6 +84,25 @@ def count_received(peer: PeerSummary, samples: Sequence[Sample]) -> None:
             chunks=min(max(least, sampled), least + unlisted),
             other=_interpolate(times, other, done.ended),
         )
+
+
+def measure_peak_rates(peer: PeerSummary, samples: Sequence[Sample]) -> None:
+    """Set a peer's ``peak_up`` and ``peak_down``.
+
+    A link that misses a deadline is busy for most of it, so these are then the link's rates.
+    """
+    window = max(MIN_RATE_SECONDS, BUSY_SHARE * peer.deadline)
+    times = list(accumulate((sample.t for sample in samples), max))
+
+    def peak(counts: Sequence[int]) -> float:
+        ends = (_interpolate(times, counts, start + window) for start in times)
+        return (
+            max((end - start for start, end in zip(counts, ends, strict=True)), default=0) / window
+        )
+
+    # The counts of chunks jump with each message, but older logs have no others.
+    peer.peak_up = peak([sample.traffic_up.total or sample.bytes_up for sample in samples])
+    peer.peak_down = peak([sample.traffic_down.total or sample.bytes_down for sample in samples])
 
 
 def _interpolate(times: Sequence[float], counts: Sequence[int], when: float) -> int:

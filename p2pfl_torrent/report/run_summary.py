@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
@@ -69,10 +69,12 @@ class PeerRound:
         all_announced: when all received updates had been announced, and the exchange had begun.
         all_published: when the last update that this peer merged had been announced.
         last_trainer: owner of that update.
-        last_owner: owner of the last chunk that arrived; empty if none did.
         late_rate: bytes per second received after ``all_announced``.
         owner_rates: bytes per second at which the last and the incomplete updates arrived.
         seconds_allowed: seconds until the deadline; None if not known.
+        transfer_seconds: how long the update of each of the report's owners took to arrive, from
+            its announcement or the start of the exchange; -1 if none of its chunks did.
+        awaited_seconds: how long the exchange could fetch each update that stayed incomplete.
     """
 
     training_started: float | None
@@ -83,11 +85,12 @@ class PeerRound:
     is_alone: bool = False
     all_announced: float = 0.0
     all_published: float = 0.0
-    last_owner: str = ""
     late_rate: float = 0.0
     seconds_allowed: float | None = None
     last_trainer: str = ""
     owner_rates: dict[str, float] = field(default_factory=dict)
+    transfer_seconds: Sequence[float] = ()
+    awaited_seconds: dict[str, float] = field(default_factory=dict)
 
     @property
     def phase_times(self) -> tuple[float, ...]:
@@ -141,6 +144,8 @@ class PeerSummary(PeerHistory):
         was_restarted: whether it has joined again after it had begun a round.
         first_training: when it began its first round; 0 if it never did.
         update_bytes: of the largest update that was announced to it.
+        deadline: the longest time that a round was given, before any extension; 0 if unknown.
+        peak_up, peak_down: its highest bytes per second over most of a deadline.
         received, received_until: its bytes in the whole run, and until the end of each round.
     """
 
@@ -162,6 +167,9 @@ class PeerSummary(PeerHistory):
     was_restarted: bool = False
     first_training: float = 0.0
     update_bytes: int = 0
+    deadline: float = 0.0
+    peak_up: float = 0.0
+    peak_down: float = 0.0
     received: Received = Received()
     received_until: dict[int, Received] = field(default_factory=dict)
 

@@ -1,17 +1,16 @@
 """Finds the links that slowed down the exchange of a round, as opposed to slow training.
 
 If an exchange ended before everything had arrived, the slow link is that of the peer that sent or
-should have received most of the missing data. If everything arrived, the time after all updates had
-been announced matters: a peer that needs much longer than most receives slowly. If most peers need
-long, and the chunks of one member arrive last at the others, that member sends slowly.
+should have received most of the missing data. Otherwise it is that of a peer whose transfers took
+far longer than those between the others.
 """
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
-from statistics import median, median_low
+from statistics import median_low
 
 from p2pfl_torrent.report.run_summary import PeerRound, RunSummary
 
@@ -20,16 +19,14 @@ SENT, RECEIVED = "sent", "received"
 MIN_RATIO = 2.0  # a slow peer needs at least this many times as long as most peers,
 MIN_EXTRA_SECONDS = 1.0  # and so many seconds more
 MIN_TIME_SHARE = 0.05  # ignore links that cost less than this share of the time of all exchanges
-LAST_SHARE = 2 / 3  # share of the peers at which a slow sender's chunks arrive last
-OUTLIER_RATIO = 2.0  # an estimate above this multiple of the median decides no advice
 MIN_PEERS = 3  # fewest peers to compare: of two, either could be the slow one
-BLAMED_SHARE = 0.5  # one link is to blame for more than this share of a round's missing data
-MIN_ANNOUNCED_SHARE = (
-    0.25  # share of the exchange that an update needs; if announced later, no link is slow
-)
+BLAMED_SHARE = 0.5  # one link is to blame for more than this share of a round's missing data,
+STANDING_OUT = 1.25  # if that is this many times as much as at any other link
+MIN_ANNOUNCED_SHARE = 0.25  # of the deadline; no link is blamed for an update that had less time
+CLOCK_TOLERANCE = 0.1  # seconds
 
-SlowLinkInRound = tuple[str, str, float, Sequence[PeerRound]]
-"""A slow link in one round: its peer, its direction, the lost time, and the peers that waited."""
+ByPeer = Mapping[str, PeerRound]
+"""A round at each PeerId."""
 
 
 @dataclass(slots=True)
@@ -39,11 +36,10 @@ class SlowLink:
     Attributes:
         peer: its PeerId; empty if no single link explains why exchanges ended too early.
         rounds: the affected rounds, with the direction in which the link was slow.
-        lost_seconds: the additional time that each of them took.
+        lost_seconds: by how much each complete round would be shorter with a usual link. Links that
+            were slow in the same round share its loss, and only all of them together can save it.
         cut_rounds: the rounds whose exchange ended before everything had arrived.
         rates: measured bytes per second, by direction.
-        needed_seconds: the seconds that each exchange that was cut short would have needed.
-        seconds_allowed: the seconds until the deadline; 0 if not known.
     """
 
     peer: str
@@ -51,71 +47,71 @@ class SlowLink:
     lost_seconds: list[float] = field(default_factory=list)
     cut_rounds: list[int] = field(default_factory=list)
     rates: dict[str, list[float]] = field(default_factory=dict)
-    needed_seconds: list[float] = field(default_factory=list)
-    seconds_allowed: float = 0.0
 
-    @property
-    def usual_need(self) -> float:
-        """The largest of ``needed_seconds``, without outliers such as a stalled download."""
-        limit = OUTLIER_RATIO * median_low(self.needed_seconds)
-        return max(seconds for seconds in self.needed_seconds if seconds <= limit)
-
-    def add(
-        self, round: int, direction: str, extra_seconds: float, waiting: Sequence[PeerRound]
-    ) -> None:
+    def add(self, round: int, direction: str, by_peer: ByPeer) -> None:
         """Add an affected round."""
         self.rounds[round] = direction
-        self.lost_seconds.append(extra_seconds)
-        if any(was_cut_short(done) for done in waiting):
-            self.cut_rounds.append(round)
-        rates = [
-            done.owner_rates.get(self.peer) if direction == SENT else done.late_rate
-            for done in waiting
-        ]
+        if direction == SENT:
+            rates = [done.owner_rates.get(self.peer) for done in by_peer.values()]
+        else:
+            rates = [by_peer[self.peer].late_rate] if self.peer else []
         self.rates.setdefault(direction, []).extend(filter(None, rates))
-        self.needed_seconds.extend(
-            filter(None, map(seconds_needed, filter(was_cut_short, waiting)))
-        )
-        self.seconds_allowed = max(
-            self.seconds_allowed, *(done.seconds_allowed or 0.0 for done in waiting)
-        )
 
 
 def slow_links(run: RunSummary) -> list[SlowLink]:
     """Return the links that cost rounds time or parts of updates, the worst first."""
-    ids = {peer.label: peer.peer for peer in run.peers.values()}
+    rounds = {
+        number: {run.peers[label].peer: done for label, done in by_label.items()}
+        for number, by_label in run.rounds()
+    }
     links: dict[str, SlowLink] = {}
+    has_leads = run.mode == "reduce"
+    unexplained: dict[int, float] = {}  # the delays of rounds in which no link stands out
+    usual_exchanges = []
     exchange_total = 0.0
-    for number, by_peer in run.rounds():
+    for number, by_peer in rounds.items():
+        exchange_total += max(done.report.exchange_seconds for done in by_peer.values())
+        dead = run.dead_in(number)
+        if any(_lacking(done, dead) for done in by_peer.values()):
+            for peer, direction in _find_cause_of_missing_data(by_peer, dead):
+                links.setdefault(peer, SlowLink(peer)).add(number, direction, by_peer)
+                links[peer].cut_rounds.append(number)
+            continue
         together = {
-            ids[label]: done
-            for label, done in by_peer.items()
-            if not done.is_alone and not done.report.late
+            peer: done
+            for peer, done in by_peer.items()
+            if not done.is_alone and done.report.closed_by in ("complete", "settled")
         }
-        exchange_total += max(
-            (done.averaging_started - done.exchange_started for done in together.values()),
-            default=0.0,
-        )
-        is_cut = any(map(was_cut_short, together.values()))
-        found = _find_cause_of_missing_data(together) if is_cut else _find_slow_links(together)
-        for peer, direction, longer, waiting in found:
-            links.setdefault(peer, SlowLink(peer)).add(number, direction, longer, waiting)
+        if len(together) < MIN_PEERS:
+            continue
+        delay = _delay(together, rounds.get(number + 1, {}))
+        slow, usual_exchange = _find_slow_transfers(together, has_leads)
+        if not slow:
+            unexplained[number] = delay
+        elif delay > usual_exchange:
+            usual_exchanges.append(usual_exchange)
+            for peer, direction in slow.items():
+                links.setdefault(peer, SlowLink(peer)).add(number, direction, together)
+                links[peer].lost_seconds.append((delay - usual_exchange) / len(slow))
+    if has_leads and len(links) == 1 and usual_exchanges:
+        [link] = links.values()
+        _add_like_rounds(link, unexplained, median_low(usual_exchanges))
     relevant = [
         link
         for link in links.values()
         if link.cut_rounds or sum(link.lost_seconds) > MIN_TIME_SHARE * exchange_total
     ]
+    if any(link.peer and link.cut_rounds for link in relevant):
+        relevant = [link for link in relevant if link.peer]
     return sorted(relevant, key=lambda link: (-len(link.cut_rounds), -sum(link.lost_seconds)))
 
 
 def slowest_uplink(run: RunSummary) -> tuple[str, float] | None:
     """Return the PeerId and the bit/s of the slowest timed uplink, unless all are alike.
 
-    Where members average for each other, all wait equally long for it, so ``slow_links`` misses it.
+    Each uplink counts with its best round, since a slow receiver makes it seem slower.
     """
-    rates = {
-        peer.peer: median(peer.uplinks.values()) for peer in run.peers.values() if peer.uplinks
-    }
+    rates = {peer.peer: max(peer.uplinks.values()) for peer in run.peers.values() if peer.uplinks}
     if not rates:
         return None
     slowest = min(rates, key=rates.__getitem__)
@@ -123,85 +119,114 @@ def slowest_uplink(run: RunSummary) -> tuple[str, float] | None:
     return None if is_alike else (slowest, rates[slowest])
 
 
-def _find_cause_of_missing_data(by_peer: Mapping[str, PeerRound]) -> Iterator[SlowLinkInRound]:
-    """Find the link to blame for missing data; its peer is empty if data is missing everywhere."""
-    missing = {
-        (own.owner, receiver): 1 - own.completeness
-        for receiver, done in by_peer.items()
-        if was_cut_short(done)
+# --- rounds that were cut short ------------------------------------------------------------------
+
+
+def _lacking(done: PeerRound, dead: Collection[str]) -> dict[str, float]:
+    """Return the share of each live owner's update that the deadline has cut off."""
+    if done.report.closed_by != "deadline":
+        return {}
+    return {
+        own.owner: 1 - own.completeness
         for own in done.incomplete_owners
-        if own.status == "partial"
+        if own.status in ("partial", "missing") and own.owner not in dead
     }
+
+
+def _find_cause_of_missing_data(
+    by_peer: ByPeer, dead: Collection[str]
+) -> Iterator[tuple[str, str]]:
+    """Yield the peer and the direction to blame; no peer if data is missing everywhere."""
     sent: defaultdict[str, float] = defaultdict(float)
     received: defaultdict[str, float] = defaultdict(float)
-    for (owner, receiver), share in missing.items():
-        sent[owner] += share
-        received[receiver] += share
-    cut = [done for done in by_peer.values() if was_cut_short(done)]
-    peer = max((*sent, *received), key=lambda peer: sent[peer] + received[peer], default="")
-    explained = sent[peer] + received[peer]
-    if len(missing) > 1 and explained > BLAMED_SHARE * sum(missing.values()):
-        if sent[peer] < received[peer]:
-            yield peer, RECEIVED, 0.0, [by_peer[peer]]
-        elif any(
-            done.averaging_started - done.all_announced
-            >= MIN_ANNOUNCED_SHARE * (done.seconds_allowed or 0)
-            for done in cut
-        ):
-            yield peer, SENT, 0.0, cut
-    elif 2 * len(cut) > len(by_peer) >= MIN_PEERS:
-        isolated = _find_isolated_peer(by_peer)
-        yield isolated, RECEIVED, 0.0, [by_peer[isolated]] if isolated else cut
-
-
-def _find_isolated_peer(by_peer: Mapping[str, PeerRound]) -> str:
-    """Return the peer that lacks updates while the others lack only its own; empty if none does.
-
-    Its link is then so full that even the announcement of its update has not come through.
-    """
-    gaps = [
-        {own.owner, receiver}
-        for receiver, done in by_peer.items()
-        for own in done.incomplete_owners
-        if own.status in ("partial", "missing")
-    ]
-    involved = (peer for peer in by_peer if all(peer in gap for gap in gaps))
-    return next((peer for peer in involved if gaps and was_cut_short(by_peer[peer])), "")
-
-
-def _find_slow_links(by_peer: Mapping[str, PeerRound]) -> Iterator[SlowLinkInRound]:
-    """Find the links that slowed down a round in which everything arrived."""
-    statuses = {own.status for done in by_peer.values() for own in done.report.owners}
-    if len(by_peer) < MIN_PEERS or "missing" in statuses:  # then the peers waited for training
+    for receiver, done in by_peer.items():
+        least = MIN_ANNOUNCED_SHARE * (done.seconds_allowed or 0.0)
+        for owner, share in _lacking(done, dead).items():
+            if done.awaited_seconds.get(owner, 0.0) > least:
+                sent[owner] += share
+                received[receiver] += share
+    if not sent:
         return
-    waits = {peer: done.averaging_started - done.all_announced for peer, done in by_peer.items()}
-    usual = median_low(waits.values())
-    slow = [peer for peer, wait in waits.items() if wait >= MIN_RATIO * usual + MIN_EXTRA_SECONDS]
-    for peer in slow:
-        yield peer, RECEIVED, waits[peer] - usual, [by_peer[peer]]
-    last = Counter(done.last_owner for done in by_peer.values() if done.last_owner)
-    for owner, times in () if slow else last.most_common(1):
-        others = [peer for peer in by_peer if peer != owner]
-        usual, own = median(waits[peer] for peer in others), waits.get(owner, 0.0)
-        if times < LAST_SHARE * len(others):
-            continue
-        if usual >= MIN_RATIO * own + MIN_EXTRA_SECONDS:
-            yield owner, SENT, usual - own, [by_peer[peer] for peer in others]
-        elif own >= usual + MIN_EXTRA_SECONDS:
-            # A link that is slow both ways makes everybody wait, so no ratio stands out. But with
-            # equal links, the owner whose chunks arrive last would have waited least.
-            yield owner, RECEIVED, own - usual, [by_peer[owner]]
+    is_widespread = 2 * len(received) > len(by_peer)
+    blame = {peer: sent[peer] + received[peer] for peer in (*sent, *received)}
+    worst, second, *_ = sorted(blame, key=blame.__getitem__, reverse=True)
+    if blame[worst] > max(BLAMED_SHARE * sum(sent.values()), STANDING_OUT * blame[second]):
+        yield worst, RECEIVED if sent[worst] < received[worst] else SENT
+    elif is_widespread:
+        yield "", RECEIVED
 
 
-def was_cut_short(done: PeerRound) -> bool:
-    """Whether an exchange ended before everything had arrived."""
-    return done.report.closed_by == "deadline" and done.report.completeness < 1
+# --- complete rounds -----------------------------------------------------------------------------
 
 
-def seconds_needed(done: PeerRound) -> float | None:
-    """Return the seconds that an exchange that was cut short would have needed."""
-    share = done.report.completeness
-    if not (done.seconds_allowed and done.late_rate and share):
-        return None
-    missing = done.report.bytes_payload * (1 / share - 1)
-    return done.seconds_allowed + missing / done.late_rate
+def _find_slow_transfers(by_peer: ByPeer, has_leads: bool) -> tuple[dict[str, str], float]:
+    """Return the direction of each slow link, and the seconds that the others' exchange needs."""
+    sending, receiving = _transfer_times(by_peer)
+    if has_leads:  # a peer that leads nothing receives only averages
+        waits = _waits(by_peer)
+        usual_wait = median_low(waits.values())
+        receiving = {peer: max(receiving[peer], waits[peer] - usual_wait) for peer in by_peer}
+    times = {peer: max(sending[peer], receiving[peer]) for peer in by_peer}
+    least = MIN_RATIO * median_low(times.values()) + MIN_EXTRA_SECONDS
+    least = max(least, max(times.values()) / MIN_RATIO)  # the slowest link hides far better ones
+    slow = {
+        peer: SENT if sending[peer] > receiving[peer] else RECEIVED
+        for peer in by_peer
+        if times[peer] >= least
+    }
+    usual_exchange = max(seconds for seconds in times.values() if seconds < least)
+    if has_leads:
+        usual_exchange *= 2  # the averages take as long as the updates
+    return slow, usual_exchange
+
+
+def _add_like_rounds(link: SlowLink, delays: Mapping[int, float], usual_exchange: float) -> None:
+    """Blame a link also for the rounds that took about as long as those in which it stood out.
+
+    If its peer leads or checks chunks, all wait equally long for it.
+    """
+    least = median_low(link.lost_seconds) / MIN_RATIO
+    direction = next(iter(link.rounds.values()))
+    for round, delay in delays.items():
+        if delay - usual_exchange >= least:
+            link.rounds[round] = direction
+            link.lost_seconds.append(delay - usual_exchange)
+
+
+def _delay(by_peer: ByPeer, following: ByPeer) -> float:
+    """Return the seconds that a round's exchange has added to the run.
+
+    A peer that trains quickly makes up for a late end before the others need its next update.
+    """
+    waits = _waits(by_peer)
+    training = {p: following[p].training_seconds if p in following else 0.0 for p in by_peer}
+    return max(waits[peer] + training[peer] for peer in by_peer) - max(training.values())
+
+
+def _waits(by_peer: ByPeer) -> dict[str, float]:
+    """Return each peer's seconds from the end of all training to the end of its exchange.
+
+    If the clocks disagree, the last announcement stands for the former, though a link delays it.
+    """
+    trained = max(done.exchange_started for done in by_peer.values())
+    first_known = min(done.all_announced for done in by_peer.values())
+    has_one_clock = first_known >= trained - CLOCK_TOLERANCE
+    return {
+        peer: done.averaging_started - (trained if has_one_clock else done.all_announced)
+        for peer, done in by_peer.items()
+    }
+
+
+def _transfer_times(by_peer: ByPeer) -> tuple[dict[str, float], dict[str, float]]:
+    """Return the median seconds in which each peer's update arrived, and in which it got one."""
+    sending: dict[str, list[float]] = {peer: [] for peer in by_peer}
+    receiving: dict[str, list[float]] = {peer: [] for peer in by_peer}
+    for receiver, done in by_peer.items():
+        for own, seconds in zip(done.report.owners, done.transfer_seconds, strict=False):
+            if own.owner in by_peer and seconds >= 0:
+                sending[own.owner].append(seconds)
+                receiving[receiver].append(seconds)
+    return (
+        {peer: median_low(times or [0.0]) for peer, times in sending.items()},
+        {peer: median_low(times or [0.0]) for peer, times in receiving.items()},
+    )

@@ -23,7 +23,8 @@ class SitePlan:
     """A site. Each training halves the distance of its weights from ``goal`` times a pattern.
 
     Attributes:
-        rate: of its link, in bytes per second.
+        rate: of its uplink, in bytes per second.
+        downlink_factor: how many times as fast its downlink is.
         delay: of its link, in seconds.
         training: seconds of each round.
         memory: the bytes that its process uses.
@@ -32,6 +33,7 @@ class SitePlan:
     """
 
     rate: float = 400_000
+    downlink_factor: float = 1.0
     delay: float = 0.02
     training: float = 2.0
     goal: float = 1.0
@@ -50,6 +52,7 @@ class RunPlan:
     keys: dict[str, Any] = field(default_factory=dict)
     rounds: int = 3
     chunks: int = 8
+    record_interval: float = 0.25  # seconds between two writes of the logs; more is cheaper
 
 
 @contextmanager

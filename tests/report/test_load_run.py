@@ -78,7 +78,7 @@ def test_waiting_for_an_update_that_never_came_is_not_blamed_on_a_link(tmp_path:
     for label in ("peer-1", "peer-2", "peer-3"):
         rounds = run_summary.peers[label].rounds
         report = replace(rounds[1].report, completeness=1.0)
-        rounds[1] = replace(rounds[1], report=report, last_owner=peer_id(4))
+        rounds[1] = replace(rounds[1], report=report)
     assert not [each for each in highlights(run_summary) if "slow" in each]
 
 
@@ -115,7 +115,7 @@ def test_the_link_with_most_of_the_missing_data_is_named(tmp_path: Path) -> None
     run = Written(peers=8, rounds=3, starved=frozenset({(2, 2), (3, 2)}))
     [slow] = [each for each in highlights(load_run(write_demo(tmp_path, run))) if "slow" in each]
     assert slow.startswith("peer-2's link was slow (it received at ")
-    assert ": the exchange ended too early in rounds 2-3, after 5 s where it needed " in slow
+    assert ": the exchange ended too early in rounds 2-3. " in slow
     assert "Set bittorrent.timeout to 1" in slow  # half of the bytes arrived in 5 s
     sentences = highlights(load_run(tmp_path))
     assert not [each for each in sentences if "Only a part" in each or "cut short" in each]
@@ -125,7 +125,7 @@ def test_a_slow_upload_is_named(tmp_path: Path) -> None:
     run = Written(peers=5, rounds=2, partial=frozenset({(1, 4)}))
     [slow] = [each for each in highlights(load_run(write_demo(tmp_path, run))) if "slow" in each]
     assert slow.startswith("peer-4's link was slow (its updates came at ")
-    assert "the exchange ended too early in round 1, " in slow
+    assert "the exchange ended too early in round 1. " in slow
 
 
 def test_missing_members_are_in_the_headline_and_the_table(tmp_path: Path) -> None:

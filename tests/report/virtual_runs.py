@@ -33,15 +33,16 @@ from p2pfl_torrent import AsyncPeer
 from p2pfl_torrent.peer.outputs import run_outputs
 from p2pfl_torrent.peer.peer_identity import identity_of
 from p2pfl_torrent.runlog import Recorder, resource_samples
-from p2pfl_torrent.runlog.recorder import RECORD_INTERVAL
 
 PORT = 4001
-LONGEST_RUN = 600.0  # seconds
+LONGEST_RUN = 1200.0  # seconds
 MEMORY: contextvars.ContextVar[int] = contextvars.ContextVar("memory")
 
 
 class TaskRecorder(Recorder):
     """Writes the logs in a task of its site, since virtual time has no threads."""
+
+    interval: float
 
     def start(self) -> None:
         self._scope = trio.CancelScope()
@@ -55,7 +56,7 @@ class TaskRecorder(Recorder):
     async def _keep_recording(self) -> None:
         with self._scope:
             while True:
-                await trio.sleep(RECORD_INTERVAL)
+                await trio.sleep(self.interval)
                 self._try_to_record()
 
 
@@ -73,7 +74,9 @@ class Site:
         self.name = f"s{number}"
         self.id = identity_of(Path(self.name))
         self.plan = plan = run.sites[number]
-        self.machine = Machine(f"198.18.{number}.1", plan.rate, plan.delay, plan.is_hidden)
+        self.machine = Machine(
+            f"198.18.{number}.1", plan.rate, plan.delay, plan.is_hidden, plan.downlink_factor
+        )
         self.address = f"/ip4/{self.machine.ip}/tcp/{PORT}/p2p/{self.id}"
         self.has_ended = trio.Event()
         self.keys = {
@@ -127,6 +130,7 @@ class Site:
 async def run_and_exit(plan: RunPlan, logs: Path) -> NoReturn:
     """Exit the process when all sites have ended: the tasks of a killed one never do."""
     world.begin(0)
+    TaskRecorder.interval = plan.record_interval
     async with trio.open_nursery() as nursery:
         try:
             sites = [Site(plan, number, logs, nursery) for number in range(len(plan.sites))]

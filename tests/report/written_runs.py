@@ -122,6 +122,8 @@ def _write_peer(log: RunLogWriter, run: Written, number: int, rng: random.Random
         called, closed = begins + rng.uniform(2, 4), begins + rng.uniform(7, 9)
         log.write(DeadlineSet(round, ALLOWED, "quorum"), called)
         for other in sorted(others, key=lambda other: (round, other) in run.hurried):
+            if (round, other) in run.absent:
+                continue
             seen = ManifestSeen(peer_id(other), round, peer_id(other), 10, CHUNK * CHUNKS)
             log.write(seen, closed - 0.2 if (round, other) in run.hurried else called + 0.1)
         sending = [] if (round, number) in run.cut_off else others

@@ -31,6 +31,7 @@ from p2pfl_torrent.report.comparison_tables import (
 from p2pfl_torrent.report.highlights import headline, highlights
 from p2pfl_torrent.report.html_page import create_plots, html_page
 from p2pfl_torrent.report.load_run import load_run
+from p2pfl_torrent.report.opening import opening
 from p2pfl_torrent.report.plotting import plot_style, to_png, to_svg_file
 from p2pfl_torrent.report.round_attendance import (
     HEADS,
@@ -124,7 +125,7 @@ def _report(arguments: Namespace, directory: Path) -> Path:
         _write_all(out, {**plots, PAGE: html_page(summary, drawn).encode()})
     first, more = headline(summary), highlights(summary)
     view = progress_stream(arguments.json)
-    print(first, *(f"- {sentence}" for sentence in more), sep="\n", file=view)
+    print(opening(summary), first, *(f"- {sentence}" for sentence in more), sep="\n", file=view)
     updates = rounds_by_member(summary, round_attendance(summary))
     if updates:
         _print_table(HEADS, attendance_rows(updates), create_console(view), TITLE)

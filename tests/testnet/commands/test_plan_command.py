@@ -116,4 +116,4 @@ def test_the_plan_of_the_fleet_edge_has_its_deadline_and_faults(backend, capsys)
     shown = capsys.readouterr().out
     assert f"10 peers on {backend}, mesh" in shown
     assert "deadline 600 s" in shown
-    assert "Faults:\n- when round 3 begins: kill peer-2, peer-5, peer-8\n" in shown
+    assert "Faults:\n- 5 s after round 3 begins: kill peer-2, peer-5, peer-8\n" in shown

@@ -1,0 +1,63 @@
+"""Sums up a run in its first sentence: who dropped out, the result, and what held it up."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from p2pfl_torrent.report.link_findings import lost_seconds
+from p2pfl_torrent.report.run_summary import RunSummary
+from p2pfl_torrent.report.slow_links import slow_links
+from p2pfl_torrent.wording import counted, printable
+
+NUMBERS = ("no", "one", "two", "three", "four", "five", "six", "seven", "eight", "nine", "ten")
+MIN_LINK_SHARE = 0.1  # of the run's time; a link that costs less is left to the findings
+
+
+def opening(run: RunSummary) -> str:
+    """Return a sentence such as "Three peers were killed; seven reached accuracy 0.856"."""
+    losses = list(_losses(run))
+    text = "; ".join([*losses, _result(run, is_first=not losses), *_links(run)])
+    return f"{text[0].upper()}{text[1:]}."
+
+
+def _spelt(count: int, thing: str = "") -> str:
+    word = NUMBERS[count] if count < len(NUMBERS) else str(count)
+    return counted(count, thing).replace(str(count), word) if thing else word
+
+
+def _losses(run: RunSummary) -> Iterator[str]:
+    if run.down:
+        yield f"{_spelt(len(run.down), 'peer')} {'were' if len(run.down) > 1 else 'was'} killed"
+    dead = run.dead_in(run.last_report.round) if run.last_report else set()
+    stopped = sum(
+        peer.peer in dead or (peer.stopped is not None and peer.stopped[1] != "finished")
+        for label, peer in run.peers.items()
+        if label not in run.down
+    )
+    if stopped:
+        yield f"{_spelt(stopped, 'peer')} stopped early"
+
+
+def _result(run: RunSummary, *, is_first: bool) -> str:
+    if run.last_report is None:
+        return "no round was finished"
+    last = run.last_report.round
+    who = _spelt(len(run.scored_in(last)), "peer" if is_first else "")
+    for name in sorted(run.score_names(), key=lambda name: "loss" in name.lower()):
+        if (value := run.means(f"{name}_after").get(last)) is not None:
+            scores = {each.scores("after").get(name) for each in run.scored_in(last).values()}
+            note = " on average" if len(scores) > 1 else ""
+            return f"{who} reached {printable(name)} {value:.3f}{note}"
+    return f"{who} finished round {last}"
+
+
+def _links(run: RunSummary) -> Iterator[str]:
+    links = slow_links(run)
+    blamed = [link for link in links if link.cut_rounds] or links
+    who = "slow links"
+    if len(blamed) == 1 and blamed[0].peer:
+        who = f"the link of {run.name_with_device(blamed[0].peer)}"
+    if cut := {number for link in blamed for number in link.cut_rounds}:
+        yield f"{who} missed the deadline in {_spelt(len(cut), 'round')}"
+    elif (lost := lost_seconds(run, links)) > MIN_LINK_SHARE * (run.ended - run.began):
+        yield f"{who} took {lost / (run.ended - run.began):.0%} of the time"
