@@ -217,6 +217,15 @@ def describe_average(kind: str, depths: Sequence[float]) -> list[str]:
     return [*phrases, *([describe_depths(depths)] if min(depths, default=1.0) < 1 else [])]
 
 
+def describe_slow_training(name: str, rounds: int, seconds: float, waited: float) -> str:
+    """Describe these values of the event ``SlowTraining``, and name the remedy."""
+    return (
+        f"{counted(rounds, 'round')} took {duration(seconds)}, and waited {duration(waited)} for "
+        f"the training of {name}. With federate.min_work: 0.1, that site would end its rounds "
+        "early: see docs/how-to/deadline.md."
+    )
+
+
 def describe_weak_links(
     from_other_model: Mapping[_Id, int],
     cut_off: Mapping[_Id, int],

@@ -94,6 +94,7 @@ ON_THE_PAGE_OF_LOGS = {
         "ScoresShown",
         "StorageChanged",
         "WarningIssued",
+        "SlowTraining",
         "Participation",
         "Left",
     ),

@@ -276,6 +276,7 @@ def test_genesis_keys_change_the_terms_and_local_keys_do_not() -> None:
         "federate.client_num": 5, "federate.total_round_num": 3, "federate.min_members": 3,
         "federate.join_timeout": 5.0, "federate.train_timeout": 5.0, "federate.quorum": 0.75,
         "federate.max_staleness": 1, "federate.max_num_samples": 5, "federate.on_merge": "reset",
+        "federate.min_work": 0.5,
         "topology.use": False, "topology.type": "ring", "topology.connections": 4,
         "topology.arity": 3, "topology.timeout": 5.0, "topology.max_connection_attempts": 2,
         "bittorrent.enable": False, "bittorrent.timeout": 5.0,

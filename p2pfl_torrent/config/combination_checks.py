@@ -64,6 +64,24 @@ def check_config(config: Sections) -> None:
     if federate.secure_sums and (problem := missing_members(config)):
         raise ConfigError(problem)
     check_metrics(config)
+    if federate.min_work < 1 and (conflict := short_round_conflict(config)):
+        raise ConfigError(f"federate.min_work does not work with {conflict}: change one of them.")
+
+
+def short_round_conflict(config: Sections) -> str:
+    """Return the setting that rules out ``federate.min_work``, with the reason; empty if none does.
+
+    The key is no ``Stage``, because a local key must not change what ``auto`` chooses.
+    """
+    federate = config.federate
+    corrections = "whose corrections cancel only if each site keeps its weight"
+    if federate.overlap:
+        return "federate.overlap, with which the sites do not begin a round together"
+    if federate.drift_correction != "off":
+        return f"federate.drift_correction: {federate.drift_correction}, {corrections}"
+    if make_aggregator(federate.aggregator).has_controls:
+        return f"federate.aggregator: {federate.aggregator}, {corrections}"
+    return ""
 
 
 def _check_bounds(config: Sections) -> None:

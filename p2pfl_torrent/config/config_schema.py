@@ -430,6 +430,14 @@ class FederateSection:
         "all rounds are trained",
         Bounds(0, MAX_COUNT),
     )
+    min_work: float = local_key(
+        1.0,
+        "the least share of a round's steps that this site takes. With 0.1, a slow machine ends "
+        "its round once half of the sites have finished theirs",
+        "every step is taken; docs/how-to/deadline.md says what short rounds cost",
+        Bounds(above=0, most=1),
+        unit=SHARE,
+    )
     evaluate_every: int = local_key(
         1,
         "rounds between two validations: those by `evaluate`, and those that `attach` and the "

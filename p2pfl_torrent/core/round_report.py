@@ -22,7 +22,7 @@ class OwnerReport:
         owner: the peer that trained the update.
         trained_round: the round in which it was trained; lower than the report's round if it was
             late.
-        num_samples: its weight before any discount.
+        num_samples: its weight before any discount. A short round raises it above the samples.
         weight: its weight in the average: num_samples times the staleness discount.
         chunks: number of its chunks that were received in time and merged.
         filled: number of missing chunks that were replaced by the owner's last received one.
@@ -161,6 +161,8 @@ class RoundReport:
         num_samples: the number that the caller passed to ``exchange``.
         test_samples, test_checksum: with ``metrics.test_checksum``, the number of samples that
             ``evaluate`` gave the model in its first call, and the sum of their hashes; else 0.
+        steps_done, steps_planned: this site's steps, if ``federate.min_work`` has made it end the
+            round early; else 0.
     """
 
     round: int
@@ -207,6 +209,8 @@ class RoundReport:
     test_samples: int = 0
     test_checksum: int = 0
     download_seconds: float = 0.0
+    steps_done: int = 0
+    steps_planned: int = 0
 
     def scores(self, when: str) -> dict[str, float]:
         """Return the results of ``evaluate`` "before" or "after" merging, also of older logs."""

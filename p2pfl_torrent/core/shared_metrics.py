@@ -69,13 +69,15 @@ class Scorer:
     """A site that may pass ``best_metric``.
 
     Attributes:
-        weight: of its update in the average.
+        weight: of its update in the average, unless the round is short.
         at_best: its own score of the best round, if it has one.
+        weight_factor: by which a short round has raised that weight.
     """
 
     peer: str
     weight: float
     at_best: float | None
+    weight_factor: float = 1.0
 
 
 def with_metrics(spec: ModelSpec, terms: MetricTerms) -> ModelSpec:
@@ -107,9 +109,10 @@ def encode_metrics(
     """
     values = (metrics.get(name, math.nan) for name in terms.shared_metrics)
     rows = [(value, 1.0) if math.isfinite(value) else (0.0, 0.0) for value in values]
-    own = _own_entries(metrics.get(terms.best_metric), scorer)
+    # Dividing by the factor keeps the means weighted by the sites' true samples.
+    own = np.divide(_own_entries(metrics.get(terms.best_metric), scorer), scorer.weight_factor)
     return {
-        MEANS: np.array(rows, np.float64),
+        MEANS: np.array(rows, np.float64) / scorer.weight_factor,
         BEST_VALUE: np.array([before.best_value], np.float64),
         BEST_ROUND: np.array([0 if before.best_round is None else before.best_round + 1], np.int32),
         SCORERS: np.array(

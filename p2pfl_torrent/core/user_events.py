@@ -514,6 +514,23 @@ class WarningIssued:
 
 
 @dataclass(frozen=True, slots=True)
+class SlowTraining:
+    """Rounds spend much of their time waiting for one member: ``federate.min_work`` would help.
+
+    Attributes:
+        member: the slow one, which may be this peer.
+        rounds, seconds: since this peer was started.
+        waited: the seconds for which that member has trained after half of the members had
+            finished.
+    """
+
+    member: PeerId
+    rounds: int
+    seconds: float
+    waited: float
+
+
+@dataclass(frozen=True, slots=True)
 class Participation:
     """This peer is about to leave, and has counted whose updates the run's rounds contain.
 
@@ -581,6 +598,7 @@ PeerEvent = (
     | ScoresShown
     | StorageChanged
     | WarningIssued
+    | SlowTraining
     | Participation
     | Left
 )

@@ -19,6 +19,7 @@ from p2pfl_torrent.core.errors import ConfigError, PeerStoppedError
 from p2pfl_torrent.core.lifecycle.ending import Ending
 from p2pfl_torrent.core.loss_history import is_at_end
 from p2pfl_torrent.core.resumption import Weights, decide_resumption
+from p2pfl_torrent.core.round.short_rounds import least_steps
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.step_plan import PlanHistory, StepPlan
 from p2pfl_torrent.core.value_sums.origins import TrainerPhase
@@ -99,6 +100,7 @@ class ExchangeSchedule(ABC):
         reports: the reports of all rounds so far.
         step_count: the trainer's steps, with those that it has skipped.
         ending: why this site's rounds have ended; None while they go on.
+        may_shorten: whether ``federate.min_work`` lets this site end rounds early.
     """
 
     def __init__(self, peer: Peer | DistributedPeer | PeerConfig, num_samples: int | None) -> None:
@@ -114,6 +116,8 @@ class ExchangeSchedule(ABC):
         self._has_doubted = False
         self._round = self._round_begin = self._round_end = 0
         self._first_step = 0  # the checkpoint's, in the current plan
+        self._kept_steps = 0  # of the current round, from before a restart
+        self._is_reported = False  # whether the peer has the progress of the step to be counted
         self._evaluated: dict[str, float] = {}
         self._end_loss = RunningLoss()  # of the current round's last steps
         self._has_finished_before = False
@@ -122,6 +126,7 @@ class ExchangeSchedule(ABC):
         self.reports: list[RoundReport] = []
         self.step_count = 0
         self.ending: Ending | None = None
+        self.may_shorten = False
 
     @property
     def is_over(self) -> bool:
@@ -157,6 +162,7 @@ class ExchangeSchedule(ABC):
         self._round = 0
         self._check_trainer()
         self._plan = self._make_plan()
+        self.may_shorten = self.config.federate.min_work < 1 and self.config.bittorrent.enable
         if self._joins:
             self._join()
         else:
@@ -167,6 +173,8 @@ class ExchangeSchedule(ABC):
         self._result_warnings = self._link.result_warnings
         try:
             self.peer.schedule_link.use_optimizer(training.optimizer, trains=self._num_samples != 0)
+            if self.may_shorten and self._num_samples != 0:
+                self._link.check_round_length(self._plan.end_of(1))
             self._rounds = self.peer.rounds()
             with self._waiting(self.peer):
                 self._resume()
@@ -222,6 +230,8 @@ class ExchangeSchedule(ABC):
             self._undo_loading()
         elif resumption.weights is Weights.STORED:
             self._link.resume_unfinished()
+        else:
+            self._kept_steps = step - self._plan.end_of(round - 1)
         if resumption.loses_training:
             warn_user(
                 f"This site continues from the weights with which round {round} starts, so "
@@ -294,6 +304,11 @@ class ExchangeSchedule(ABC):
         if self.config.bittorrent.enable and (self.config.federate.overlap or steps > rounds):
             which = "the last round" if self.config.federate.overlap else "a round"
             self._link.print(f"  the model is the swarm's only at the end of {which}")
+        if (
+            self.may_shorten
+            and (least := least_steps(self.config.federate.min_work, first)) < first
+        ):
+            self._link.print(f"  if this site is slow, it ends a round after {least} steps or more")
         self._link.print_corrections()
         if self._first_step != self._training.step:
             self._link.print(
@@ -431,6 +446,7 @@ class ExchangeSchedule(ABC):
         # A round is repeated if it has stayed open for lack of members.
         is_repeated = round == self._round
         self._round = round or 0
+        self._kept_steps = 0
         self._evaluated = {}
         if round is None:
             return
@@ -479,6 +495,23 @@ class ExchangeSchedule(ABC):
         """Whether the next call of ``step`` ends a round."""
         return not self.is_over and self.step_count + 1 >= self._round_end
 
+    def shorten_if_due(self) -> int:
+        """Make the step that ``step`` is about to count the round's last, if the round is due.
+
+        Returns:
+            The number of steps that this skips. The caller must advance its trainer by them.
+        """
+        if not self.may_shorten or self.is_over:
+            return 0
+        begin = self._round_begin - self._kept_steps
+        self.peer.progress(self.step_count + 1 - begin, self._round_end - begin)
+        self._is_reported = True
+        if self.is_last_step or not self.peer.is_due:
+            return 0
+        skipped = self._round_end - self.step_count - 1
+        self.step_count += skipped
+        return skipped
+
     def add_loss(self, loss: Any) -> None:
         """Take the loss of the step that ``step`` is about to count: a number or a tensor."""
         step = self.step_count + 1 - self._round_begin
@@ -498,7 +531,10 @@ class ExchangeSchedule(ABC):
             return True
         self.step_count += 1
         is_last = self.step_count == self._training.total
-        self.peer.progress(self.step_count - self._round_begin, self._round_end - self._round_begin)
+        if not self._is_reported:
+            begin = self._round_begin
+            self.peer.progress(self.step_count - begin, self._round_end - begin)
+        self._is_reported = False
         if self.step_count >= self._round_end:
             self._end_round(loss)
             if is_last:

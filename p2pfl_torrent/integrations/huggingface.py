@@ -12,6 +12,7 @@ from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.lifecycle.ending import Ending
 from p2pfl_torrent.integrations.callback_arguments import PeerSource
 from p2pfl_torrent.integrations.exchange_schedule import Training
+from p2pfl_torrent.integrations.huggingface_flow import PlannedFlow
 from p2pfl_torrent.integrations.logged_losses import LoggedLosses
 from p2pfl_torrent.integrations.reference_model import (
     STALE_REFERENCE,
@@ -71,6 +72,7 @@ class HuggingFaceCallback(TrainerCallback):
         self.reports = self._schedule.reports
         self._losses = LoggedLosses(TrainerState())
         self._awaits_loss = False  # whether a round's last step is done, and not counted yet
+        self._flow = PlannedFlow(math.inf)
         self._sigterm = SigtermWatch()
         self._is_training = False
 
@@ -107,6 +109,7 @@ class HuggingFaceCallback(TrainerCallback):
             epoch = math.inf
         self._losses = LoggedLosses(state)
         self._awaits_loss = False
+        self._flow = PlannedFlow(epoch)
         self._sigterm.start()
         training = Training(
             kwargs["model"],
@@ -153,6 +156,9 @@ class HuggingFaceCallback(TrainerCallback):
         self._losses.count_step()
         if (loss := self._losses.take_step_loss()) is not None:
             self._schedule.add_loss(loss)
+        if skipped := self._schedule.shorten_if_due():
+            _skip(state, kwargs["lr_scheduler"], self._losses, skipped)
+        self._flow.count_step(args, state, control, skipped)
         if self._schedule.is_last_step:
             self._awaits_loss = control.should_log = True
         else:
@@ -186,6 +192,16 @@ class HuggingFaceCallback(TrainerCallback):
         elif schedule.shares_validation and args.eval_strategy != "no":
             is_needed = _shares_validations(schedule)
             control.should_evaluate |= is_needed and not _validates_epoch(args, state)
+
+    def on_epoch_end(
+        self,
+        args: TrainingArguments,
+        state: TrainerState,
+        control: TrainerControl,
+        **kwargs: Any,
+    ) -> None:
+        """Neither validate nor save at the loader's end, if short rounds have shifted it."""
+        self._flow.end_pass(args, control)
 
     def on_evaluate(
         self,

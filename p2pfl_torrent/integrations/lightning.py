@@ -171,7 +171,11 @@ class LightningCallback(Callback):
             self._loss.add(loss)
             self._schedule.add_loss(loss)
         if self._progress is not None:
-            self._progress.count_batch(self._schedule.step_count)
+            done = self._schedule.step_count
+            self._progress.count_batch(done)
+            can_end = self._schedule.may_shorten and not self._progress.is_accumulating
+            if can_end and (skipped := self._schedule.shorten_if_due()):
+                self._progress.end_round_early(done + 1, skipped)
         sum_ranks = partial(trainer.strategy.reduce, reduce_op="sum")
         if self._schedule.step(
             partial(self._loss.take_mean, trainer.strategy.root_device, sum_ranks)

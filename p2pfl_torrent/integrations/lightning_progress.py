@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import sys
+from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
@@ -32,33 +33,71 @@ class LightningProgress:
 
     def count_batch(self, done: int) -> None:
         """Count a batch that was trained after ``done`` others, skipped ones included."""
+        self._advance_taken_over(done, done + 1)
+
+    def _advance_taken_over(self, start: int, end: int) -> None:
         for config in self._trainer.lr_scheduler_configs:
             if id(config.scheduler) in self._taken_over:
-                self._advance(config, self._epochs(done), self._epochs(done + 1))
+                self._advance(config, self._epochs(start), self._epochs(end))
+
+    @property
+    def is_accumulating(self) -> bool:
+        """Whether the last batch has left gradients that no optimizer has used yet."""
+        return self._trainer.fit_loop.epoch_loop._should_accumulate()
+
+    def end_round_early(self, done: int, batches: int) -> None:
+        """Skip the rest of a round after ``done`` batches. Call this in ``on_train_batch_end``.
+
+        Unlike ``skip``, this moves the trainer on within its epoch, or to the epoch's end. So it
+        validates, saves and calls its hooks after the round, as the other sites do.
+        """
+        trainer = self._trainer
+        loop = trainer.fit_loop.epoch_loop
+        start = loop.batch_progress.current.ready
+        end = int(min(start + batches, trainer.num_training_batches))
+        within = end - start
+        _add(loop.batch_progress.current, within)
+        _add(loop.batch_progress.total, within)
+        self._skip_steps(self._steps(start), self._steps(end))
+        self._advance_taken_over(done, done + within)
+        if within and end == trainer.num_training_batches:
+            loop.batch_progress.is_last_batch = True
+            loop.update_lr_schedulers("epoch", update_plateau_schedulers=False)
+        if trainer.num_training_batches < math.inf:
+            _continue_loader(trainer.fit_loop._data_fetcher, within)
+        self.skip(done + within, batches - within)
 
     def skip(self, done: int, batches: int) -> None:
         """Skip so many batches after ``done`` others."""
-        trainer, before = self._trainer, self.skipped
+        trainer = self._trainer
+        before = self.skipped
         self.skipped += batches
         # From the totals, so that the remainders of several skips add up.
-        steps = self._steps(self.skipped) - self._steps(before)
+        self._skip_steps(self._steps(before), self._steps(self.skipped))
         epochs = self._epochs(self.skipped) - self._epochs(before)
-        loop, optimizers = trainer.fit_loop.epoch_loop, len(trainer.optimizers)
-        loop.automatic_optimization.optim_progress.optimizer.step.total.completed += steps
-        loop.manual_optimization.optim_step_progress.total.completed += steps * optimizers
-        loop._batches_that_stepped += steps  # the step in logs
-        progress, total = trainer.fit_loop.epoch_progress.current, loop.batch_progress.total
-        for counter in ("ready", "started", "processed", "completed"):
-            setattr(progress, counter, getattr(progress, counter) + epochs)
-            setattr(total, counter, getattr(total, counter) + batches)
+        _add(trainer.fit_loop.epoch_progress.current, epochs)
+        _add(trainer.fit_loop.epoch_loop.batch_progress.total, batches)
         self._take_over_schedulers()
         for config in trainer.lr_scheduler_configs:
             if config.interval == "step":
-                self._advance(config, self._steps(before), self._steps(self.skipped))
-            elif trainer.lightning_module.automatic_optimization:
+                continue
+            if trainer.lightning_module.automatic_optimization:
                 self._advance(config, self._epochs(done), self._epochs(done + batches))
             else:  # the module steps it at the end of the loader's epochs
                 self._advance(config, 0, epochs)
+
+    def _skip_steps(self, start: int, end: int) -> None:
+        """Count the optimizer steps from ``start`` to ``end``, also in their schedulers."""
+        trainer = self._trainer
+        loop = trainer.fit_loop.epoch_loop
+        steps = end - start
+        optimizers = len(trainer.optimizers)
+        loop.automatic_optimization.optim_progress.optimizer.step.total.completed += steps
+        loop.manual_optimization.optim_step_progress.total.completed += steps * optimizers
+        loop._batches_that_stepped += steps  # the step in logs
+        for config in trainer.lr_scheduler_configs:
+            if config.interval == "step":
+                self._advance(config, start, end)
 
     def record_stop(self) -> None:
         """Remember an epoch that a stop has cut short. Call this in ``on_train_epoch_end``."""
@@ -99,3 +138,39 @@ class LightningProgress:
         epoch, parts = self._trainer.num_training_batches, self._trainer.accumulate_grad_batches
         epochs = self._epochs(batches)
         return int(batches % epoch) // parts + (epochs and epochs * math.ceil(epoch / parts))
+
+
+def _add(tracker: object, count: int) -> None:
+    for counter in ("ready", "started", "processed", "completed"):
+        setattr(tracker, counter, getattr(tracker, counter) + count)
+
+
+def _continue_loader(fetcher: Any, skipped: int) -> None:
+    """Count batches as fetched, but keep them for later."""
+    fetcher.fetched += skipped
+    if not isinstance(fetcher.iterator, _EndlessLoader):
+        fetcher.iterator = _EndlessLoader(fetcher.combined_loader)
+        fetcher.setup(fetcher.iterator)
+
+
+class _EndlessLoader:
+    """Wraps a ``CombinedLoader`` that is being read, so that an epoch begins with its next batch.
+
+    A slow site that began each epoch anew would never see the last rows of an unshuffled loader.
+    """
+
+    def __init__(self, loader: Any) -> None:
+        self._loader = loader
+        self.reset = loader.reset
+
+    def __len__(self) -> int:
+        return len(self._loader)
+
+    def __iter__(self) -> Iterator[Any]:
+        return self
+
+    def __next__(self) -> Any:
+        try:
+            return next(self._loader)
+        except StopIteration:
+            return next(iter(self._loader))

@@ -42,6 +42,9 @@ class LoopSchedule(ExchangeSchedule):
         knows_rounds: whether the program itself has said when to average.
         has_checkpoints: whether the program has passed ``steps_done``.
 
+    Attributes:
+        calls: of ``step`` so far.
+
     Raises:
         ConfigError: the loop does not fit the swarm's rounds.
     """
@@ -65,7 +68,7 @@ class LoopSchedule(ExchangeSchedule):
         self._has_total = total_steps is not None
         self._has_left = self._has_undone = False
         self._can_resume = has_checkpoints and bool(self.config.storage.state_dir)
-        self._calls = 0  # of `step`
+        self.calls = 0
         self._is_unaware = not knows_rounds and total > rounds
         self._validation: ValidationCheck | None = None
 
@@ -91,7 +94,7 @@ class LoopSchedule(ExchangeSchedule):
     @property
     def _has_missed_its_steps(self) -> bool:
         """Whether the loop should have gone back from its checkpoint's step, and took no step."""
-        return not self._calls and self._first_step < self._training.step
+        return not self.calls and self._first_step < self._training.step
 
     def _make_plan(self) -> StepPlan:
         return self._plan
@@ -151,7 +154,6 @@ class LoopSchedule(ExchangeSchedule):
 
     def begin(self, training: Training) -> None:
         super().begin(training)
-        self._release_optimizer()  # the peer has it, until it ends
         self._link.set_phase(TrainerPhase.NONE)  # the calling line identifies a sum
         if not self.is_over:
             self._check_changed_total()
@@ -162,13 +164,13 @@ class LoopSchedule(ExchangeSchedule):
         self._leave_if_over()
 
     def step(self, loss: Callable[[], float | None]) -> bool:
-        self._calls += 1
+        self.calls += 1
         if self.awaits_restart:
             self.peer.restore_weights()
             raise PeerStoppedError(self._describe_stop())
         if self.is_over:
             is_undone = self.config.bittorrent.enable and self.peer.restore_weights()
-            if is_undone and self._first_step + self._calls > self.planned_steps:
+            if is_undone and self._first_step + self.calls > self.planned_steps:
                 self._warn_of_result(TOO_MANY_STEPS.format(self.planned_steps))
             elif is_undone and not self._has_undone:
                 self._has_undone = True
@@ -177,6 +179,8 @@ class LoopSchedule(ExchangeSchedule):
                     cause = "The swarm's last round is over"
                 warn_user(UNDONE.format(cause))
             return True
+        if self.may_shorten and (skipped := self.shorten_if_due()):
+            self._training.skip(skipped)
         check = self._validation
         if check is not None and (warning := check.check_step(ends_round=self.is_last_step)):
             self._validation = None
@@ -201,6 +205,7 @@ class LoopSchedule(ExchangeSchedule):
 
     def _leave_if_over(self) -> None:
         if self.is_over:
+            self._release_optimizer()
             self._leave()
 
     def _leave(self) -> None:
@@ -223,6 +228,8 @@ class LoopSchedule(ExchangeSchedule):
             self.close()
 
     def close(self, cause: BaseException | None = None) -> None:
+        if self.has_peer:
+            self._release_optimizer()
         if self._has_left and isinstance(self._peer, Peer):
             self._peer = None  # a second exit would undo the site's own tuning if there is noise
         super().close(cause)

@@ -12,6 +12,7 @@ from p2pfl_torrent.core.errors import ConfigError, PeerStoppedError, UpdateError
 from p2pfl_torrent.core.number_conversion import as_int
 from p2pfl_torrent.integrations.exchange_schedule import Training
 from p2pfl_torrent.integrations.loop_schedule import LoopSchedule
+from p2pfl_torrent.integrations.loop_schedulers import LoopSchedulers
 from p2pfl_torrent.integrations.round_counts import default_rounds
 from p2pfl_torrent.learning.ranks.rank_group import count_ranks
 from p2pfl_torrent.learning.running_loss import RunningLoss
@@ -37,6 +38,7 @@ def attach(
     total_steps: int | None = None,
     steps_per_round: int | None = None,
     steps_done: int = _NO_CHECKPOINTS,
+    scheduler: Any = None,
     **options: Any,
 ) -> Site:
     """Join a swarm now, and return a `Site` that exchanges the model from your own loop::
@@ -66,6 +68,8 @@ def attach(
             ``total_steps``, each step is a round.
         steps_done: the steps that the loaded checkpoint has done. A loop that can resume passes it
             at every start, also as 0: see ``Site.step``.
+        scheduler: a learning rate scheduler, or a list of them, that the loop steps once for each
+            ``Site.step``. It is advanced past the steps that this site skips.
         options: further arguments of `join`, such as ``peers``, ``rounds`` and ``config``.
 
     Raises:
@@ -79,6 +83,7 @@ def attach(
     steps_done = _count("steps_done", steps_done, least=0)
     if steps_per_round is not None:
         steps_per_round = _count("steps_per_round", steps_per_round, least=1)
+    schedulers = LoopSchedulers(scheduler)
     defaults = {}
     if total_steps is not None:
         total_steps = _count("total_steps", total_steps, least=1)
@@ -108,6 +113,7 @@ def attach(
         total=schedule.planned_steps,
         processes=processes,
         step=steps_done,
+        skip=lambda steps: schedulers.skip(steps, trained=schedule.calls),
     )
     schedule.begin(training)
     return Site(schedule, steps_done)
@@ -194,8 +200,9 @@ class Site:
             loss: a number or a tensor. A round's report has the mean over its steps, at rank 0.
 
         Returns:
-            ``steps_done``. It jumps ahead if this site has missed rounds or was not drawn for them,
-            or if the run has stopped early. Set your loop's counter to it if you can.
+            ``steps_done``. It jumps ahead after a short round, if this site has missed rounds or
+            was not drawn for them, or if the run has stopped early. Set your loop's counter to it
+            if you can.
 
         Raises:
             PeerStoppedError: an earlier call was stranded, and the loop has ``steps_done`` and a

@@ -172,6 +172,9 @@ class TrainerSchedule(ExchangeSchedule):
 
     # --- rounds ------------------------------------------------------------------------------
 
+    def shorten_if_due(self) -> int:
+        return 0 if self.is_interrupted else super().shorten_if_due()
+
     def step(self, loss: Callable[[], float | None]) -> bool:
         if self.is_interrupted:
             return True

@@ -37,6 +37,7 @@ from p2pfl_torrent.peer.joining.swarm_search import SwarmSearch
 from p2pfl_torrent.peer.joining.swarm_setup import make_setup
 from p2pfl_torrent.peer.local.importance_scorer import GradientSource, choose_method
 from p2pfl_torrent.peer.local.loss_check import LossCheck
+from p2pfl_torrent.peer.local.round_work import SUM_BEFORE_EXCHANGE, RoundWork
 from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.peer.network.connectivity import describe_unreachable
 from p2pfl_torrent.peer.outputs.departures import describe_farewell
@@ -79,6 +80,7 @@ class ArrayPeer:
         is_next_run: whether it began with those of a previous run.
         uses_earlier_spec: whether the swarm has ``earlier_spec``.
         losses: follows the losses that the program gives.
+        work: follows the steps that the program reports.
         holds_reports: whether a report without scores waits for those of a trainer's validation.
         before_close: is awaited after the peer has left with an ``adopted`` model.
     """
@@ -123,6 +125,9 @@ class ArrayPeer:
         self.is_next_run = False
         self.uses_earlier_spec = False
         self.losses = LossCheck(config)
+        min_work = config.federate.min_work if config.bittorrent.enable else 1.0
+        self.work = RoundWork(min_work, self.feed.emit)
+        self._clock: trio.abc.Clock | None = None  # trio's, for other threads; set by `join`
         self.holds_reports = False
         self.before_close: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
         self._held: RoundReport | None = None
@@ -191,7 +196,14 @@ class ArrayPeer:
             raise
         if other is None:
             self._search = None  # frees the start weights, which are in a checkpoint now
+            self._clock = trio.lowlevel.current_clock()
+            self._begin_training()
+            if self.work.is_on:
+                nursery.start_soon(self.work.watch, self._member.connection.exchange)
         return other
+
+    def _begin_training(self) -> None:
+        self.work.begin(self.round, trio.current_time(), is_resumed=self.member.is_round_resumed)
 
     def _how_others_join(self) -> str:
         """Say what the others need if this peer has started a swarm that nobody has found."""
@@ -244,6 +256,12 @@ class ArrayPeer:
         """Whether this peer trains in the loop's current round, also after its exchange."""
         return self.member.life.is_drawn if self._is_drawn is None else self._is_drawn
 
+    def check_due(self) -> bool:
+        """As ``RoundWork.check``. Any thread may call this."""
+        if not self.work.is_on or self._clock is None:
+            return False
+        return self.work.check(self._clock.current_time())
+
     @property
     def final_weights(self) -> FinalWeights | None:
         """The swarm's weights when this peer left; None before, or if nothing is exchanged."""
@@ -268,8 +286,13 @@ class ArrayPeer:
         self._exchanges += 1
         self.release_report()
         places = self.member.value_sums.places
+        if num_samples and self.member.life.is_drawn:
+            self.work.check_loop()
+        self.member.slow_trainings.end_training(trio.current_time(), self.work.steps.planned)
+        short = self.work.steps if self.work.is_short else None
         with places.exchanging():
-            result = await self.member.exchange(arrays, num_samples, metrics)
+            result = await self.member.exchange(arrays, num_samples, metrics, short)
+        self._begin_training()
         places.enter(self.round, Stage.EXCHANGED)
         if result.weights is None:
             return result
@@ -283,6 +306,8 @@ class ArrayPeer:
         labels: Mapping[str, bytes],
     ) -> Result:
         """Sum named arrays over all members; see ``ValueSums.sum``."""
+        if self.work.steps.done and not self.member.layout.is_masked:
+            self.work.warn(SUM_BEFORE_EXCHANGE)
         with self.member.summing():
             return await self.member.value_sums.sum(arrays, shown, origin, labels)
 

@@ -146,6 +146,11 @@ class AsyncPeer:
         """As ``Peer.is_drawn``."""
         return self._inner.is_drawn
 
+    @property
+    def is_due(self) -> bool:
+        """As ``Peer.is_due``. A worker thread may read it too."""
+        return self._inner.check_due()
+
     async def rounds(self) -> AsyncGenerator[int, None]:
         """Yield the number of each round to train; call ``exchange`` once for each."""
         for round in self._inner.rounds():
@@ -189,6 +194,7 @@ class AsyncPeer:
 
     def progress(self, done: int, total: int, loss: float | None = None) -> None:
         """Report this round's training progress, in batches, epochs or any other unit."""
+        self._inner.work.report(done, total)
         self._inner.progress(*training_steps(done, total, loss))
 
     def statistics(self) -> PeerStatistics:

@@ -374,6 +374,14 @@ class Peer:
         """
         return self._inner.is_drawn
 
+    @property
+    def is_due(self) -> bool:
+        """Whether to skip this round's other steps, and call ``exchange``: ``federate.min_work``.
+
+        Read it after each call of ``progress``. Without that key, it is always False.
+        """
+        return self._inner.check_due()
+
     def rounds(self) -> Iterator[int]:
         """Yield the number of each round to train, until the last. Call ``exchange`` once for each.
 
@@ -497,6 +505,7 @@ class Peer:
     def progress(self, done: int, total: int, loss: float | None = None) -> None:
         """Report this round's training progress, in batches, epochs or any other unit."""
         self._raise_if_stopped()
+        self._inner.work.report(done, total)
         # Each call wakes the network's thread, which interrupts the training loop. Ten calls a
         # second are as many as a viewer can see.
         now = time.monotonic()

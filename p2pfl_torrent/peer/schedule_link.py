@@ -81,6 +81,12 @@ class ScheduleLink:
         if self._parts is not None:
             self._parts.inner.losses.end_loss = loss
 
+    def check_round_length(self, steps: int) -> None:
+        """As ``RoundWork.check_length``, and issue the warning."""
+        if self._parts is not None:
+            self._parts.inner.work.check_length(steps)
+            self._parts.inner.feed.warnings.issue()
+
     def print(self, text: str) -> None:
         """Print a line at rank 0, if progress is shown."""
         if self._parts is not None:

@@ -10,6 +10,7 @@ import trio
 
 from p2pfl_torrent.config import SiteNames
 from p2pfl_torrent.config.auto_mode import describe_choice, outgrown_warning
+from p2pfl_torrent.config.combination_checks import short_round_conflict
 from p2pfl_torrent.core.errors import JoinError, PeerStoppedError, RemoteProtocolError
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.exchange_events import Tick
@@ -31,6 +32,7 @@ from p2pfl_torrent.core.round.overlapped_rounds import OverlappedRounds, choose_
 from p2pfl_torrent.core.round.plan import make_plan
 from p2pfl_torrent.core.round.round_merger import MergedRound
 from p2pfl_torrent.core.round.round_runner import ExchangeResult, RoundRunner
+from p2pfl_torrent.core.round.short_rounds import Steps, raised_weight
 from p2pfl_torrent.core.round_report import RoundReport, with_scores_after
 from p2pfl_torrent.core.user_events import (
     Joined,
@@ -68,6 +70,7 @@ from p2pfl_torrent.peer.outputs.departures import Departures, describe_open_roun
 from p2pfl_torrent.peer.outputs.participation import participation
 from p2pfl_torrent.peer.outputs.round_warnings import round_warnings
 from p2pfl_torrent.peer.outputs.shallow_updates import ShallowUpdates
+from p2pfl_torrent.peer.outputs.slow_training import SlowTrainings
 from p2pfl_torrent.peer.outputs.snapshot import changed_settings, take_statistics
 from p2pfl_torrent.peer.peer_runtime import PeerRuntime
 from p2pfl_torrent.peer.weights.checkpoint_source import CheckpointSource
@@ -181,6 +184,10 @@ class SwarmMember:
         self._reviews = [self._accountant.review]  # each adds what it knows to a round's report
         self._outliers = OutlierCheck(local, plan, self.checkpoints)
         self._shallow_updates = ShallowUpdates(local.id, layout, genesis.terms.rounds)
+        may_advise = config.federate.min_work == 1 and not short_round_conflict(config)
+        self.slow_trainings = SlowTrainings(
+            exchange.machine.state, exchange.machine.route, may_advise=may_advise
+        )
         sums = None
         if genesis.terms.secure_sums is not None:
             secure_sums = SecureSums(local, genesis, layout, self.connection)
@@ -476,20 +483,29 @@ class SwarmMember:
         return resumed or self.rounds.start_weights()
 
     async def exchange(
-        self, arrays: Arrays, num_samples: int, metrics: Mapping[str, float]
+        self,
+        arrays: Arrays,
+        num_samples: int,
+        metrics: Mapping[str, float],
+        short: Steps | None = None,
     ) -> ExchangeResult:
         """Share an update and merge those of all members; see ``RoundRunner.run``.
 
         If too few members remain, the round may stay open. ``ending`` then has the reason, if this
         peer's rounds are over.
+
+        Args:
+            short: the round's steps, if the program has ended it early.
         """
         started_at = trio.current_time()
         self._resumed = None  # even if nobody took them, they are out of date after this round
+        weight = num_samples if short is None else self._weight_of_short_round(num_samples, short)
         if self._decisions is not None:
             # The metrics are averaged as part of the update. All members with the same aggregate
             # therefore agree on the best round, and on when to stop.
             shared = metrics if self.life.is_drawn else {}
-            arrays = {**arrays, **self._decisions.tensors(self.round, shared, num_samples)}
+            factor = weight / num_samples if num_samples else 1.0
+            arrays = {**arrays, **self._decisions.tensors(self.round, shared, num_samples, factor)}
         if num_samples and self.life.is_drawn:
             self._outliers.record_update(self.round, arrays)
         # Set first, because a lack of members deserves a warning only while this peer waits.
@@ -497,7 +513,7 @@ class SwarmMember:
         try:
             self._warn_of_departures()
             with self._cancelled_if_stranded() as scope:
-                result = await self._user_rounds.run(arrays, num_samples, metrics, started_at)
+                result = await self._user_rounds.run(arrays, weight, metrics, started_at)
         finally:
             self._is_exchanging = False
         # The watcher has set ``ending``. This peer may only be cut off, so it records and signs
@@ -515,7 +531,20 @@ class SwarmMember:
         with trio.CancelScope(shield=True):  # the round is over, so the caller must get its result
             await self.keeper.confirm()
             await self._outliers.review(result)
-        return replace(result, report=self._review(replace(result.report, num_samples=num_samples)))
+        report = replace(result.report, num_samples=num_samples)
+        if short is not None:
+            report = replace(report, steps_done=short.done, steps_planned=short.planned)
+        for event in self.slow_trainings.review(report, self.life.total):
+            self._local.feed.emit(event)
+        return replace(result, report=self._review(report))
+
+    def _weight_of_short_round(self, num_samples: int, steps: Steps) -> int:
+        # A changing weight in a hidden update would reveal the site's size. Weights that come too
+        # late set the model back, so they must not count more either.
+        is_late = self.life.machine.is_too_late(trio.current_time())
+        if self.plan.hides_updates or is_late or not self.plan.aggregator.is_weighted:
+            return num_samples
+        return raised_weight(num_samples, steps, self.life.round_terms.max_num_samples)
 
     @contextmanager
     def _cancelled_if_stranded(self) -> Iterator[trio.CancelScope]:
@@ -600,7 +629,7 @@ class SwarmMember:
             for warning in round_warnings(
                 report, state.terms, local.id, state.joined, state.num_chunks, stuck, is_new=is_new
             ):
-                local.feed.emit(warning)
+                local.feed.emit(self.slow_trainings.with_advice(warning, report))
             for warning in self._shallow_updates.warnings(report):
                 local.feed.emit(warning)
             if message := outgrown_warning(local.config, report.members):

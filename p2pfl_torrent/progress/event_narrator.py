@@ -6,7 +6,7 @@ from textwrap import shorten
 
 from p2pfl_torrent import statistics as events
 from p2pfl_torrent.fleetlog.run_history import RunHistory, average_kind, count_models, mean_scores
-from p2pfl_torrent.progress.event_text import describe_event
+from p2pfl_torrent.progress.event_text import describe_event, describe_steps
 from p2pfl_torrent.progress.peer_state import PeerState
 from p2pfl_torrent.wording import (
     ALONE,
@@ -100,6 +100,8 @@ class EventNarrator:
             case events.WaitingToLeave():
                 text = f"{label} {text}"
                 key = (event.go_on_file,)
+            case events.SlowTraining():
+                key = (event.member,)
             case events.ImportanceSwitched():
                 key = (text,)
             case events.WaitingForMembers():
@@ -233,11 +235,17 @@ class EventNarrator:
         if attendance is not None:
             missing = sorted_names(map(self._run.name_of, attendance.lacking))
             merged = describe_counted_updates(len(attendance.counted), attendance.expected, missing)
+        short = [
+            f"{steps} at {peer.label}"
+            for peer in peers
+            for steps in describe_steps(peer.reports[round])
+        ]
         parts = [
             f"merging took accuracy from {number(before)} to {number(after)}" if after else "",
             *describe_scores(*(_other_scores(scored, when) for when in ("before", "after"))),
             *describe_shared(reports[0].shared_metrics, reports[0].best_round),
             merged,
+            some_of(short) if short else "",
             *describe_average(average_kind(reports), [d for each in together for d in each.depths]),
             "" if complete in (1, None) else f"{complete:.0%} arrived",
             f"epsilon {rounded_up(max(epsilons))} so far" if epsilons else "",

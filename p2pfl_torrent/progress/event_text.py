@@ -13,6 +13,7 @@ from p2pfl_torrent.wording import (
     describe_counted_updates,
     describe_scores,
     describe_shared,
+    describe_slow_training,
     describe_unsummed,
     describe_weak_links,
     duration,
@@ -135,11 +136,20 @@ def describe_event(event: events.PeerEvent, name_of: NameOf) -> str | None:
             return f"the state directory is {event.change}{detail}"
         case events.WarningIssued():
             return f"warning: {event.message}"
+        case events.SlowTraining():
+            return describe_slow_training(
+                name_of(event.member), event.rounds, event.seconds, event.waited
+            )
         case events.Participation():
             return _describe_participation(event, name_of)
         case events.Left():
             return "has finished" if event.reason == "finished" else f"stopped: {why_left(event)}"
     return None
+
+
+def describe_steps(report: events.RoundReport) -> list[str]:
+    """Return a phrase for the steps of a short round, and none for another round."""
+    return [f"{report.steps_done} of {report.steps_planned} steps"] if report.steps_done else []
 
 
 def _describe_participation(event: events.Participation, name_of: NameOf) -> str:
@@ -257,6 +267,7 @@ def describe_round(report: events.RoundReport, name_of: NameOf) -> str:
     )
     if report.closed_by == "complete" and not is_whole:
         del parts[0]  # "everything arrived" would be misleading
+    parts += describe_steps(report)
     parts += describe_average(average_kind([report]), report.depths)
     parts += describe_scores(report.scores("before"), report.scores("after"))
     parts += describe_shared(report.shared_metrics, report.best_round)

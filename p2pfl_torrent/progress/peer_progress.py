@@ -21,7 +21,7 @@ PRINTED = (
     events.ReachabilityChanged, events.StorageChanged, events.BlockRefused,
     events.UpdateRefused, events.AverageRejected, events.PeerDropped, events.JoinRefused,
     events.WaitingForWork, events.WaitingForAbsent, events.WaitingForData, events.WaitingToLeave,
-    events.Participation,
+    events.SlowTraining, events.Participation,
 )  # fmt: skip
 """Events that always get a line. Python itself prints warnings and errors."""
 

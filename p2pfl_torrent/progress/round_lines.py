@@ -8,7 +8,12 @@ from collections import deque
 from collections.abc import Callable
 from statistics import median_low
 
-from p2pfl_torrent.progress.event_text import CLOSE_REASONS, NameOf, describe_shortcomings
+from p2pfl_torrent.progress.event_text import (
+    CLOSE_REASONS,
+    NameOf,
+    describe_shortcomings,
+    describe_steps,
+)
 from p2pfl_torrent.statistics import RoundReport
 from p2pfl_torrent.wording import describe_counted_updates, duration, rounded_up, sorted_names
 
@@ -64,7 +69,7 @@ class RoundLines:
 
     def _line(self, report: RoundReport) -> str:
         total = self._total()
-        head = [f"round {report.round}/{total}"]
+        head = [f"round {report.round}/{total}", *describe_steps(report)]
         loss = report.metrics.get("loss", self._loss.pop(report.round, None))
         if loss is not None:
             head.append(f"loss {_number(loss)}")

@@ -24,6 +24,7 @@ from p2pfl_torrent.report.run_summary import PeerSummary, RunSummary
 from p2pfl_torrent.report.score_direction import direction
 from p2pfl_torrent.report.site_warnings import POOR_MODEL, describe_warnings
 from p2pfl_torrent.report.slow_links import SlowLink, slow_links
+from p2pfl_torrent.report.slow_machines import describe_slow_machines
 from p2pfl_torrent.wording import (
     ALONE,
     LATE,
@@ -105,6 +106,7 @@ def findings(run: RunSummary) -> tuple[list[str], list[str]]:
         _ends(run),
         describe_links(run, cutting),
         _absent(run, links),
+        describe_slow_machines(run),
         _late(run),
         _privacy(run),
         _restarts(run),
@@ -138,6 +140,7 @@ def highlights(run: RunSummary) -> list[str]:
         *filter(None, [describe_congestion([run.congestion])]),
         *_relayed(run),
         *_absent(run, links),
+        *islice(describe_slow_machines(run), MAX_SENTENCES),
         *_late(run),
         *_ends(run),
         *_restarts(run),

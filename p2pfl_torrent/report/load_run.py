@@ -225,6 +225,8 @@ class _PeerLogReader:
                 peer.connect_seconds.add(event.seconds)
             case events.Participation():
                 peer.participation = event
+            case events.SlowTraining():
+                peer.slow_training = event
             case events.ChoiceMade():
                 peer.choices.append(event)
             case events.LinksObserved() if event.uplink:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
 from p2pfl_torrent.core.round_report import OwnerReport, RoundReport
-from p2pfl_torrent.core.user_events import ChoiceMade, ChunkReceived, Participation
+from p2pfl_torrent.core.user_events import ChoiceMade, ChunkReceived, Participation, SlowTraining
 from p2pfl_torrent.fleetlog import (
     FleetEvent,
     FleetFile,
@@ -164,6 +164,7 @@ class PeerSummary(PeerHistory):
     altered_blocks: Counter[str] = field(default_factory=Counter)
     warnings: dict[str, str] = field(default_factory=dict)
     participation: Participation | None = None
+    slow_training: SlowTraining | None = None
     was_restarted: bool = False
     first_training: float = 0.0
     update_bytes: int = 0

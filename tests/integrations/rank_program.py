@@ -32,6 +32,7 @@ from p2pfl_torrent import (
     attach,
 )
 from tests.peer.sites import mean, weights
+from tests.peer.swarms import until
 
 ROUNDS, STEPS, LR, COUNTS = 2, 2, 0.1, (4, 8)  # each step takes all samples of a site
 TRAINED = (
@@ -83,6 +84,11 @@ def expected(case):
             trained.append(weights(model))
         model.load_state_dict(mean(trained, COUNTS))
     return weights(model)
+
+
+def wait_for_other_site(peer, round):
+    work = peer._peer.parts.inner.work
+    peer._peer._call(until, lambda: work._swarm.round == round and work._swarm.finished)
 
 
 class Rank:
@@ -182,6 +188,23 @@ class Rank:
         self.reports = site.reports
         return get_model_state_dict(model, options=StateDictOptions(full_state_dict=True))
 
+    def short_rounds(self):
+        """Return the steps of each round. Site 1 begins when site 0 has finished."""
+        model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2))
+        config = self.config("short").with_values(
+            federate__min_work=0.1, chunk__architecture="auto"
+        )
+        options = {"config": config, "on_address": self.announce, "show_progress": False}
+        site = attach(model, num_samples=1, steps_per_round=100 if self.site else 3, **options)
+        steps = [0] * ROUNDS
+        while not site.is_finished:
+            if self.site and not self.rank:
+                wait_for_other_site(site.peer, len(site.reports) + 1)
+            model(torch.ones(2)).sum().backward()
+            steps[len(site.reports)] += 1
+            site.step()
+        return steps
+
     def huggingface(self, case):
         model, x = make_model(case, self.site), samples(self.site)
         arguments = TrainingArguments(
@@ -228,6 +251,8 @@ class Rank:
             ranks | sizes, MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port), GLOO_SOCKET_IFNAME="lo"
         )
         dist.init_process_group("gloo")
+        steps = json.dumps(self.short_rounds())
+        Path(sys.argv[1], f"short-{self.site}-{self.rank}.json").write_text(steps)
         for case in (*TRAINED, *(() if self.site else FAILING)):
             self.reports = []
             try:

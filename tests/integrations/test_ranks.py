@@ -24,6 +24,7 @@ def test_two_sites_of_two_ranks(tmp_path):
     def results(case):
         return [json.loads(path.read_text()) for path in sorted(tmp_path.glob(f"{case}-*"))]
 
+    assert results("short") == [[3, 3], [3, 3], [11, 11], [11, 11]]  # every fifth step is checked
     loops = ("ddp", "fsdp2", "fsdp2 beside plain", "lora", "late", "attach")
     for case in (*loops, "huggingface", "lightning"):
         found = results(case)

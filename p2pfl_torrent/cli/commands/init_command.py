@@ -74,7 +74,7 @@ ROUNDS = 20  # loops of twenty epochs rely on it; the fewest that good-model.md 
 COMMENTED_KEYS = (
     "federate.min_members", "federate.aggregator", "bittorrent.timeout", "chunk.compression",
     "network.bootstrap", "storage.state_dir", "storage.run_dir", "task.partition", "task.device",
-    DRIFT_KEY,
+    "federate.min_work", DRIFT_KEY,
 )  # fmt: skip
 """Keys that users often need next: written as comments. ``--all`` writes all others, too."""
 

@@ -147,7 +147,7 @@ def train_rounds(
     for _ in peer.rounds():
         samples, metrics = 0, {}
         if peer.is_drawn:
-            result = trainer.train(task.recipe.epochs, on_batch=peer.progress)
+            result = trainer.train(task.recipe.epochs, peer.progress, lambda: peer.is_due)
             samples = result.samples
             metrics = {"loss": result.loss, "train_seconds": result.seconds}
         report = peer.exchange(num_samples=samples, metrics=metrics)

@@ -89,6 +89,10 @@ class Route(ABC):
         """The live members whose manifests reach this peer."""
         return self.exchange.live
 
+    def waits_for(self, owner: PeerId, round: int) -> bool:
+        """Whether this peer needs an owner's update to complete a round."""
+        return True
+
     def observed_members(self) -> Iterable[Collection[PeerId]]:
         """Sets of members of which a quorum can leave this peer behind."""
         return (self.exchange.live,)

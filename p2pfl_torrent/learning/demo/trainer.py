@@ -104,8 +104,13 @@ class Trainer:
         """Number of steps per epoch."""
         return math.ceil(len(self.dataset) / self.batch_size)
 
-    def train(self, epochs: int, on_batch: OnBatch | None = None) -> TrainResult:
-        """Train for this many epochs, in place. The model stays in train mode.
+    def train(
+        self,
+        epochs: int,
+        on_batch: OnBatch | None = None,
+        is_due: Callable[[], bool] = lambda: False,
+    ) -> TrainResult:
+        """Train in place for this many epochs, or until `is_due`. The model stays in train mode.
 
         An exception in `on_batch` stops the training between two batches and propagates.
         """
@@ -121,13 +126,19 @@ class Trainer:
         with self._seeded():
             for _ in range(epochs):
                 weighted = torch.zeros((), dtype=widest_float(self._device), device=self._device)
+                rows = 0
                 for x, y in self._shuffled():
                     batch_loss = self._step(x, y, start_weights)
                     weighted += batch_loss * len(y)
+                    rows += len(y)
                     done += 1
                     if on_batch is not None:
                         on_batch(done, total, batch_loss.item())
-                loss = weighted.item() / len(self.dataset)
+                    if is_due():
+                        break
+                loss = weighted.item() / rows
+                if is_due():
+                    break
         return TrainResult(loss, len(self.dataset), done, time.perf_counter() - start)
 
     def evaluate(self, dataset: Dataset) -> Evaluation:

@@ -59,8 +59,10 @@ class JointDecisions:
         """Do not warn of a metric that is shared only every so many rounds."""
         self._longest_gap = max(self._evaluate_every, rounds)
 
-    def tensors(self, round: int, metrics: Mapping[str, float], samples: int) -> dict[str, Array]:
-        """Return the tensors to add to this peer's update of a round."""
+    def tensors(
+        self, round: int, metrics: Mapping[str, float], samples: int, weight_factor: float = 1.0
+    ) -> dict[str, Array]:
+        """Return the tensors to add to this peer's update of a round; see ``Scorer``."""
         self._warn_of_lost_values(round, metrics, samples)
         best = self._standing.best_round
         at_best = None if best is None else self._scores.get(best)
@@ -68,7 +70,7 @@ class JointDecisions:
         if math.isfinite(score := metrics.get(self._terms.best_metric, math.nan)):
             self._scores[round - 1] = score
         weight = max(1, samples) if self._is_weighted else 1
-        scorer = Scorer(self._life.machine.local, weight, at_best)
+        scorer = Scorer(self._life.machine.local, weight, at_best, weight_factor)
         return encode_metrics(self._terms, metrics, self._standing, scorer)
 
     def late_tensors(self, samples: int) -> dict[str, Array]:

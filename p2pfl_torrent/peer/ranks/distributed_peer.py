@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 from p2pfl_torrent.config import ConfigSource, PeerConfig
 from p2pfl_torrent.core.errors import ConfigError, SumError
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
+from p2pfl_torrent.core.round.short_rounds import Steps
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.value_sums.messages import Result
 from p2pfl_torrent.learning.optimizers import Optimizers
@@ -21,6 +22,7 @@ from p2pfl_torrent.peer.blocking_peer import PeerStoppedError
 from p2pfl_torrent.peer.call_origins import CallOrigins
 from p2pfl_torrent.peer.inputs import read_config
 from p2pfl_torrent.peer.local.local_model import Evaluate
+from p2pfl_torrent.peer.ranks.due_checks import DueChecks
 from p2pfl_torrent.peer.ranks.first_rank import FirstRankPeer, WrappedPeer, check_config, rank_tasks
 from p2pfl_torrent.peer.ranks.rank_steps import RankSteps
 from p2pfl_torrent.peer.ranks.site_ranks import SiteRanks
@@ -72,6 +74,7 @@ class DistributedPeer:
         self._statistics: PeerStatistics | None = None
         self._steps: RankSteps | None = None
         self._is_drawn = True
+        self._due_checks = DueChecks()
         self._summed = ""  # a hash of the values that this rank has last passed to `sum`
         make: Callable[..., WrappedPeer] = partial(WrappedPeer, config, model)
 
@@ -209,6 +212,19 @@ class DistributedPeer:
         """As ``Peer.is_drawn``; the same at every rank."""
         return self._is_drawn
 
+    @property
+    def is_due(self) -> bool:
+        """As ``Peer.is_due``. Every rank reads it after the same steps, and gets the same value."""
+        if self._ranks is None:
+            return self._peer.is_due
+        if self._config.federate.min_work == 1:
+            return False
+
+        def check() -> tuple[bool, Steps]:
+            return self._peer.is_due, self._peer.parts.inner.work.steps
+
+        return self._due_checks.read(partial(self._ranks.call, "is_due", check, tuple[bool, Steps]))
+
     def rounds(self) -> Iterator[int]:
         """As ``Peer.rounds``."""
         if not self._is_running:
@@ -226,6 +242,7 @@ class DistributedPeer:
 
     def exchange(self, num_samples: int, metrics: Mapping[str, float] | None = None) -> RoundReport:
         """As ``Peer.exchange``. ``num_samples`` counts the samples of all ranks."""
+        self._due_checks = DueChecks()
         return self._call(
             "exchange", lambda: self._peer.exchange(num_samples, metrics), RoundReport
         )
