@@ -6,11 +6,12 @@ import argparse
 import sys
 
 from tests.simulation.exemptions import describe_exemptions
-from tests.virtual.cases import draw_case, with_holds, with_new_key
+from tests.virtual.cases import draw_case, with_holds, with_new_key, with_slow_machines
 from tests.virtual.checks import INVARIANTS
 from tests.virtual.deadline_cases import DEADLINE_INVARIANTS, draw_deadline_case
 from tests.virtual.healthy_cases import draw_healthy_case
 from tests.virtual.runner import open_runner
+from tests.virtual.stepwise import add_machine_options, with_min_work
 from tests.virtual.unused_deadlines import draw_case_without_deadline, run_twice
 
 
@@ -29,12 +30,15 @@ def main() -> int:
         help="run such swarms without a deadline, and with one that never passes",
     )
     parser.add_argument("--no-holds", action="store_true", help="hold no task back")
+    add_machine_options(parser)
     options = parser.parse_args()
     if options.seeds < 1:
         parser.error("--seeds must be 1 or more")
     failed, drawn, missed = [], 0, 0
     exemptions = []
     is_healthy = options.healthy or options.unused_deadline
+    if is_healthy and (options.unequal or options.min_work < 1):
+        parser.error("healthy swarms take neither --unequal nor --min-work")
     draw_healthy = draw_case_without_deadline if options.unused_deadline else draw_healthy_case
     draw = draw_deadline_case if options.deadlines else draw_case
     with open_runner() as run:
@@ -45,6 +49,8 @@ def main() -> int:
             else:
                 case = draw(seed) if options.no_holds else with_holds(draw(seed))
                 case = with_new_key(case)
+                case = with_slow_machines(case) if options.unequal or options.min_work < 1 else case
+                case = with_min_work(case, options.min_work)
                 summary = f"{len(case.trainings)} sites, {case.program}"
                 drawn += len(case.faults)
             outcome = run_twice(run, case) if options.unused_deadline else run(case)
@@ -74,6 +80,8 @@ def main() -> int:
         kind += " --healthy" if options.healthy else ""
         kind += " --unused-deadline" if options.unused_deadline else ""
         kind += " --no-holds" if options.no_holds else ""
+        kind += " --unequal" if options.unequal else ""
+        kind += f" --min-work {options.min_work}" if options.min_work < 1 else ""
         print(f"To see the events: {parser.prog}{kind} --seed {failed[0]} --log")
     return 1 if failed else 0
 

@@ -48,10 +48,7 @@ class ArrayProgram:
                 site.sums.append((round, await _sum(peer, origins, round << site.number)))
             site.enter("training")
             if peer.is_drawn:
-                weights = site.ledger.train(weights, site.number, round)
-                for step in range(STEPS):
-                    await trio.sleep(site.step_seconds)
-                    peer.progress(step + 1, STEPS, None)
+                weights = await self._train(weights, round)
             if site.is_gone:
                 return
             site.enter("waiting")
@@ -59,6 +56,17 @@ class ArrayProgram:
             peer.finished(result.report)
             weights = result.weights or weights
             start = result.weights or start
+
+    async def _train(self, start: Weights, round: int) -> Weights:
+        site = self._site
+        trained = site.ledger.train(start, site.number, round)
+        for done in range(1, STEPS + 1):
+            await trio.sleep(site.step_seconds)
+            self._peer.work.report(done, STEPS)
+            self._peer.progress(done, STEPS, None)
+            if self._peer.check_due():
+                return site.ledger.train(start, site.number, round, STEPS / done)
+        return trained
 
     def _update(self, start: Weights, trained: Weights) -> Weights:
         """Return the weights and, as the files of ``init`` need them, mean gradients."""

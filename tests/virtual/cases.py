@@ -218,6 +218,28 @@ def with_new_key(case: Case) -> Case:
     return replace(case, faults=(*case.faults, fault), rounds=max(case.rounds, fault.round + 2))
 
 
+def draw_slowdowns(seed: int, sites: int) -> list[float]:
+    """Return a factor for each site's training time. Up to a third of the sites are far slower."""
+    rng = random.Random(f"machines {seed}")
+    slow = rng.sample(range(sites), rng.randint(1, max(1, sites // 3)))
+    return [draw_spread(rng, *((2, 8) if site in slow else (0.8, 1.2))) for site in range(sites)]
+
+
+def with_slow_machines(case: Case) -> Case:
+    """Return a case with unequal trainings, and without settings that rule out short rounds."""
+    factors = draw_slowdowns(case.seed, len(case.trainings))
+    trainings = tuple(round(min(case.trainings) * factor, 1) for factor in factors)
+    settings = case.settings | {"federate.overlap": False, "federate.drift_correction": "off"}
+    if "federate.train_timeout" in settings:
+        settings["federate.train_timeout"] = 2 * max(trainings)
+    if case.slow_links and case.seed % 2:  # with which `auto` chooses the mode reduce
+        settings |= {"topology.type": "full"}
+        del settings["bittorrent.fill"]
+    # A loop with its own count does not learn of the steps that it has skipped.
+    program = "attach" if case.program == "own count" else case.program
+    return replace(case, trainings=trainings, settings=settings, program=program)
+
+
 def with_holds(case: Case) -> Case:
     """Return a case with the holds that its seed draws."""
     return replace(case, held_share=draw_held_share(case.seed))

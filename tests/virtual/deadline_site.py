@@ -19,10 +19,12 @@ from p2pfl_torrent.peer.peer_runner import run_peer
 from tests.virtual.cases import Case
 from tests.virtual.ledger import TENSORS, Ledger, Weights, samples_of
 from tests.virtual.network import Machine
+from tests.virtual.stepwise import take_steps
 from tests.virtual.timeline import PROCESS, Process
 from tests.virtual.world import network, timeline
 
 PORT = 4001
+STEPS = 20  # of a training
 
 
 @dataclass(frozen=True)
@@ -105,7 +107,7 @@ class DeadlineSite:
         for round in self.peer.rounds():
             self._set_rate(round)
             weights = self._ledger.train(weights, self.number, round)
-            await trio.sleep(self._case.trainings[self.number])
+            await take_steps(self.peer, self._case.trainings[self.number], STEPS)
             began_at = timeline.now
             result = await self.peer.exchange(weights, samples_of(self.number), {})
             self.peer.finished(result.report)

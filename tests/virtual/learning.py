@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import argparse
 import sys
+from dataclasses import replace
 from statistics import fmean
 
+from tests.virtual.cases import draw_slowdowns
 from tests.virtual.learning_cases import LearningCase, draw_learning_case
 from tests.virtual.runner import open_runner
+from tests.virtual.stepwise import add_machine_options, with_min_work
 
 LEAST_REFERENCE = 20  # percent; below it, even the reference has hardly learned the rare digits
 MEAN_RARE_LOSS = 5  # points
@@ -37,6 +40,7 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=0, help="the first seed (default: 0)")
     parser.add_argument("--seeds", type=int, default=1, help="how many to run (default: 1)")
     parser.add_argument("--log", action="store_true", help="print each case and its events")
+    add_machine_options(parser)
     options = parser.parse_args()
     if options.seeds < 1:
         parser.error("--seeds must be 1 or more")
@@ -45,7 +49,9 @@ def main() -> int:
     print(HEADER)
     with open_runner() as run:
         for seed in range(options.seed, options.seed + options.seeds):
-            case = draw_learning_case(seed)
+            case = with_min_work(draw_learning_case(seed), options.min_work)
+            if options.unequal or options.min_work < 1:
+                case = replace(case, slowdowns=tuple(draw_slowdowns(seed, len(case.links))))
             outcome = run(case)
             if options.log:
                 print(case, *outcome.log, sep="\n")

@@ -52,6 +52,7 @@ class LearningCase:
         width: of the model's two hidden layers.
         training: seconds of each site's training.
         first_training: those of the first site, if it is slower.
+        slowdowns: a factor for each site's seconds, if the machines are unequal.
         settings: keys for all sites, beside ``federate.mode: auto``.
         false_downlink: the bytes per second that site 1 claims for its downlink, if it lies.
         label: describes how the links were drawn.
@@ -67,6 +68,7 @@ class LearningCase:
     false_downlink: int = 0
     seed: int = 0
     label: str = ""
+    slowdowns: tuple[float, ...] = ()
 
     @property
     def model_bytes(self) -> int:

@@ -22,8 +22,9 @@ from p2pfl_torrent.peer.peer_runner import run_peer
 from tests.virtual.cases import Outcome
 from tests.virtual.healthy_swarm import OWN_MODELS
 from tests.virtual.learning_cases import FAST, LearningCase
-from tests.virtual.learning_task import JUDGED_ROUNDS, Scores, Task, mean_scores
+from tests.virtual.learning_task import JUDGED_ROUNDS, STEPS, Scores, Task, mean_scores
 from tests.virtual.network import Machine
+from tests.virtual.stepwise import take_steps
 from tests.virtual.timeline import PROCESS, Process
 from tests.virtual.world import network, timeline
 
@@ -89,11 +90,12 @@ class LearningSite:
         case = self._swarm.case
         task = self._swarm.task
         training = max(case.training, case.first_training if self.number == 0 else 0)
+        training *= case.slowdowns[self.number] if case.slowdowns else 1
         weights = peer.start_weights()
         for round in peer.rounds():
             self._swarm.begin_round(round)
-            weights = task.train(weights, self.number, round)
-            await trio.sleep(training)
+            steps = await take_steps(peer, training, STEPS)
+            weights = task.train(weights, self.number, round, steps)
             if case.false_downlink and self.number == 1:
                 _claim_downlink(peer, case.false_downlink)
             result = await peer.exchange(weights, len(task.samples[self.number]), {})
@@ -128,7 +130,7 @@ class LearningSwarm:
     async def run(self) -> Outcome:
         """Run until all sites have left."""
         addresses: list[str] = []
-        with trio.move_on_after(LONGEST_RUN) as limit:
+        with trio.move_on_after(LONGEST_RUN * max(self.case.slowdowns, default=1)) as limit:
             async with trio.open_nursery() as nursery:
                 for site in self._sites:
                     addresses.append(await nursery.start(site.run, addresses[:1]))

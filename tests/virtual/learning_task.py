@@ -59,11 +59,11 @@ class Task:
                 weights[f"{layer}.{kind}"] = values.astype(np.float32)
         return weights
 
-    def train(self, start: Weights, site: int, round: int) -> Weights:
+    def train(self, start: Weights, site: int, round: int, steps: int = STEPS) -> Weights:
         """Return the weights after a site's steps of SGD on the cross entropy."""
         weights = {name: np.array(values) for name, values in start.items()}
         rng = np.random.default_rng((self._case.seed, site, round))
-        for batch in rng.choice(self.samples[site], (STEPS, BATCH)):
+        for batch in rng.choice(self.samples[site], (STEPS, BATCH))[:steps]:
             *inputs, logits = _forward(weights, self._images[batch])
             error = np.exp(logits - logits.max(1, keepdims=True))
             error /= error.sum(1, keepdims=True)

@@ -33,6 +33,7 @@ class Ledger:
         self._momentum = momentum
         self.trainers: dict[int, set[int]] = {round: set() for round in range(1, rounds + 1)}
         self.has_layers = False
+        self._work: dict[int, dict[int, float]] = {round: {} for round in self.trainers}
         self._sites, self._rounds, self._values = sites, rounds, values
 
     def start_weights(self, site: int) -> dict[str, np.ndarray]:
@@ -40,7 +41,7 @@ class Ledger:
         return {name: rng.random(self._values, np.float32) for name in TENSORS}
 
     def train(
-        self, weights: Weights, site: int, round: int, parts: int = 1
+        self, weights: Weights, site: int, round: int, parts: float = 1
     ) -> dict[str, np.ndarray]:
         """Return a copy of the weights after one of so many parts of a training."""
         self.trainers[round].add(site)
@@ -48,6 +49,10 @@ class Ledger:
         for values in trained.values():
             values[self._places(site, round)] += STEP / parts
         return trained
+
+    def note_short_round(self, site: int, round: int, share: float) -> None:
+        """Record that a site has ended a round after this share of its steps."""
+        self._work[round][site] = min(share, self._work[round].get(site, 1))
 
     def errors(
         self,
@@ -80,6 +85,12 @@ class Ledger:
                     map(samples_of, [*(trainers | set(excused)), *set(doubled) - {site}])
                 )
                 most = (own + again) / (sum(map(samples_of, trainers - set(excused))) + again)
+                # A short round has less training, and may have more weight. After a restart, either
+                # attempt may count.
+                work = self._work[round]
+                others_work = min((work[each] for each in work if each != site), default=1)
+                least *= work.get(site, 1) * others_work**0.5
+                most /= work.get(site, 1) ** 0.5
             shares, tolerance = change[:, self._places(site, round)] / STEP, TOLERANCE
             if self.has_layers:
                 shares, tolerance = shares.mean(), LAYER_BIAS + 4 * shares.std() / shares.size**0.5

@@ -22,6 +22,7 @@ from p2pfl_torrent.peer.peer_identity import identity_of
 from p2pfl_torrent.progress.peer_progress import PeerProgress
 from p2pfl_torrent.progress.round_lines import RoundLines
 from p2pfl_torrent.simulation.wait_watch import Terminal, WaitEvent, WaitWatch
+from tests.virtual import threads
 from tests.virtual.cases import FOR_GOOD, PAUSES, Case, Fault
 from tests.virtual.ledger import TENSORS, Ledger, Weights
 from tests.virtual.network import Machine
@@ -119,6 +120,16 @@ class Site:
         """Follow the events of the program's peer, and return it."""
         self.peer = peer
         peer.feed.subscribe().put = lambda event, t: self.note(event)
+        check_due = peer.check_due
+
+        def note_if_due() -> bool:
+            if is_due := check_due():
+                self.ledger.note_short_round(self.number, self.round, peer.work.steps.done / STEPS)
+                if self.case.program != "rounds":  # which enters that phase itself
+                    threads.call(self.enter, "waiting")
+            return is_due
+
+        peer.check_due = note_if_due
         return peer
 
     def enter(self, phase: str) -> None:

@@ -169,10 +169,15 @@ class Trainer(TorchProgram):
             counts_epochs=True,
             is_stopping=lambda: self._has_signal,
         )
+
+        def count_step() -> None:
+            self._skip(schedule.shorten_if_due())
+            schedule.step(lambda: None)
+
         with closing(schedule):
             schedule.begin(training)
             while self._step < self._total and not schedule.is_over:
-                self._train(schedule.peer, lambda: schedule.step(lambda: None))
+                self._train(schedule.peer, count_step)
                 if self._has_signal or self._site.is_gone:
                     break
             threads.call(self._site.enter, "leaving")
