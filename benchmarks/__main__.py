@@ -42,6 +42,7 @@ BENCHMARKS = {
     "schedule": "which chunks are sent to whom: virtual time, unequal links",
     "scoring": "ranking chunks by each method, as a share of the training time",
     "secure_sums": "a round with secure sums, beside plain reduce and Flower's SecAgg+",
+    "slow_machine": "accuracy with one slow site: waiting, a deadline, and short rounds",
     "soak": "half an hour of rounds: do memory, files, threads and tasks stay constant",
     "transport": "sending bytes between processes: ours, py-libp2p's, trio's SSL and TCP",
     "virtual_error": "six fleets on the back end virtual, beside the same in network namespaces",

@@ -16,8 +16,10 @@ from benchmarks.learning.pooled.task_definition import (
     SiteTask,
     adamw,
     by_label,
+    by_site,
     pool,
     predict,
+    select,
     share_out,
 )
 from benchmarks.learning.tasks import Samples
@@ -38,6 +40,18 @@ def images(sizes: Sequence[int], data: Path, rng: np.random.Generator) -> SiteTa
     )
     optimizer = partial(torch.optim.SGD, lr=0.02, momentum=0.9, fused=True)
     return SiteTask(*by_label(small, share_out(sizes, 6000), 1000, rng), model, optimizer, 6, 32)
+
+
+def own_classes(data: Path, rng: np.random.Generator) -> SiteTask:
+    """Return MNIST at four sites. Only the second has the digits 8 and 9, and tests on these."""
+    digits = select(_mnist(data), slice(10_000))
+    small = Samples(functional.avg_pool2d(digits.x / 255, 2).flatten(1), digits.y)
+    sites = torch.tensor(rng.choice(4, len(small), p=(0.4, 0.1, 0.25, 0.25)))
+    sites[small.y >= 8] = 1
+    train, test = by_site(small, sites, torch.arange(len(small)) % 4 == 0)
+    test[1] = select(test[1], test[1].y >= 8)
+    model = nn.Sequential(nn.Linear(196, 64), nn.ReLU(), nn.Linear(64, 10))
+    return SiteTask(train, test, model, partial(torch.optim.SGD, lr=0.1, momentum=0.9), 6, 32)
 
 
 def pretrained(sizes: Sequence[int], data: Path, rng: np.random.Generator) -> SiteTask:

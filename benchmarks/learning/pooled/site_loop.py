@@ -94,11 +94,16 @@ class SiteLearner:
     def train(self, round: int, start: Arrays) -> tuple[Arrays, int]:
         """Take a round's steps, and return the update and the number of samples."""
         loop = self._loop
-        rounds = self._config.federate.total_round_num
         load_arrays(loop.model, loop.spec, {t.name: start[t.name] for t in loop.spec.tensors})
         self._corrections.begin(start)
-        loop.run(range(loop.steps * (round - 1) // rounds, loop.steps * round // rounds))
+        loop.run(self.steps_of(round))
         return self._corrections.complete(snapshot(loop.model, loop.spec)), len(loop.data)
+
+    def steps_of(self, round: int) -> range:
+        """Return the loop's steps that this site takes in a round."""
+        steps = self._loop.steps
+        rounds = self._config.federate.total_round_num
+        return range(steps * (round - 1) // rounds, steps * round // rounds)
 
     def ranks(self, layout: Layout, trained: Arrays, last: LastDelivered) -> list[int]:
         """Return any order of the chunks, since no deadline cuts a round short."""

@@ -10,9 +10,10 @@ from pathlib import Path
 import numpy as np
 import torch
 
-from benchmarks.learning.pooled.digit_tasks import gan, images, pretrained, unet
+from benchmarks.learning.pooled.digit_tasks import gan, images, own_classes, pretrained, unet
 from benchmarks.learning.pooled.language_tasks import bank, lora, plays, text, words
 from benchmarks.learning.pooled.pacs_tasks import deep, half_resnet, probe, styles, whole_resnet
+from benchmarks.learning.pooled.sensor_task import sensors
 from benchmarks.learning.pooled.table_tasks import flights, heart
 from benchmarks.learning.pooled.task_definition import SiteTask
 
@@ -52,6 +53,8 @@ TASKS: dict[str, MakeTask] = {
     "text-long": lengthened(partial(text, UNEQUAL), 9),
     "probe-constant": lengthened(probe, 25, has_schedule=False),
     "flights": flights,
+    "own-classes": own_classes,
+    "sensors": sensors,
 }
 
 
