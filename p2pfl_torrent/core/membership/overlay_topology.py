@@ -263,6 +263,17 @@ def diameter(overlay: Mapping[PeerId, Iterable[PeerId]]) -> int:
     return most_hops
 
 
+def connected_neighbours(overlay: Neighbours, member: PeerId, start: PeerId) -> list[PeerId]:
+    """Return the neighbours of a member that ``start`` reaches without that member, sorted."""
+    near = overlay.get(member, frozenset())
+    reached = {member, start}
+    frontier = {start}
+    while frontier and not near <= reached:
+        frontier = set().union(*(overlay.get(peer, ()) for peer in frontier)) - reached
+        reached |= frontier
+    return sorted(near & reached)
+
+
 # --- the topologies --------------------------------------------------------------------------
 
 _Edge = tuple[PeerId, PeerId]

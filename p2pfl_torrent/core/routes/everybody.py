@@ -18,11 +18,17 @@ from p2pfl_torrent.core.exchange.round_closing import (
     select_contributions,
 )
 from p2pfl_torrent.core.exchange.route import OfferedFiles, Route
+from p2pfl_torrent.core.membership.overlay_topology import (
+    Neighbours,
+    connected_neighbours,
+    round_overlay,
+)
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
 from p2pfl_torrent.core.transfer.messages import Availability, Have
 from p2pfl_torrent.core.transfer.picker import Picker
+from p2pfl_torrent.core.transfer.stripes import Stripes
 from p2pfl_torrent.core.transfer.transfer_effects import TransferEffect
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
 
@@ -66,6 +72,8 @@ class EverybodyRoute(Route):
         if exchange.layout.compression.is_layered:
             self._deliveries = DeliveryTimes(exchange, is_for_all=self.has_common_model)
         self._agreement: MergeAgreement | None = None  # of the current round, if there can be one
+        self._overlay: Neighbours = {}
+        self._overlay_key: object = None  # the round and the members that it was computed for
 
     @staticmethod
     def updates_per_round(neighbours: int, members: int, fragment_share: float) -> float:
@@ -122,6 +130,8 @@ class EverybodyRoute(Route):
 
     def update_added(self, known: KnownUpdate, via: PeerId) -> list[TransferEffect]:
         exchange = self.exchange
+        if self.has_common_model and exchange.policy.picker.deadline_seconds:
+            self._choose_stripes(known.manifest)
         effects = self._skip_if_merged(known.manifest.update)
         others = exchange.live.keys() - {self.local}
         # If everybody is connected with everybody, the owner sends its manifest to all itself.
@@ -130,6 +140,22 @@ class EverybodyRoute(Route):
         )
         recipients = () if is_sent_by_owner else others
         return effects + exchange.announcer.forward_manifest(known, via, recipients)
+
+    def _choose_stripes(self, manifest: Manifest) -> None:
+        """Divide an update among the owner's neighbours that can pass chunks on to each other.
+
+        If their rosters differ, so do their stripes. That only makes the owner send chunks twice.
+        """
+        exchange = self.exchange
+        if manifest.priorities:  # an owner with a slow uplink offers fewer layers instead
+            return
+        roster = list(exchange.joined)
+        if self._overlay_key != (exchange.round, roster):
+            self._overlay_key = exchange.round, roster
+            self._overlay = round_overlay(roster, exchange.terms, exchange.round)
+        if self.local in self._overlay.get(manifest.owner, ()):
+            fetchers = connected_neighbours(self._overlay, manifest.owner, self.local)
+            exchange.picker.set_stripes(manifest.update, Stripes(self.local, tuple(fetchers)))
 
     def chunk_arrived(self, known: KnownUpdate, chunk: int, now: float) -> None:
         exchange = self.exchange

@@ -5,6 +5,7 @@ x age within the update, where age is the rounds since the owner's chunk was las
 importance alone, the same chunks would be first in every round, and the others would drift apart.
 The tie-break makes peers with equal information choose different chunks, and one peer choose from
 all owners. For an update that is at risk of missing the deadline, it mostly follows the priority.
+The neighbours of its owner then prefer different chunks (``stripes``).
 
 For each holder, a heap contains the missing chunks that it has, the best score first. Most events
 only lower scores, for instance when another holder announces a chunk. Such an entry is corrected
@@ -15,14 +16,16 @@ its next use. So the choice is exact, and no event scans all chunks.
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from heapq import heapify, heappop, heappush, heapreplace
 
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
 from p2pfl_torrent.core.transfer.missing_chunks import MissingChunks
 from p2pfl_torrent.core.transfer.request_pipeline import ChunkKey, PickerPolicy
+from p2pfl_torrent.core.transfer.stripes import Stripes
 
 PRESSURE_STEP = 0.125  # a smaller change does not justify rebuilding all heaps
 AT_RISK_PRIORITY = 0.8  # share of the priority in the tie-break of an update that is at risk
@@ -32,6 +35,20 @@ CanBegin = Callable[[ChunkKey], bool]
 
 _Heap = list[tuple[float, UpdateId, int]]
 """Chunks by score, the highest first: (-score, update, chunk)."""
+
+
+class Risk(Enum):
+    """Whether an update may miss the deadline.
+
+    Attributes:
+        NONE: it will arrive, or the owner is no neighbour.
+        SLOW_LINK: the link to its owner may be too slow, and other links are no better.
+        SLOW_OWNER: that link may be too slow, but other holders deliver much faster.
+    """
+
+    NONE = auto()
+    SLOW_LINK = auto()
+    SLOW_OWNER = auto()
 
 
 @dataclass(slots=True)
@@ -50,10 +67,18 @@ class ChunkHeaps:
 
 @dataclass(slots=True)
 class _Scores:
-    """For each chunk of an update, the parts of its score that do not change, from 0 to 1."""
+    """What the scores of an update's chunks depend on, besides rarity and pressure.
+
+    Attributes:
+        priority, tie_break: for each chunk, from 0 to 1.
+        left_to_others: the chunks in the stripes of the owner's other neighbours.
+    """
 
     priority: Sequence[float]
     tie_break: Sequence[float]
+    risk: Risk = Risk.NONE
+    stripes: Stripes | None = None
+    left_to_others: Set[int] = frozenset()
 
 
 class ChunkOrder:
@@ -64,7 +89,6 @@ class ChunkOrder:
         self._policy = policy
         self._rng = rng
         self._scores: dict[UpdateId, _Scores] = {}
-        self._at_risk: set[UpdateId] = set()
         self._pressure = 0.0
         self._epoch = 0
 
@@ -117,7 +141,6 @@ class ChunkOrder:
     def remove_update(self, update: UpdateId) -> None:
         """Remove an update."""
         del self._scores[update]
-        self._at_risk.discard(update)
         self.rebuild_all()  # its chunks would otherwise stay in the heaps
 
     def set_pressure(self, share: float) -> None:
@@ -128,11 +151,18 @@ class ChunkOrder:
             self._pressure = share
             self.rebuild_all()
 
-    def set_risk(self, update: UpdateId, *, is_at_risk: bool) -> None:
-        """Choose whether priority decides among the equally rare chunks of an update."""
-        if is_at_risk != (update in self._at_risk):
-            self._at_risk ^= {update}
-            self.rebuild_all()
+    def set_risk(self, update: UpdateId, risk: Risk, stripes: Stripes | None) -> None:
+        """Choose what decides among the equally rare chunks of an update."""
+        scores = self._scores[update]
+        if (risk, stripes) == (scores.risk, scores.stripes):
+            return
+        ranks = self._missing.updates[update].manifest.ranks
+        scores.risk = risk
+        scores.stripes = stripes
+        scores.left_to_others = {
+            chunk for chunk, rank in enumerate(ranks) if stripes and not stripes.is_own(rank)
+        }
+        self.rebuild_all()
 
     def rebuild_all(self) -> None:
         """Rebuild every heap before its next use, because scores may have risen."""
@@ -170,7 +200,7 @@ class ChunkOrder:
         heap = heaps.early if early else heaps.current
         if heap and self._missing.num_begun < self._policy.random_first:
             drawn = self._rng.choice(heap)[1:]
-            if can_begin(drawn):
+            if can_begin(drawn) and self._scores[drawn[0]].risk is Risk.NONE:
                 yield drawn
         declined: _Heap = []
         try:
@@ -209,15 +239,18 @@ class ChunkOrder:
         tie_break = scores.tie_break[chunk]
         if self._policy.selection == "random":
             return tie_break
-        if update in self._at_risk:
-            tie_break += AT_RISK_PRIORITY * (scores.priority[chunk] - tie_break)
+        priority = scores.priority[chunk]
+        if scores.risk is Risk.SLOW_OWNER:
+            if scores.stripes and chunk in scores.left_to_others:
+                priority -= scores.stripes.lead / len(scores.priority)
+            tie_break = priority
+        elif scores.risk is Risk.SLOW_LINK:
+            if scores.left_to_others:
+                tie_break = float(chunk not in scores.left_to_others)
+            tie_break += AT_RISK_PRIORITY * (priority - tie_break)
         p = 1.0 if self._policy.selection == "importance" else self._pressure
         rarity = 1.0 / max(1, self._missing.updates[update].holders[chunk])
-        return (
-            p * scores.priority[chunk]
-            + (1.0 - p) * rarity
-            + self._policy.tie_break_weight * tie_break
-        )
+        return p * priority + (1.0 - p) * rarity + self._policy.tie_break_weight * tie_break
 
     def validate(
         self, heaps: ChunkHeaps, announced: Mapping[UpdateId, Bitfield], can_begin: CanBegin

@@ -28,7 +28,7 @@ from functools import partial as bind
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
-from p2pfl_torrent.core.transfer.chunk_order import ChunkHeaps, ChunkOrder
+from p2pfl_torrent.core.transfer.chunk_order import ChunkHeaps, ChunkOrder, Risk
 from p2pfl_torrent.core.transfer.endgame import Endgame
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
 from p2pfl_torrent.core.transfer.messages import (
@@ -39,6 +39,7 @@ from p2pfl_torrent.core.transfer.messages import (
 )
 from p2pfl_torrent.core.transfer.missing_chunks import MissingChunks, PartialChunk
 from p2pfl_torrent.core.transfer.request_pipeline import (
+    FIRST_RATE,
     JITTER,
     BlockRequest,
     ChunkKey,
@@ -49,8 +50,12 @@ from p2pfl_torrent.core.transfer.request_pipeline import (
     summarize_rates,
 )
 from p2pfl_torrent.core.transfer.standing_requests import PieceRange
+from p2pfl_torrent.core.transfer.stripes import Stripes
 
 __all__ = ["BlockRequest", "Picker", "PickerPolicy", "VerifiedPiece"]
+
+SAFE_SHARE = 0.5  # of the deadline; a measured rate halves if another fetcher begins to download
+SLOW_OWNER_FACTOR = 4.0  # by which another holder is faster; equal links differ by less
 
 
 @dataclass(slots=True)
@@ -91,6 +96,7 @@ class Picker:
         self._missing = MissingChunks(layout.block_size)
         self._order = ChunkOrder(self._missing, policy, rng)
         self._deferred: dict[ChunkKey, _Deferral] = {}  # in the order in which they end
+        self._stripes: dict[UpdateId, Stripes] = {}
         self._rate_summary: RateSummary | None = None
 
     # --- updates and holders -----------------------------------------------------------------
@@ -138,6 +144,7 @@ class Picker:
         if known is None:
             return []
         self._order.remove_update(update)
+        self._stripes.pop(update, None)
         for key in [key for key in self._deferred if key[0] == update]:
             del self._deferred[key]
         cancels: list[BlockRequest] = []
@@ -228,27 +235,46 @@ class Picker:
         self._order.set_pressure(share)
         self._assess_risks(self._missing.updates)
 
+    def set_stripes(self, update: UpdateId, stripes: Stripes) -> None:
+        """Set how the neighbours of an update's owner divide its chunks while it is at risk."""
+        if self.has_update(update):
+            self._stripes[update] = stripes
+            self._assess_risks([update])
+
     def _assess_risks(self, updates: Iterable[UpdateId]) -> None:
         if not self._policy.deadline_seconds or self._policy.in_order:
             return
+        fastest = max((each.pipeline.rate or 0.0 for each in self._holders.values()), default=0.0)
         for update in updates:
             known = self._missing.updates[update]
-            if not known.done_or_unwanted.complete:
-                self._order.set_risk(update, is_at_risk=self._is_at_risk(known.manifest))
+            if known.done_or_unwanted.complete:
+                continue
+            risk_of = bind(self._risk_of, size=known.manifest.header.payload_bytes, fastest=fastest)
+            risk = risk_of(known.manifest.owner)
+            stripes = None if risk is Risk.NONE else self._stripes.get(update)
+            if stripes and risk is Risk.SLOW_OWNER:
+                slow = (peer for peer in stripes.fetchers if risk_of(peer) is Risk.SLOW_OWNER)
+                stripes = stripes._replace(slow=frozenset(slow))
+            self._order.set_risk(update, risk, stripes)
 
-    def _is_at_risk(self, manifest: Manifest) -> bool:
-        """Whether a neighbour may be too slow to send its update once within the deadline.
+    def _risk_of(self, owner: PeerId, size: int, fastest: float) -> Risk:
+        """Judge whether a peer may be too slow to send ``size`` bytes within the deadline.
 
         That is assumed until its rate is measured, since by then much of a small update is
-        requested.
+        requested. Only the rate to this peer counts: what the owner sends to others is unknown.
+
+        Args:
+            fastest: the highest rate of any holder.
         """
-        owner = self._holders.get(manifest.owner)
-        if owner is None:
-            return False  # its neighbours decide which chunks spread
-        if owner.pipeline.rate is None:
-            return True
-        uplink = owner.pipeline.rate * len(self._holders)  # if it has as many neighbours
-        return uplink * self._policy.deadline_seconds < manifest.header.payload_bytes
+        holder = self._holders.get(owner)
+        if holder is None:
+            return Risk.NONE  # its neighbours decide which chunks spread
+        rate = holder.pipeline.rate
+        if rate is None:
+            rate = FIRST_RATE
+        elif rate * SAFE_SHARE * self._policy.deadline_seconds >= size:
+            return Risk.NONE
+        return Risk.SLOW_OWNER if fastest > SLOW_OWNER_FACTOR * rate else Risk.SLOW_LINK
 
     def record_round_trip(self, peer: PeerId, round_trip: float) -> None:
         """Record the round trip of a ping, in seconds."""

@@ -1,0 +1,35 @@
+"""If a deadline cuts the update of a slow site, its important chunks have arrived."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from tests.virtual.cases import Case, SlowLink
+from tests.virtual.ledger import TENSORS
+
+pytestmark = pytest.mark.slow
+
+CHUNKS = 20
+CHUNK_BYTES = 48_000
+RATE = 16_000
+DEADLINE = 48  # seconds, in which the slow link carries 16 chunks
+
+
+@pytest.mark.parametrize("topology", ["mesh", "ring"])
+def test_a_slow_site_sends_its_important_chunks_and_each_only_once(topology, run):
+    settings = {
+        "federate.mode": "swarm",
+        "topology.type": topology,
+        "bittorrent.timeout": DEADLINE,
+        "chunk.num_chunks": CHUNKS,
+        "chunk.architecture": "uniform",
+    }
+    values = CHUNKS * CHUNK_BYTES // (4 * len(TENSORS))
+    slow = SlowLink(3, RATE, 1, None)
+    case = Case((2,) * 4, rounds=1, settings=settings, values=values, slow_links=(slow,))
+    before_merge = "\n".join(run(case).log).partition("s0 ROUND 1")[0]
+    ranks = re.findall(r"s0 ChunkReceived\(owner='s3'.*rank=(\d+)", before_merge)
+    assert len(ranks) < CHUNKS
+    assert set(map(int, ranks)) >= set(range(CHUNKS // 2, CHUNKS))
