@@ -12,17 +12,15 @@ Rule                     Decides                               A pending vote en
 ``vote_on_repair``       the start after a wrong computation   when the members have been asked
 ``vote_on_state``        the weights with which to catch up    when the members have been asked
 ``vote_on_majority``     any model, if influence is limited    with the round, or with ``linger``
+``vote_on_final``        the model with which a peer leaves    after half of ``linger``
 =======================  ====================================  ===================================
-
-After the last round, a peer takes ``leading_model`` once all members have voted, or half of
-``linger`` has passed without progress.
 """
 
 from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from enum import Enum, auto
 from typing import NamedTuple
 
@@ -89,15 +87,31 @@ def vote_on_repair(model: bytes, members: int, claims: Models) -> Verdict:
     return _verdict(counts[model], math.ceil(members / 2), members - len(claims))
 
 
-def leading_model(claims: Models, num_updates: Callable[[Collection[PeerId]], int] = len) -> bytes:
+def vote_on_final(
+    model: bytes, members: int, claims: Models, num_updates: Mapping[bytes, int]
+) -> Verdict:
+    """Decide whether a model is the ``leading_model`` of all members.
+
+    A tie stays pending until all have voted, since each claim can change ``num_updates``.
+    """
+    missing = members - len(claims)
+    if not missing:
+        return Verdict.WON if model == leading_model(claims, num_updates) else Verdict.LOST
+    counts = Counter(claims.values())
+    lead = counts.pop(model, 0) - max(counts.values(), default=0)
+    if abs(lead) <= missing:
+        return Verdict.PENDING
+    return Verdict.WON if lead > 0 else Verdict.LOST
+
+
+def leading_model(claims: Models, num_updates: Mapping[bytes, int]) -> bytes:
     """Return the most common model; of equals, the one with the most updates, then the lowest.
 
     Args:
-        num_updates: returns how many updates a model contains, given the members that have it.
-            By default, the number of updates breaks no tie.
+        num_updates: how many updates each model contains; 0 if it is not listed.
     """
-    poll = Poll(claims.items())
-    return min(poll.leaders, key=lambda model: (-num_updates(poll.voters[model]), model))
+    leaders = Poll(claims.items()).leaders
+    return min(leaders, key=lambda model: (-num_updates.get(model, 0), model))
 
 
 # --- a neighbour's merge -------------------------------------------------------------------------

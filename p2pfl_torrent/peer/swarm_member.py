@@ -17,7 +17,7 @@ from p2pfl_torrent.core.exchange.exchange_events import Tick
 from p2pfl_torrent.core.exchange.waiting import transfer_seconds
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.lifecycle.ending import CANCELLED, Ending
-from p2pfl_torrent.core.lifecycle.final_handover import FINAL_MODEL, FinalHandover
+from p2pfl_torrent.core.lifecycle.final_handover import FINAL_MODEL
 from p2pfl_torrent.core.lifecycle.join_procedure import JoinProcedure
 from p2pfl_torrent.core.lifecycle.own_activity import DISMISSED, FAILING, STUCK
 from p2pfl_torrent.core.lifecycle.stranding import until_stranded
@@ -702,7 +702,7 @@ class SwarmMember:
         Returns:
             As ``FinalHandover.overdue``.
         """
-        handover = FinalHandover(self.life, needs_majority=self.plan.needs_majority)
+        handover = self.life.final_handover(needs_majority=self.plan.needs_majority)
         taken = await handover.run(is_restart=self._had_final_model)
         if taken is not None and self._last_report is not None:
             unscored = with_scores_after(self._last_report, {})

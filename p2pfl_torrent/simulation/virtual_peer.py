@@ -17,7 +17,6 @@ from p2pfl_torrent.core.errors import JoinError
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.state_votes import MAX_EXTENSIONS
 from p2pfl_torrent.core.exchange.waiting import Patience
-from p2pfl_torrent.core.lifecycle.final_handover import FinalHandover
 from p2pfl_torrent.core.lifecycle.join_procedure import JoinProcedure
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.lifecycle.model_check import OTHER_RESULT
@@ -129,7 +128,7 @@ class VirtualPeer(TrainingPeer):
         life.pace.set_ends_if_alone(False)
         self._enter("leaving")
         with life.activity.call(Task.LEAVING):
-            handover = FinalHandover(life, needs_majority=self._plan.needs_majority)
+            handover = life.final_handover(needs_majority=self._plan.needs_majority)
             await handover.run(is_restart=was_finished)
         await self._study.keeper.complete()
         self._enter("")

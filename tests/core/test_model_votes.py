@@ -16,6 +16,7 @@ from p2pfl_torrent.core.model_votes import (
     quorum_round,
     rank_neighbours_states,
     rank_states,
+    vote_on_final,
     vote_on_majority,
     vote_on_merge,
     vote_on_repair,
@@ -70,9 +71,9 @@ def test_of_equal_claims_the_first_member_decides() -> None:
 
 def test_a_tie_between_final_models_goes_to_the_most_updates_and_then_the_lowest_hash() -> None:
     votes = {"a": b"x", "b": b"y", "c": b"z"}
-    assert leading_model(votes) == b"x"
-    assert leading_model(votes, lambda holders: 2 if "b" in holders else 1) == b"y"
-    assert leading_model(votes | {"d": b"z"}, lambda holders: 9 if "b" in holders else 1) == b"z"
+    assert leading_model(votes, {}) == b"x"
+    assert leading_model(votes, {b"x": 1, b"y": 2, b"z": 1}) == b"y"
+    assert leading_model(votes | {"d": b"z"}, {b"x": 1, b"y": 9, b"z": 1}) == b"z"
 
 
 MERGES = {
@@ -114,7 +115,15 @@ def has_quorum(model, models):
     return models.count(model) >= len(models) / 2
 
 
+def is_most_common(model, models, fullest=HONEST[1]):
+    """Whether a model has the most votes. ``fullest`` has more updates than all others."""
+    most = max(map(models.count, models))
+    tied = sorted(each for each in models if models.count(each) == most)
+    return model == (fullest if fullest in tied else tied[0])
+
+
 TWINS = {
+    "final": (partial(vote_on_final, num_updates={HONEST[1]: 1}), is_most_common),
     "majority": (vote_on_majority, has_majority),
     "start": (vote_on_start, is_seconded_or_unrivalled),
     "repair": (vote_on_repair, is_the_lowest_half),
@@ -135,7 +144,11 @@ def possible_results(twin, model, arrived, members):
     """Return what the twin could decide, whatever the missing members claim."""
     missing = members - len(arrived)
     models = {model, *arrived, b"0", *(b"new %d" % number for number in range(missing))}
-    return {twin(model, [*arrived, *rest]) for rest in product(models, repeat=missing)}
+    twins = [twin]
+    if twin is is_most_common and missing:  # their claims also list the updates
+        twins = [partial(twin, fullest=each) for each in models]
+    rests = product(models, repeat=missing)
+    return {each(model, [*arrived, *rest]) for rest in rests for each in twins}
 
 
 @pytest.mark.parametrize("name", TWINS)

@@ -3,17 +3,28 @@
 from __future__ import annotations
 
 import math
-from collections import Counter
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass
 
+from p2pfl_torrent.core.exchange.pace import Pace
 from p2pfl_torrent.core.exchange.state_votes import ASK_PATIENCE, FINAL_PATIENCE
 from p2pfl_torrent.core.exchange.waiting import Goal, Reason
-from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
-from p2pfl_torrent.core.lifecycle.runtime import TakenState
+from p2pfl_torrent.core.genesis import RoundTerms
+from p2pfl_torrent.core.lifecycle.runtime import Runtime, TakenState, contained_at
 from p2pfl_torrent.core.membership.activity import read_activity
+from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.membership.statements import result_entry
-from p2pfl_torrent.core.model_votes import MAX_ASKED, Verdict, leading_model, vote_on_majority
+from p2pfl_torrent.core.model_votes import (
+    MAX_ASKED,
+    Claim,
+    Models,
+    Verdict,
+    leading_model,
+    vote_on_final,
+    vote_on_majority,
+)
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.poll import Poll
 from p2pfl_torrent.core.transfer.messages import FINAL_TIE_REVISION
 from p2pfl_torrent.core.user_events import WaitingToLeave, WarningIssued
 
@@ -21,6 +32,33 @@ FIRST_PAUSE, MAX_PAUSE = 0.1, 2.0  # seconds between two checks; the pause doubl
 QUIET_STAY = 15.0  # seconds; a shorter stay is not reported
 SLOW_ANSWER = 30.0  # seconds for a claim that waits behind chunks on a slow link
 FINAL_MODEL = "final model"  # the topic of the warning that others may have left with another
+
+
+@dataclass(frozen=True, slots=True)
+class RunEnd:
+    """What a peer knows after its last round.
+
+    Attributes:
+        total: the rounds of the run; fewer than in the terms if it has stopped early.
+        round: the number of the round that would follow.
+        model: the hash of the weights with which it has ended.
+        contained: the short ids of the recent updates in those.
+        last_members, most_members: as in ``Lifecycle``.
+        has_common_model: whether all members should leave with one model.
+        needs_majority: whether a tie or a mere plurality leaves each peer with its own weights.
+        go_on_file: the file by which the user ends a wait.
+    """
+
+    terms: RoundTerms
+    total: int
+    round: int
+    model: bytes
+    contained: tuple[bytes, ...]
+    last_members: Collection[PeerId]
+    most_members: int
+    has_common_model: bool
+    needs_majority: bool
+    go_on_file: str
 
 
 class FinalHandover:
@@ -34,14 +72,27 @@ class FinalHandover:
     known to have its model, and none has left with another.
 
     Args:
-        needs_majority: whether a tie or a mere plurality leaves each peer with its own weights.
+        revision_of: returns a neighbour's revision of the wire format; 0 if it is unknown.
+        on_taken: called with the hash of other final weights, once they are stored.
     """
 
-    def __init__(self, life: Lifecycle, *, needs_majority: bool) -> None:
-        self._life = life
-        self._needs_majority = needs_majority
-        self._runtime = life.runtime
-        self._is_shared = life.machine.route.has_common_model
+    def __init__(
+        self,
+        end: RunEnd,
+        runtime: Runtime,
+        membership: Membership,
+        pace: Pace,
+        *,
+        revision_of: Callable[[PeerId], int],
+        on_taken: Callable[[bytes], None],
+    ) -> None:
+        self._end = end
+        self._runtime = runtime
+        self._membership = membership
+        self._pace = pace
+        self._revision_of = revision_of
+        self._on_taken = on_taken
+        self._model = end.model
         self._final: dict[PeerId, bytes] = {}  # hashes of the final weights of finished members
         self._ahead: set[PeerId] = set()  # members that have finished a later round
         self._sample: Collection[PeerId] = ()  # members that are no neighbours, and have answered
@@ -64,34 +115,34 @@ class FinalHandover:
         """
         taken: TakenState | None = None
         pause = FIRST_PAUSE
-        linger = self._life.pace.longest_wait(Reason.FINAL_MODEL)
+        linger = self._pace.longest_wait(Reason.FINAL_MODEL)
         distant = sorted(self._not_asked())
-        if distant and self._is_shared:  # neighbours may share a model that few have
+        if distant and self._end.has_common_model:  # neighbours may share a model that few have
             self._sample = set(await self._runtime.ask_claims(distant, ASK_PATIENCE))
         began_at = progress_at = self._runtime.now()
         while True:
             recently = self._runtime.now() - SLOW_ANSWER
-            self._very_slow |= self._life.membership.dead_but_sending(recently)
+            self._very_slow |= self._membership.dead_but_sending(recently)
             others = self._others()
             await self._update_final_hashes(others)
             if self._has_progressed(others):
-                progress_at, pause = self._runtime.now(), FIRST_PAUSE
-            waits = self._life.pace.waits(Goal.LEAVE, self._runtime.now())
+                progress_at = self._runtime.now()
+                pause = FIRST_PAUSE
+            waits = self._pace.waits(Goal.LEAVE, self._runtime.now())
             waits = [wait for wait in waits if not self._has_left_finished(wait.member)]
             reasons = {wait.reason for wait in waits}
             if Reason.TRAINING in reasons:
                 progress_at = self._runtime.now()
-            is_ended = self._life.pace.num_requests > self._requests_at_report
+            is_ended = self._pace.num_requests > self._requests_at_report
             idle = math.inf if is_ended else self._runtime.now() - progress_at
             # Do not wait until `linger` is over for members that are still downloading: the others
             # leave then, and could no longer provide their weights.
             must_wait = is_restart and self._lacks_members()
-            have_all_finished = all(peer in self._final for peer in others) and not must_wait
-            if idle >= linger / 2 or have_all_finished or self._is_outvoted():
+            if idle >= linger / 2 or self._is_decided(others, awaits_all=must_wait):
                 taken = await self._adopt_majority() or taken
             # A member that is away may have counted in the last round, and lack only its result.
             must_wait |= (
-                Reason.AWAY in reasons and not is_restart and self._life.round > self._life.total
+                Reason.AWAY in reasons and not is_restart and self._end.round > self._end.total
             )
             limit = linger
             if linger and self._has_slow_link(others):
@@ -112,11 +163,10 @@ class FinalHandover:
 
     def _report_once(self, members: Collection[PeerId], seconds: float) -> None:
         """Report the wait for those of these members that are not known to have the model."""
-        life = self._life
         if self._requests_at_report == math.inf:
-            self._requests_at_report = life.pace.num_requests
+            self._requests_at_report = self._pace.num_requests
             lacking = sorted(self._lacking(members))
-            file = life.wait_reports.go_on_file
+            file = self._end.go_on_file
             self._runtime.emit(WaitingToLeave(tuple(lacking), round(seconds), file))
 
     def _others(self) -> list[PeerId]:
@@ -129,19 +179,19 @@ class FinalHandover:
         if len(others) > MAX_ASKED:
             asked = {*self._runtime.neighbours(), *self._sample}
             others = [peer for peer in others if peer in asked]
-        membership = self._life.membership
+        membership = self._membership
         dead = self._very_slow.difference(others, membership.left(), membership.revoked())
         return [peer for peer in (*others, *sorted(dead)) if peer not in self._ahead]
 
     def _lacking(self, members: Collection[PeerId]) -> list[PeerId]:
         """Return the members that are not known to have this peer's final model."""
-        return [peer for peer in members if self._final.get(peer) != self._life.base_hash]
+        return [peer for peer in members if self._final.get(peer) != self._model]
 
     def _has_left_finished(self, member: PeerId) -> bool:
         """Whether a member was interrupted only after its last round."""
-        record = self._life.membership.member_table.get(member)
+        record = self._membership.member_table.get(member)
         last = None if record is None else read_activity(record.addrs[1:])
-        return last is not None and last.round >= self._life.round
+        return last is not None and last.round >= self._end.round
 
     def _not_asked(self) -> set[PeerId]:
         return set(self._runtime.others()) - set(self._others())
@@ -157,10 +207,12 @@ class FinalHandover:
 
     def _num_members(self) -> int:
         """How many members the swarm has had, but at least as many as it was configured for."""
-        life, revoked = self._life, self._life.membership.revoked()
-        members = {each.peer for each in life.membership.member_table if each.joined_round}
+        revoked = self._membership.revoked()
+        members = {each.peer for each in self._membership.member_table if each.joined_round}
         return max(
-            len(members - revoked), life.round_terms.client_num - len(revoked), life.most_members
+            len(members - revoked),
+            self._end.terms.client_num - len(revoked),
+            self._end.most_members,
         )
 
     def _is_done(self, others: Collection[PeerId], *, is_restart: bool) -> bool:
@@ -178,18 +230,18 @@ class FinalHandover:
             return not is_restart or bool(self._ahead) or not self._lacks_members()
         # Nobody will take over another's weights: each site has its own model, or none has the
         # majority that a robust rule needs. The others need only this peer's update of the round.
-        if not self._is_shared or self._common_model() is None:
+        if not self._end.has_common_model or self._common_model() is None:
             return all(peer in self._final for peer in others)
         # To have finished is not enough. A member with other weights either downloads this peer's,
         # or has those that this peer has yet to download.
-        return all(self._final.get(peer) == self._life.base_hash for peer in others)
+        return all(self._final.get(peer) == self._model for peer in others)
 
     async def _update_final_hashes(self, others: Collection[PeerId]) -> None:
         """Ask which members have finished, and with which weights."""
         different = self._lacking(others)
         if any(peer in self._final for peer in different):
             different = list(others)  # any of them may have taken over the other weights
-        joining = self._life.membership.joining() - {self._life.membership.local}
+        joining = self._membership.joining() - {self._membership.local}
         patience = ASK_PATIENCE if self._overdue.isdisjoint(others) else SLOW_ANSWER
         asked_at = self._runtime.now()
         claims = await self._runtime.ask_claims([*different, *sorted(joining)], patience)
@@ -197,69 +249,95 @@ class FinalHandover:
         is_slow = self._runtime.now() >= asked_at + ASK_PATIENCE
         self._overdue = set(different) - claims.keys() if is_slow else set()
         self._slow |= self._overdue
-        if self._life.membership.away_at >= asked_at:  # most seem dead, so the fault is here
+        if self._membership.away_at >= asked_at:  # most seem dead, so the fault is here
             self._very_slow |= self._overdue
         elif self._runtime.now() >= asked_at + SLOW_ANSWER:
             self._very_slow |= self._overdue.intersection(self._runtime.others())
         self._is_awaited = not joining.isdisjoint(claims)
+        self._record_claims(claims)
+
+    def _record_claims(self, claims: Mapping[PeerId, Claim]) -> None:
         for peer, (round, base_hash) in claims.items():
-            if round == self._life.round:
+            if round == self._end.round:
                 self._final[peer] = base_hash
-            elif round > self._life.round:
+            elif round > self._end.round:
                 self._ahead.add(peer)
 
-    def _is_outvoted(self) -> bool:
-        """Whether most members have one other model, so that further answers change nothing."""
-        counts = Counter(model for model in self._final.values() if model != self._life.base_hash)
-        return 2 * max(counts.values(), default=0) > self._num_members()
-
-    def _common_model(self) -> bytes | None:
-        """Return the hash of the most common final weights; None if too few members have them."""
-        life = self._life
-        claims = {life.membership.local: life.base_hash, **self._final}
-        models = {result_entry(life.total, model): model for model in claims.values()}
+    def _votes(self) -> tuple[Models, set[PeerId]]:
+        """Return the votes, and the voters. Some may have left with a model that nobody claims."""
+        claims = {self._membership.local: self._model, **self._final}
+        models = {result_entry(self._end.total, model): model for model in claims.values()}
         # Members that have left vote too, since a slow peer may find only one still running.
         # Beside a mere sample of the running members, they would weigh too much.
         results = {} if self._not_asked() else self._result_entries()
-        voters = results.keys() & life.membership.former()
-        absent = {peer: models[results[peer]] for peer in voters if results[peer] in models}
-        votes = absent | claims
-        if self._needs_majority:
-            model = leading_model(votes)
-            verdict = vote_on_majority(model, len(voters | claims.keys()), votes)
-            return model if verdict is Verdict.WON else None
-        revisions = map(life.machine.downloader.revision_of, self._runtime.neighbours())
-        if any(0 < revision < FINAL_TIE_REVISION for revision in revisions):
-            return leading_model(votes)  # all members must break a tie alike
-        return leading_model(votes, self._num_updates)
+        left = results.keys() & self._membership.former() - {self._membership.local}
+        # A result replaces a claim: the member may have taken another model since it was asked.
+        votes = claims | {peer: models[results[peer]] for peer in left if results[peer] in models}
+        return votes, left | claims.keys()
 
-    def _num_updates(self, holders: Collection[PeerId]) -> int:
-        """Return how many recent updates a model contains, according to its running holders.
+    def _is_decided(self, others: Collection[PeerId], *, awaits_all: bool) -> bool:
+        """Whether a model has won, whatever the members that have not voted yet will claim.
+
+        Args:
+            awaits_all: whether members that are not running may vote too.
+        """
+        votes, voters = self._votes()
+        members = len(voters.union(others))
+        if awaits_all:
+            members = max(members, self._num_members())
+        num_updates = self._num_updates(votes)
+        model = leading_model(votes, num_updates)
+        if self._end.needs_majority:
+            return vote_on_majority(model, members, votes) is Verdict.WON
+        missing = members - len(voters)
+        return vote_on_final(model, len(votes) + missing, votes, num_updates) is Verdict.WON
+
+    def _common_model(self, downloaded: bytes | None = None) -> bytes | None:
+        """Return the hash of the model that wins if the vote ends now; None if too few have it."""
+        votes, voters = self._votes()
+        model = leading_model(votes, self._num_updates(votes, downloaded))
+        has_majority = vote_on_majority(model, len(voters), votes) is Verdict.WON
+        return model if has_majority or not self._end.needs_majority else None
+
+    def _num_updates(self, votes: Models, downloaded: bytes | None = None) -> dict[bytes, int]:
+        """Return how many recent updates each model contains, according to its holders.
 
         After a deadline, each member may have another model. That of a slow site lacks the most.
+        All members must break a tie alike, so a site counts although its full link makes it seem
+        dead. Holders that are gone count only for a model that is ``downloaded`` already.
         """
-        running = set(holders).intersection(self._runtime.others())
-        lists = [self._life.contained_at(running)]
-        if self._life.membership.local in holders:
-            lists.append(self._life.machine.contained_updates())
-        return min(map(len, filter(None, lists)), default=0)
+        revisions = map(self._revision_of, self._runtime.neighbours())
+        if any(0 < revision < FINAL_TIE_REVISION for revision in revisions):
+            return {}
+        running = {*self._runtime.others(), *self._others()}
+        counts = {}
+        for model, holders in Poll(votes.items()).voters.items():
+            counted = holders if model == downloaded else running.intersection(holders)
+            lists = [contained_at(self._runtime, counted)]
+            if model == self._model:
+                lists.append(self._end.contained)
+            counts[model] = min(map(len, filter(None, lists)), default=0)
+        return counts
 
     async def _adopt_majority(self) -> TakenState | None:
         """Take over the final weights that most members have, if this peer has others."""
         final = self._common_model()
-        if not self._is_shared or final is None or final == self._life.base_hash:
+        if not self._end.has_common_model or final is None or final == self._model:
             return None
         holders = [peer for peer, theirs in self._final.items() if theirs == final]
-        contained = self._life.contained_at(holders)
-        until = self._runtime.now() + self._life.round_terms.exchange_timeout
+        contained = contained_at(self._runtime, holders)
+        until = self._runtime.now() + self._end.terms.exchange_timeout
         arrays = await self._runtime.fetch_state(holders.copy, final, until, is_final=True)
         if arrays is None:
             return None
-        taken = TakenState(self._life.round, final, arrays, attested=True, contained=contained)
+        # Members may have taken this peer's model meanwhile, and the two sides would then swap.
+        self._record_claims(await self._runtime.ask_claims(self._others(), ASK_PATIENCE))
+        if self._common_model(downloaded=final) != final:
+            return None
+        taken = TakenState(self._end.round, final, arrays, attested=True, contained=contained)
         await self._runtime.store_taken(taken)
-        self._life.base_hash = final
-        if self._life.membership.result is not None:
-            self._life.membership.result = self._life.total, final
+        self._model = final
+        self._on_taken(final)
         message = (
             f"In round {taken.round - 1}, this peer ended with another model than {len(holders)} "
             "of the other members, and has taken theirs as its final model. Weights that your "
@@ -270,32 +348,32 @@ class FinalHandover:
 
     def _results(self) -> dict[PeerId, bool]:
         """For each member that has left after the last round, whether it had this peer's model."""
-        own = result_entry(self._life.total, self._life.base_hash)
+        own = result_entry(self._end.total, self._model)
         return {peer: entry == own for peer, entry in self._result_entries().items()}
 
     def _result_entries(self) -> dict[PeerId, str]:
         """For each member that has left after the last round, the entry that names its model."""
-        life = self._life
         return {
             PeerId(record.peer): record.addrs[0]
-            for record in life.membership.member_table
-            if record.addrs and record.addrs[0].startswith(result_entry(life.total))
+            for record in self._membership.member_table
+            if record.addrs and record.addrs[0].startswith(result_entry(self._end.total))
         }
 
     def _warn_of_other_models(self, *, is_restart: bool) -> None:
         """Warn the user if this peer's final model may not be the swarm's."""
-        life = self._life
-        membership = life.membership
+        membership = self._membership
         results = self._results()
         others = sum(not is_same for is_same in results.values())
         # Members of older versions leave without a result, and a large swarm is not asked in full.
-        assumed = membership.left().intersection(life.last_members) | self._ahead
-        known = {peer: final == life.base_hash for peer, final in self._final.items()} | results
+        assumed = membership.left().intersection(self._end.last_members) | self._ahead
+        known = {peer: final == self._model for peer, final in self._final.items()} | results
         if all(known.values()):
             assumed |= self._not_asked()
         holders = sum({**dict.fromkeys(assumed, True), **known, membership.local: True}.values())
         count = max(self._num_members(), holders + others)
-        if not self._is_shared or not (others or (2 * holders <= count and not is_restart)):
+        if not self._end.has_common_model or not (
+            others or (2 * holders <= count and not is_restart)
+        ):
             return
         cause = f"{others} left with another" if others else "the others may have another"
         message = (
@@ -312,7 +390,7 @@ class FinalHandover:
                 "No model has a majority, so with clipping or a robust rule each peer keeps its "
                 "own. Use the model of a site that you trust."
             )
-        if common != self._life.base_hash:
+        if common != self._model:
             reason = "The download of their model did not finish: it stalled, or they left first."
         elif not self._overdue.isdisjoint(self._others()):
             reason = "The answers of running members did not arrive: a link is too slow or blocked."

@@ -7,7 +7,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
@@ -20,11 +20,12 @@ from p2pfl_torrent.core.exchange.waiting import (
     Reason,
 )
 from p2pfl_torrent.core.genesis import Genesis
+from p2pfl_torrent.core.lifecycle.final_handover import FinalHandover, RunEnd
 from p2pfl_torrent.core.lifecycle.gathering import END_ROUNDS, PAUSE, Gatherer, Step, members_needed
 from p2pfl_torrent.core.lifecycle.own_activity import OwnActivity
 from p2pfl_torrent.core.lifecycle.phases import TRANSITIONS, PeerPhase, PhaseEvent
 from p2pfl_torrent.core.lifecycle.readiness import CaughtUp, Readiness, SitsOut
-from p2pfl_torrent.core.lifecycle.runtime import Runtime, TakenState
+from p2pfl_torrent.core.lifecycle.runtime import Runtime, TakenState, contained_at
 from p2pfl_torrent.core.lifecycle.wait_reports import ModelWaitNotice, Pending, WaitReports
 from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.membership.statements import Farewell
@@ -197,7 +198,8 @@ class Lifecycle:
         claims = await runtime.ask_claims(asked, patience)
         for round, base_hash, attested in self._rank_states(claims, at_least, asked):
             holders = [peer for peer, claim in claims.items() if claim == (round, base_hash)]
-            arrays, contained = None, self.contained_at(holders)
+            arrays = None
+            contained = contained_at(self.runtime, holders)
             runtime.feed(ev.FetchingState(is_fetching=True))
             try:
                 is_final = round > self.total
@@ -229,7 +231,9 @@ class Lifecycle:
                 break
             round, base_hash, attested = later[0]
             holders = [peer for peer, claim in claims.items() if claim == (round, base_hash)]
-            arrays, contained, gap = None, self.contained_at(holders), round - taken.round
+            arrays = None
+            contained = contained_at(self.runtime, holders)
+            gap = round - taken.round
             if taken.attested and not attested and len(holders) == 1:
                 return replace(taken, behind=gap)  # one member must not overrule a quorum
             if round >= self.total:
@@ -267,12 +271,35 @@ class Lifecycle:
             return rank_states(claims, at_least, asked, quorum)
         return rank_neighbours_states(claims, at_least, self.followed_members(), quorum)
 
-    def contained_at(self, holders: Iterable[PeerId]) -> tuple[bytes, ...]:
-        """The short ids of the recent updates in the weights that these members have claimed.
+    # --- after the last round ----------------------------------------------------------------
 
-        A holder may list more than those, and one of an older version lists none.
-        """
-        return min(filter(None, map(self.runtime.contained_at, holders)), key=len, default=())
+    def final_handover(self, *, needs_majority: bool) -> FinalHandover:
+        """Create the object that waits until the members have one final model; see ``RunEnd``."""
+        end = RunEnd(
+            terms=self.round_terms,
+            total=self.total,
+            round=self.round,
+            model=self.base_hash,
+            contained=self.machine.contained_updates(),
+            last_members=self.last_members,
+            most_members=self.most_members,
+            has_common_model=self.machine.route.has_common_model,
+            needs_majority=needs_majority,
+            go_on_file=self.wait_reports.go_on_file,
+        )
+        return FinalHandover(
+            end,
+            self.runtime,
+            self.membership,
+            self.pace,
+            revision_of=self.machine.downloader.revision_of,
+            on_taken=self._replace_final_model,
+        )
+
+    def _replace_final_model(self, model: bytes) -> None:
+        self.base_hash = model
+        if self.membership.result is not None:
+            self.membership.result = self.total, model
 
     # --- members -----------------------------------------------------------------------------
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence, Set
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -170,3 +170,11 @@ class Runtime(Protocol):
     async def record_merged(self) -> None:
         """Store which updates earlier aggregates contain, so that none is merged again."""
         ...
+
+
+def contained_at(runtime: Runtime, holders: Iterable[PeerId]) -> tuple[bytes, ...]:
+    """Return the short ids of the recent updates in the weights that these members have claimed.
+
+    A holder may list more than those, and one of an older version lists none.
+    """
+    return min(filter(None, map(runtime.contained_at, holders)), key=len, default=())

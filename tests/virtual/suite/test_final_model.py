@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.virtual.cases import Case, SlowLink
+from tests.virtual.cases import Case, SlowLink, with_holds
 from tests.virtual.deadline_cases import NOBODY_LOST, deadline_case
 from tests.virtual.ledger import TENSORS
 
@@ -77,3 +77,9 @@ def test_a_site_whose_link_is_full_of_chunks_gets_the_final_model(seed, run):
     outcome = run(replace(case, held_share=0.0239))
     assert not outcome.problems
     assert NOBODY_LOST not in outcome.exemptions
+
+
+def test_sites_with_three_models_do_not_swap_them(run):
+    settings = {"bittorrent.timeout": 4, "bittorrent.fill": "recycle"}
+    case = deadline_case(3, (SlowLink(2, 1000, 1, None),), settings, seed=120002)
+    assert not run(with_holds(case)).problems

@@ -1,0 +1,73 @@
+"""Which model a peer leaves with, if the claims of the others change while it downloads."""
+
+from __future__ import annotations
+
+import random
+
+from p2pfl_torrent.core.exchange.pace import Pace
+from p2pfl_torrent.core.exchange.waiting import Patience
+from p2pfl_torrent.core.lifecycle.final_handover import FinalHandover, RunEnd
+from p2pfl_torrent.core.membership.membership_machine import Membership
+from p2pfl_torrent.core.transfer.messages import REVISION
+from tests.core.lifecycle.test_lifecycle import WEIGHTS, FakeRuntime
+from tests.drivers.member_drivers import genesis
+
+OWN = b"a" * 32
+FAST = b"b" * 32
+SLOW = b"c" * 32
+UPDATES = {OWN: (b"1",), FAST: (b"2",), SLOW: (b"1", b"2")}
+ROUND = 4
+
+
+class ThreeModels(FakeRuntime):
+    """Two other members with models of their own, of which the slow one's has the most updates."""
+
+    def __init__(self, during_download):
+        super().__init__()
+        self.claims = {"fast": (ROUND, FAST), "slow": (ROUND, SLOW)}
+        self.running = ["fast", "slow"]
+        self.members = self.neighbours = self.running.copy
+        self.downloaders = set
+        self._during_download = during_download
+
+    def contained_at(self, member):
+        return UPDATES[self.claims[member][1]]
+
+    async def fetch_state(self, holders, base_hash, until, *, is_final):
+        self._during_download(self)
+        return WEIGHTS
+
+    async def store_taken(self, taken):
+        pass
+
+
+async def models_taken(during_download):
+    terms = genesis("run").terms.rounds
+    end = RunEnd(
+        terms, ROUND - 1, ROUND, OWN, UPDATES[OWN], last_members=(), most_members=3,
+        has_common_model=True, needs_majority=False, go_on_file="",
+    )  # fmt: skip
+    membership = Membership(
+        local="local", addrs=[], swarm=bytes(32), seed=1, sign=lambda data: bytes(64),
+        verify=lambda *_: True, rng=random.Random(0), now=0.0,
+    )  # fmt: skip
+    pace = Pace("local", terms)
+    pace.set_patience(Patience(edges=1.0, members=1.0, linger=10.0))
+    taken = []
+    runtime = ThreeModels(during_download)
+    await FinalHandover(
+        end, runtime, membership, pace, revision_of=lambda peer: REVISION, on_taken=taken.append
+    ).run(is_restart=False)
+    return taken
+
+
+async def test_a_peer_takes_the_model_that_wins_the_tie():
+    assert await models_taken(lambda others: None) == [SLOW]
+
+
+async def test_a_peer_keeps_its_model_if_another_member_has_taken_it_meanwhile():
+    assert await models_taken(lambda others: others.claims.update(fast=(ROUND, OWN))) == []
+
+
+async def test_a_download_counts_although_its_only_holder_has_gone_meanwhile():
+    assert await models_taken(lambda others: others.running.remove("slow")) == [SLOW]
