@@ -9,6 +9,7 @@ from p2pfl_torrent.core.exchange.exchange_time import least_timeout, round_secon
 from p2pfl_torrent.report.run_summary import PeerSummary, RunSummary
 from p2pfl_torrent.report.slow_links import SlowLink
 
+MESSAGES = 1.1  # without leads, requests and announcements take a tenth of a slow link
 COLLECT_SHARE = 0.65  # the default of ``federate.collect_share``, which logs leave out
 
 
@@ -36,19 +37,17 @@ def _needed_seconds(peer: PeerSummary, update_bytes: int, lag: float) -> float |
     if not (up and peer.peak_down):
         return None
     sending = update_bytes / up
-    merged = [done for done in peer.rounds.values() if done.report.owners]
-    cut = [done for done in merged if done.report.completeness < 1]
+    cut = [report for report in peer.reports.values() if report.owners and report.completeness < 1]
     if peer.mode == "reduce":
         share = float(peer.settings.get("federate.collect_share", COLLECT_SHARE))
         return round_seconds(sending, update_bytes / peer.peak_down if cut else 0.0, share, lag)
-    receiving = [
-        max(done.awaited_seconds.values(), default=0.0) / done.report.completeness
-        for done in cut
-        if done.report.completeness
+    wanted = [
+        report.bytes_payload / report.completeness
+        if report.completeness
+        else (len(report.owners) - 1) * update_bytes
+        for report in cut
     ]
-    if cut and not receiving:  # no chunk has arrived whole
-        receiving = [(len(cut[0].report.owners) - 1) * update_bytes / peer.peak_down]
-    return round_seconds(sending, median(receiving or [0.0]), None, lag)
+    return round_seconds(sending, median(wanted or [0.0]) / peer.peak_down, None, lag) * MESSAGES
 
 
 def _training_lag(run: RunSummary) -> float:
