@@ -69,6 +69,8 @@ def _swarm_rows(swarm: SwarmState) -> list[_UpdateRow]:
         update = swarm.replication.latest_update(peer.peer)
         if update is None or (peer.is_lost and update.round < swarm.replication.latest_round):
             continue
+        if running.isdisjoint(update.chunk_states):
+            continue  # known only from the last statistics of dead peers
         shares = update.holder_shares(running - {peer.label})
         if update.round < swarm.replication.latest_round:  # this owner is still training
             shares = [0.0] * len(shares)

@@ -10,7 +10,7 @@ from p2pfl_torrent.report.slow_links import slow_links
 from p2pfl_torrent.wording import counted, printable
 
 NUMBERS = ("no", "one", "two", "three", "four", "five", "six", "seven", "eight", "nine", "ten")
-MIN_LINK_SHARE = 0.1  # of the run's time; a link that costs less is left to the findings
+MIN_LINK_SHARE = 0.1  # of the rounds' time; a link that costs less is left to the findings
 
 
 def opening(run: RunSummary) -> str:
@@ -59,5 +59,16 @@ def _links(run: RunSummary) -> Iterator[str]:
         who = f"the link of {run.name_with_device(blamed[0].peer)}"
     if cut := {number for link in blamed for number in link.cut_rounds}:
         yield f"{who} missed the deadline in {_spelt(len(cut), 'round')}"
-    elif (lost := lost_seconds(run, links)) > MIN_LINK_SHARE * (run.ended - run.began):
-        yield f"{who} took {lost / (run.ended - run.began):.0%} of the time"
+    elif lost := lost_seconds(run, links):
+        share = lost / max(lost, _seconds_of_rounds(run))
+        if share > MIN_LINK_SHARE:
+            yield f"{who} took {share:.0%} of the time"
+
+
+def _seconds_of_rounds(run: RunSummary) -> float:
+    """Return the longest time that a peer has spent in rounds, without joining and leaving."""
+    return max(
+        peer.rounds[max(peer.rounds)].ended - peer.rounds[min(peer.rounds)].phase_times[0]
+        for peer in run.peers.values()
+        if peer.rounds
+    )

@@ -21,6 +21,7 @@ from p2pfl_torrent.report.plotting import (
     set_round_axis,
 )
 from p2pfl_torrent.report.run_summary import PeerRound, RunSummary
+from p2pfl_torrent.report.slow_links import RECEIVED, slow_links
 from p2pfl_torrent.wording import duration, score_title
 
 if TYPE_CHECKING:
@@ -175,7 +176,10 @@ def _describe_slowest_trainer(run: RunSummary) -> str:
         return ""
     slowest = max(waits, key=waits.__getitem__)
     share = waits[slowest] / sum(waits.values())
-    return f" {share:.0%} of the waiting was for {run.name_with_device(slowest)}."
+    text = f" {share:.0%} of the waiting was for {run.name_with_device(slowest)}"
+    if any(link.peer == slowest and RECEIVED in link.rates for link in slow_links(run)):
+        text += ", partly because its link delayed the start of its training"
+    return f"{text}."
 
 
 def plot_round_times(run: RunSummary) -> Plot | None:

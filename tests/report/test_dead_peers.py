@@ -14,7 +14,7 @@ from p2pfl_torrent.progress.header import describe_endings
 from p2pfl_torrent.report.highlights import headline, highlights
 from p2pfl_torrent.report.html_page import html_page
 from p2pfl_torrent.report.load_run import load_run
-from tests.progress.swarms import IDS, drawn, owners, report
+from tests.progress.swarms import IDS, drawn, owners, report, snapshot
 from tests.progress.test_fleet_state import a_fleet, fault
 from tests.report.written_runs import Written, write_run
 
@@ -38,6 +38,16 @@ def test_the_view_has_the_scores_and_the_loss_of_the_remaining_peers(ending):
     assert lines[0].endswith("accuracy 0.800")
     [phones] = [line for line in lines if line.startswith("phone")]
     assert {"0.123", "0.800"} <= set(phones.split())
+
+
+def test_the_chunk_map_is_not_drawn_from_the_last_statistics_of_a_dead_peer():
+    state = a_fleet({"phone": 6})
+    for peer, peer_id in zip(state.peers.values(), IDS, strict=True):
+        peer.peer = peer_id
+    state.update_statistics("peer-1", snapshot(0))
+    assert "chunks by owner" in "".join(drawn(live_frame(state, 120, 40), 120))
+    state.handle_fleet_event(fault("kill", "peer-1"))
+    assert "chunks by owner" not in "".join(drawn(live_frame(state, 120, 40), 120))
 
 
 def test_the_view_reports_a_kill_in_the_round_of_the_fleet():

@@ -19,13 +19,14 @@ def with_slow_receivers(folder, seconds, others_train=1.0, skew=0.0):
     for label, peer in run.peers.items():
         took = seconds.get(label, 1.0)
         for number, done in peer.rounds.items():
-            called = 100.0 * number + (skew if label == "peer-1" else 0.0)
+            called = 8.0 * number + (skew if label == "peer-1" else 0.0)
             peer.rounds[number] = replace(
                 done,
                 training_started=called - (1.0 if label in seconds else others_train),
                 exchange_started=called,
                 all_announced=called,
                 averaging_started=called + took,
+                ended=called + took,
                 transfer_seconds=[-1 if o.owner == peer.peer else took for o in done.report.owners],
             )
     return run
@@ -35,8 +36,7 @@ def with_slow_receivers(folder, seconds, others_train=1.0, skew=0.0):
 def test_a_link_costs_the_time_beyond_that_of_the_others_whatever_the_clocks(tmp_path, skew):
     run = with_slow_receivers(tmp_path, {"peer-2": 7.0}, skew=skew)
     assert lost_seconds(run, slow_links(run)) == 12
-    share = 12 / (run.ended - run.began)
-    assert opening(run).endswith(f"; the link of peer-2 (iot_device) took {share:.0%} of the time.")
+    assert opening(run).endswith("; the link of peer-2 (iot_device) took 75% of the time.")
 
 
 def test_a_delay_that_the_training_of_the_others_hides_costs_nothing(tmp_path):
