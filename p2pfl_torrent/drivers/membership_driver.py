@@ -185,6 +185,10 @@ class MembershipDriver:
         """See ``Membership.set_downlink``."""
         self._apply(self.machine.set_downlink(rate))
 
+    def set_classes(self, entry: str) -> None:
+        """See ``Membership.set_classes``."""
+        self._apply(self.machine.set_classes(entry))
+
     def set_ready(self, joined_round: int) -> None:
         """See ``Membership.set_ready``."""
         self._apply(self.machine.set_ready(joined_round))

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
+from functools import cached_property
 from typing import Any
 
 from p2pfl_torrent.config import ConfigSource, PeerConfig, combine_sources
@@ -22,6 +23,16 @@ PeerSource = ConfigSource | Sequence[ConfigSource] | Peer | DistributedPeer | No
 _ADDRESS_PREFIXES = ("/ip4/", "/ip6/", "/dns/", "/dns4/", "/dns6/")
 
 
+@dataclass(slots=True)
+class Usage:
+    """Whether a callback has trained. Its deep copies share this object."""
+
+    has_trained: bool = False
+
+    def __deepcopy__(self, memo: object) -> Usage:
+        return self
+
+
 class CallbackArguments:
     """The arguments of a callback that joins a swarm itself.
 
@@ -33,15 +44,16 @@ class CallbackArguments:
         is_like_attach: False if the first argument is a single configuration. The defaults are then
             those of `Peer`, and the rounds do not follow the trainer's length.
         may_lack_rounds: whether the number of rounds may be a default that nobody has chosen.
-        config: as far as it is known without the trainer.
+        usage: of the callback.
 
     Raises:
-        ConfigError: a key or an argument is wrong.
+        ConfigError: an argument is wrong.
     """
 
     def __init__(self, caller: type, first: object, options: Mapping[str, Any]) -> None:
         self._caller = caller
         self._options = dict(options)
+        self.usage = Usage()
         self.is_like_attach = True
         if unwanted := options.keys() & {"total_steps", "steps_done", "epochs", "model"}:
             raise ConfigError(f"The callback reads {min(unwanted)} from the trainer: leave it out.")
@@ -61,7 +73,15 @@ class CallbackArguments:
                 f"The callback got {quoted(first)}: give it a PeerConfig or a Peer, or pass your "
                 "files as config=."
             )
-        self.config = self.plan_peer(Module(), None, None).config
+
+    @cached_property
+    def config(self) -> PeerConfig:
+        """The configuration without the trainer's part; ConfigError if a key is wrong."""
+        return self.plan_peer(Module(), None, None).config
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Leave out what was read from the files, which list the members and their addresses."""
+        return {name: value for name, value in vars(self).items() if name != "config"}
 
     def _add(self, name: str, value: object) -> None:
         if name in self._options:

@@ -33,6 +33,7 @@ from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer import DistributedPeer, Peer
 from p2pfl_torrent.peer.entry_point import PeerPlan
 from p2pfl_torrent.peer.outputs.departures import describe_open_round
+from p2pfl_torrent.peer.outputs.replaced_model import ReplacementWatch
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 from p2pfl_torrent.peer.schedule_link import ScheduleLink
 from p2pfl_torrent.wording import counted
@@ -67,6 +68,7 @@ class Training:
             without its full stop.
         is_stopping: whether the trainer will end because of a signal or a time limit. It is called
             in another thread.
+        classes: the ``class_to_idx`` of the training set, if it has one.
     """
 
     model: Module
@@ -85,6 +87,7 @@ class Training:
     adds_validations: bool = False
     how_to_share: str = "Let the trainer validate at the end of a round"
     is_stopping: Callable[[], bool] = lambda: False
+    classes: Mapping[Any, Any] | None = None
 
 
 class ExchangeSchedule(ABC):
@@ -123,6 +126,7 @@ class ExchangeSchedule(ABC):
         self._has_finished_before = False
         self._has_own_training = False  # whether the model had any when the round began
         self._result_warnings: list[str] = []
+        self._final_model: ReplacementWatch | None = None
         self.reports: list[RoundReport] = []
         self.step_count = 0
         self.ending: Ending | None = None
@@ -169,6 +173,7 @@ class ExchangeSchedule(ABC):
             self._stored = self._link.load_plans()
         self._link.set_phase(TrainerPhase.RUNNING)
         self._link.set_advice(self._advice())
+        self._link.compare_classes(training.classes)
         self._link.reports = self.reports
         self._result_warnings = self._link.result_warnings
         try:
@@ -605,6 +610,15 @@ class ExchangeSchedule(ABC):
             peer, self._peer = self._peer, None
             cause = cause or sys.exc_info()[1] or SystemExit()
             peer.__exit__(type(cause), cause, None)
+
+    def _watch_final_model(self, peer: Peer | DistributedPeer) -> None:
+        if self.ending is Ending.FINISHED:
+            self._final_model = peer.schedule_link.watch_final_model(peer.model)
+
+    def allow_tuning(self) -> None:
+        """Record that the program changes the model on purpose from now on."""
+        if self._final_model is not None:
+            self._final_model.end()
 
     def _release_optimizer(self) -> None:
         """Keep no optimizer alive after the training, also not through its scheduler."""

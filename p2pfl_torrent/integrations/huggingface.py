@@ -23,6 +23,7 @@ from p2pfl_torrent.integrations.reference_model import (
 from p2pfl_torrent.integrations.sample_counts import count_samples
 from p2pfl_torrent.integrations.sigterm_watch import SigtermWatch
 from p2pfl_torrent.integrations.trainer_schedule import TrainerSchedule
+from p2pfl_torrent.learning.class_labels import classes_of_data
 from p2pfl_torrent.learning.lr_schedules import advance_scheduler
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer import DistributedPeer, Peer
@@ -76,6 +77,19 @@ class HuggingFaceCallback(TrainerCallback):
         self._sigterm = SigtermWatch()
         self._is_training = False
 
+    def __getstate__(self) -> dict[str, Any]:
+        """Leave out the trainer, and the reports, which name the members."""
+        return vars(self) | {
+            "reports": [],
+            "_losses": LoggedLosses(TrainerState()),
+            "_sigterm": SigtermWatch(),
+            "_is_training": False,
+        }
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        self.reports = self._schedule.reports
+
     @property
     def peer(self) -> Peer | DistributedPeer:
         """The peer while the trainer runs, with which other hooks can call ``sum``."""
@@ -85,9 +99,11 @@ class HuggingFaceCallback(TrainerCallback):
         """Leave the swarm after ``train`` has raised an error.
 
         Otherwise the peer leaves when another callback joins in this thread, or the program ends.
+        Also call this before you tune the final model, or the program's last line warns of that.
         """
         self._sigterm.close()
         self._schedule.close()
+        self._schedule.allow_tuning()
 
     def on_train_begin(
         self,
@@ -127,6 +143,7 @@ class HuggingFaceCallback(TrainerCallback):
             adds_validations=_shares_validations(self._schedule),
             how_to_share=HOW_TO_SHARE,
             is_stopping=partial(self._is_stopping, args),
+            classes=classes_of_data(loader),
         )
         self._schedule.begin(training)
         self._is_training = True
@@ -262,7 +279,7 @@ class HuggingFaceCallback(TrainerCallback):
 
 
 def _shares_validations(schedule: TrainerSchedule) -> bool:
-    return any(name.startswith("eval_") for name in schedule.config.federate.shared_metrics)
+    return any(name.startswith("eval_") for name in schedule.given_config.federate.shared_metrics)
 
 
 def _validation_steps(args: TrainingArguments, state: TrainerState, epoch: float) -> float:

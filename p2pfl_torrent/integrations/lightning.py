@@ -19,6 +19,7 @@ from p2pfl_torrent.integrations.forked_reports import ForkedReports
 from p2pfl_torrent.integrations.lightning_progress import LightningProgress
 from p2pfl_torrent.integrations.sample_counts import SampleCount, count_samples
 from p2pfl_torrent.integrations.trainer_schedule import RESUME, TrainerSchedule
+from p2pfl_torrent.learning.class_labels import classes_of_data
 from p2pfl_torrent.learning.running_loss import RunningLoss
 from p2pfl_torrent.peer import DistributedPeer, Peer
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
@@ -77,6 +78,17 @@ class LightningCallback(Callback):
         """The peer while the trainer runs, with which other hooks can call ``sum``."""
         return self._schedule.peer
 
+    def close(self) -> None:
+        """Call this before you tune the final model, or the program's last line warns of that."""
+        self._schedule.close()
+        self._schedule.allow_tuning()
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Leave out the trainer, and the module's methods that Lightning has added."""
+        self._forked.take(self._schedule.reports)
+        state = {name: each for name, each in vars(self).items() if name not in ("log", "log_dict")}
+        return state | {"_progress": None, "_is_training": False}
+
     def state_dict(self) -> dict[str, Any]:
         """Return the number of batches so far, for the trainer's checkpoints."""
         skipped = 0 if self._progress is None else self._progress.skipped
@@ -116,6 +128,7 @@ class LightningCallback(Callback):
             validation_steps=_validation_steps(trainer),
             how_to_share=HOW_TO_SHARE,
             is_stopping=partial(self._is_stopping, trainer),
+            classes=classes_of_data(trainer.train_dataloader),
         )
         self._loss = RunningLoss()
         self._schedule.begin(training)

@@ -215,6 +215,7 @@ class LoopSchedule(ExchangeSchedule):
         self._has_left = True
         self._unregister()
         self._link.leave()
+        self._watch_final_model(self.peer)
 
     def end(self, error: BaseException | None) -> None:
         """Leave in order, with a warning if rounds are left; at once if there is an error."""
@@ -226,6 +227,7 @@ class LoopSchedule(ExchangeSchedule):
                     self._leave()
         finally:
             self.close()
+            self.allow_tuning()
 
     def close(self, cause: BaseException | None = None) -> None:
         if self.has_peer:

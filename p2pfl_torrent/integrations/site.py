@@ -28,6 +28,7 @@ class _Omitted(int):
 
 
 _NO_CHECKPOINTS = _Omitted(0)
+SAVED_COPY = "This site is a saved copy, and is in no swarm: call attach again."
 
 
 def attach(
@@ -136,6 +137,15 @@ class Site:
         self._loss = RunningLoss()
         self._is_closed = False
         self.reports = schedule.reports
+
+    def __copy__(self) -> Site:
+        return self  # there is only one peer
+
+    def __deepcopy__(self, memo: object) -> Site:
+        return self
+
+    def __reduce__(self) -> tuple[type[Site], tuple[int, bool]]:
+        return SavedSite, (self._steps_done, self.is_finished)
 
     def __enter__(self) -> Site:
         return self
@@ -246,12 +256,43 @@ class Site:
         """Leave the swarm, with a warning if rounds are left. From now on, ``step`` only counts.
 
         You need this only if the program goes on after it has left the loop early, or if it tunes
-        the final model in a loop that calls ``step``. During an exception, as in a ``finally``
+        the final model. During an exception, as in a ``finally``
         clause, the site leaves at once, and the others learn that it has failed or was stopped.
         """
         if not self._is_closed:
             self._is_closed = True
             self._schedule.end(sys.exc_info()[1])
+
+
+class SavedSite(Site):
+    """What a framework gets back that has pickled a `Site` with its model. It has no swarm."""
+
+    def __init__(self, steps_done: int, is_finished: bool) -> None:
+        self._steps_done = steps_done
+        self._is_finished = is_finished
+        self._is_closed = True
+        self.reports = []
+
+    @property
+    def is_finished(self) -> bool:
+        return self._is_finished
+
+    @property
+    def is_between_rounds(self) -> bool:
+        return self._is_finished
+
+    @property
+    def peer(self) -> Peer | DistributedPeer:
+        raise PeerStoppedError(SAVED_COPY)
+
+    def step(self, loss: Any = None) -> int:
+        if not self._is_finished:  # the program would train alone without noticing
+            raise PeerStoppedError(SAVED_COPY)
+        self._steps_done += 1
+        return self._steps_done
+
+    def share_metrics(self, metrics: Mapping[str, float]) -> None:
+        pass
 
 
 def _count(name: str, value: object, *, least: int) -> int:

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import copy
 import math
 import signal
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import replace
+from multiprocessing.context import get_spawning_popen
 from typing import Any
 
-from p2pfl_torrent.config import SiteNames
+from p2pfl_torrent.config import PeerConfig, SiteNames
 from p2pfl_torrent.core.advice import Advice
 from p2pfl_torrent.core.errors import ConfigError, PeerStoppedError
 from p2pfl_torrent.core.number_conversion import as_float
@@ -32,6 +34,10 @@ from p2pfl_torrent.peer.outputs.departures import STOP_TOGETHER
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 
 RESUME = "Resume it from its last checkpoint."
+SAVED_COPY = (
+    "This callback was saved with a model, without its swarm's settings: replace it by a new one, "
+    "or remove it to train at this site alone."
+)
 
 
 class TrainerSchedule(ExchangeSchedule):
@@ -68,10 +74,44 @@ class TrainerSchedule(ExchangeSchedule):
         self._awaits_scores = False
         self.is_interrupted = False
 
+    # --- copies ------------------------------------------------------------------------------
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Return the state for a framework that pickles its callbacks with the model.
+
+        Such files are passed on, so they get no addresses or PeerIds once the training has begun.
+        """
+        arguments = self._arguments
+        if get_spawning_popen() is not None and arguments is not None:  # for a worker process
+            return self._unused_state(arguments) | {"reports": self.reports}
+        is_used = arguments is None or arguments.usage.has_trained or bool(self.reports)
+        return self._unused_state(None if is_used else arguments)
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> TrainerSchedule:
+        if not self._joins:
+            return TrainerSchedule(self.peer, self._steps_per_round, self._num_samples)
+        duplicate = TrainerSchedule.__new__(TrainerSchedule)
+        vars(duplicate).update(self._unused_state(copy.deepcopy(self._arguments, memo)))
+        return duplicate
+
+    def _unused_state(self, arguments: CallbackArguments | None) -> dict[str, Any]:
+        quiet = {"show_progress": False}
+        blank = TrainerSchedule(PeerConfig(), self._steps_per_round, self._num_samples, quiet)
+        return vars(blank) | {"_arguments": arguments, "config": PeerConfig()}
+
+    @property
+    def given_config(self) -> PeerConfig:
+        """The configuration as far as it is known without the trainer, also in a copy."""
+        return self.config if self._arguments is None else self._arguments.config
+
     # --- the beginning -----------------------------------------------------------------------
 
     def begin(self, training: Training) -> None:
         """As in the base class; SystemExit if the job is stopped before the site can train."""
+        if self._arguments is not None:
+            self._arguments.usage.has_trained = True
+        elif self._joins:
+            raise ConfigError(SAVED_COPY)
         self.is_interrupted = self._awaits_scores = False
         try:
             super().begin(training)
@@ -249,6 +289,7 @@ class TrainerSchedule(ExchangeSchedule):
                 self._peer = None
                 with self._waiting(peer):
                     peer.__exit__(None, None, None)
+                self._watch_final_model(peer)
         finally:
             self.close()
             self._release_optimizer()

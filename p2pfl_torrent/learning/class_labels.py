@@ -1,4 +1,4 @@
-"""Finds the names of the classes that a model carries with it."""
+"""Finds the names of the classes that a model or a data set carries with it."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from p2pfl_torrent.learning.state import named_tensors, trainable_names
 from p2pfl_torrent.learning.tensor_bytes import has_values
 
 _ATTRIBUTES = ("id2label", "class_to_idx", "class_names", "label_names")
+_MAX_WRAPPERS = 8
 _SETTINGS = ("config", "_hparams", "pretrained_cfg")  # of transformers, Lightning and timm
 
 
@@ -25,6 +26,23 @@ def class_labels(model: nn.Module, spec: ModelSpec) -> dict[str, Any]:
                 found.setdefault(name, labels)
     private = _private_sizes(model, spec) if found else set()
     return {name: labels for name, labels in found.items() if len(labels) not in private}
+
+
+def classes_of_data(loader: object) -> Mapping[Any, Any] | None:
+    """Return the ``class_to_idx`` of a loader's data set, also inside subsets and lists of them."""
+    data: Any = loader
+    for _ in range(_MAX_WRAPPERS):
+        if isinstance(classes := getattr(data, "class_to_idx", None), Mapping):
+            return classes
+        parts = getattr(data, "datasets", data)
+        is_list = isinstance(parts, (list, tuple)) and len(parts) > 0
+        data = parts[0] if is_list else getattr(data, "dataset", None)
+    return None
+
+
+def has_private_head(model: nn.Module, spec: ModelSpec, classes: int) -> bool:
+    """Whether a layer that stays at this site may be the head for so many classes."""
+    return classes in _private_sizes(model, spec)
 
 
 def _settings(model: nn.Module) -> Iterator[Mapping[str, Any]]:

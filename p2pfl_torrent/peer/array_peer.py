@@ -35,6 +35,7 @@ from p2pfl_torrent.peer.joining.start_weights import continue_previous_run, desc
 from p2pfl_torrent.peer.joining.swarm_discovery import SwarmInfo
 from p2pfl_torrent.peer.joining.swarm_search import SwarmSearch
 from p2pfl_torrent.peer.joining.swarm_setup import make_setup
+from p2pfl_torrent.peer.local.class_check import ClassCheck
 from p2pfl_torrent.peer.local.importance_scorer import GradientSource, choose_method
 from p2pfl_torrent.peer.local.loss_check import LossCheck
 from p2pfl_torrent.peer.local.round_work import SUM_BEFORE_EXCHANGE, RoundWork
@@ -80,6 +81,7 @@ class ArrayPeer:
         is_next_run: whether it began with those of a previous run.
         uses_earlier_spec: whether the swarm has ``earlier_spec``.
         losses: follows the losses that the program gives.
+        classes: compares the classes of a trainer's data with those of the other sites.
         work: follows the steps that the program reports.
         holds_reports: whether a report without scores waits for those of a trainer's validation.
         before_close: is awaited after the peer has left with an ``adopted`` model.
@@ -128,6 +130,7 @@ class ArrayPeer:
         min_work = config.federate.min_work if config.bittorrent.enable else 1.0
         self.work = RoundWork(min_work, self.feed.emit)
         self._clock: trio.abc.Clock | None = None  # trio's, for other threads; set by `join`
+        self.classes: ClassCheck  # once the peer has joined
         self.holds_reports = False
         self.before_close: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
         self._held: RoundReport | None = None
@@ -196,6 +199,7 @@ class ArrayPeer:
             raise
         if other is None:
             self._search = None  # frees the start weights, which are in a checkpoint now
+            self.classes = ClassCheck(self._member.connection.membership, self.feed, nursery)
             self._clock = trio.lowlevel.current_clock()
             self._begin_training()
             if self.work.is_on:
@@ -227,6 +231,7 @@ class ArrayPeer:
         if (warning := self.losses.review()) is not None:
             self.feed.emit(warning)
         await self.member.finish()
+        self.classes.compare()
 
     async def leave(self, error: BaseException) -> None:
         """Announce that this peer leaves after an error. Takes two seconds at most."""
@@ -293,6 +298,7 @@ class ArrayPeer:
         with places.exchanging():
             result = await self.member.exchange(arrays, num_samples, metrics, short)
         self._begin_training()
+        self.classes.compare()
         places.enter(self.round, Stage.EXCHANGED)
         if result.weights is None:
             return result

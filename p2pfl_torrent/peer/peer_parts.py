@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -17,6 +18,7 @@ from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.resumption import KeptTraining
 from p2pfl_torrent.core.round.round_runner import ExchangeResult
 from p2pfl_torrent.core.round_report import RoundReport
+from p2pfl_torrent.learning.class_labels import has_private_head
 from p2pfl_torrent.learning.corrections.scaffold import Scaffold
 from p2pfl_torrent.learning.gradient_stats import GradientStats
 from p2pfl_torrent.learning.state import Module
@@ -25,7 +27,9 @@ from p2pfl_torrent.peer.event_feed import EventFeed
 from p2pfl_torrent.peer.inputs import read_config
 from p2pfl_torrent.peer.interruption import Interruption
 from p2pfl_torrent.peer.local.local_model import LocalModel
+from p2pfl_torrent.peer.local.same_values import meanings
 from p2pfl_torrent.peer.local.unfinished_training import UnfinishedTraining
+from p2pfl_torrent.peer.outputs.replaced_model import cancel_watch
 from p2pfl_torrent.peer.program_sensor import ProgramSensor
 from p2pfl_torrent.peer.progress_output import ProgressOutput
 
@@ -60,6 +64,7 @@ class PeerParts:
         **options: Any,
     ) -> None:
         config = read_config(config, show_progress=show_progress)
+        cancel_watch()
         feed = EventFeed(SiteNames(config))
         self.model = make_model(config, model, controls=controls, emit=feed.emit, **options)
         self.inner = ArrayPeer(
@@ -80,6 +85,7 @@ class PeerParts:
         self._gradients = gradients  # `inner` has only a weak reference: see `release`
         self.has_other_start = False
         self._has_controls = controls is not None
+        self._compares_classes = "class_to_idx" not in (options.get("same") or ())
         self._has_kept_checkpoint = False
         self._round_after_checkpoint = 0  # a later round that starts from the checkpoint's weights
         self._checks_moving_average = show_progress and config.bittorrent.enable
@@ -245,6 +251,16 @@ class PeerParts:
         self.model.check_optimizer(optimizer)
         self.model.corrections.follow_optimizer(is_new=is_new, trains=trains)
         self.inner.feed.warnings.issue()
+
+    def compare_classes(self, classes: Mapping[Any, Any]) -> None:
+        """Begin the ``ClassCheck``, unless ``same`` covers the classes, or the head is private."""
+        token = self.token()
+        if token is None or not (self._compares_classes and self.inner.config.bittorrent.enable):
+            return
+        if not has_private_head(self.model.model, self.model.spec, len(classes)):
+            for _, text in meanings(None, {"class_to_idx": classes}):
+                with suppress(trio.RunFinishedError):
+                    token.run_sync_soon(self.inner.classes.begin, text, len(classes))
 
     def restore_weights(self) -> bool:
         """As ``Peer.restore_weights``."""

@@ -61,6 +61,11 @@ class ProgressOutput:
         if is_on:
             repeat_at_exit(inner.feed.warnings.about_result)
 
+    @property
+    def is_on(self) -> bool:
+        """Whether progress is shown."""
+        return self._events is not None
+
     def print(self, text: str) -> None:
         """Print a line, if progress is shown."""
         if self._events is not None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
 from typing import Any, TypeVar, cast
@@ -17,7 +17,10 @@ from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.step_plan import PlanHistory
 from p2pfl_torrent.core.value_sums.origins import TrainerPhase
 from p2pfl_torrent.learning.corrections.corrected_steps import CorrectedSteps
+from p2pfl_torrent.learning.state import Module
+from p2pfl_torrent.learning.weight_sample import WeightSample
 from p2pfl_torrent.peer.call_origins import CallOrigins
+from p2pfl_torrent.peer.outputs.replaced_model import ReplacementWatch
 from p2pfl_torrent.peer.peer_parts import PeerParts
 from p2pfl_torrent.store import StoreError
 from p2pfl_torrent.store.stored_plans import load_plans, save_plans
@@ -86,6 +89,20 @@ class ScheduleLink:
         if self._parts is not None:
             self._parts.inner.work.check_length(steps)
             self._parts.inner.feed.warnings.issue()
+
+    def compare_classes(self, classes: Mapping[Any, Any] | None) -> None:
+        """As ``PeerParts.compare_classes``, if there are any."""
+        if self._parts is not None and classes:
+            self._parts.compare_classes(classes)
+
+    def watch_final_model(self, model: Module) -> ReplacementWatch | None:
+        """Begin to watch the model, once the peer has left; None where nothing is printed."""
+        parts = self._parts
+        if parts is None or not (parts.output.is_on and parts.inner.config.bittorrent.enable):
+            return None
+        spec = parts.model.spec
+        trained = {each.name for each in spec.tensors}.difference(spec.frozen)
+        return ReplacementWatch(WeightSample(model, trained).is_changed, self.result_warnings)
 
     def print(self, text: str) -> None:
         """Print a line at rank 0, if progress is shown."""

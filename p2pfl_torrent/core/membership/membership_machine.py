@@ -130,6 +130,7 @@ class Membership:
         self.left_at_start: dict[PeerId, int] = {}
         self._activity: Activity | None = None
         self._activities: dict[PeerId, Activity | None] = {}  # as they were last reported
+        self._classes = ""
         self._downlink = 0
         self._downlinks: dict[PeerId, int] = {}  # likewise
         self._admission = admission
@@ -299,6 +300,13 @@ class Membership:
             self._publish_record()
         return self._take_effects()
 
+    def set_classes(self, entry: str) -> list[MembershipEffect]:
+        """Announce an entry that begins with ``CLASSES``, if it is new."""
+        if entry != self._classes and self._own_record.status != LEFT:
+            self._classes = entry
+            self._publish_record()
+        return self._take_effects()
+
     def moved(self, addrs: Sequence[str]) -> list[MembershipEffect]:
         """Announce this peer's addresses if they have changed, also to the entry points."""
         if tuple(addrs) != self._addrs and self._own_record.status != LEFT:
@@ -440,7 +448,7 @@ class Membership:
             incarnation,
             own.status if status is None else status,
             own.joined_round if joined_round is None else joined_round,
-            (*entries, *self._addrs),
+            (*entries, *self._addrs, *filter(None, [self._classes])),
             self._sign,
             None if self._admission is None else self._admission.credential(self.local),
         )

@@ -36,6 +36,7 @@ FINGERPRINT_BYTES = 8  # finding another statement with the same fingerprint tak
 JOINING, ACTIVE, LEFT = range(3)  # a record's status
 RESULT = "/result/"  # begins an entry among a record's addresses that is none; see ``result_entry``
 DOWNLINK = f"{RESULT}downlink/"  # begins such an entry, which ends with bytes per second
+CLASSES = f"{RESULT}classes/"  # begins such an entry, which ends with a hash of the classes
 _DOWNLINK_ENTRY = re.compile(rf"{DOWNLINK}([0-9]{{1,13}})")
 
 Incarnation = Annotated[int, msgspec.Meta(ge=1, le=MAX_INCARNATION)]
@@ -51,7 +52,7 @@ class MemberRecord(msgspec.Struct, frozen=True, array_like=True, tag=1):
             JOINING, the round that it can resume after a restart, or 0 if it has finished none.
         addrs: multiaddrs at which the peer can be dialled, best first. The record with which a peer
             leaves after the last round has a ``result_entry`` before them, and that of a member in
-            a long round its ``Activity``. A slow downlink follows those.
+            a long round its ``Activity``. A slow downlink follows those. The classes come last.
     """
 
     version: Annotated[int, msgspec.Meta(ge=VERSION, le=VERSION)]

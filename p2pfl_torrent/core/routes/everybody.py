@@ -79,10 +79,6 @@ class EverybodyRoute(Route):
     def updates_per_round(neighbours: int, members: int, fragment_share: float) -> float:
         return members - 1
 
-    def waits_for(self, owner: PeerId, round: int) -> bool:
-        """Whether this peer needs an owner's update to complete a round."""
-        return True
-
     def chunks_fetched_by(self, peer: PeerId, owner: PeerId, round: int) -> Bitfield:
         """The chunks of an owner's update that a peer fetches. Callers must not change them.
 

@@ -1,0 +1,48 @@
+"""Keeps a few of a model's values, to notice later that other weights were loaded or trained."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Collection
+
+import torch
+from torch import nn
+
+from p2pfl_torrent.learning.tensor_bytes import has_values
+from p2pfl_torrent.learning.wrappers import name_unwrapper
+
+VALUES = 64  # of each parameter
+CASTS = (torch.float64, torch.float32, torch.float16, torch.bfloat16)
+
+
+class WeightSample:
+    """Values of the parameters with these names. It does not keep the model alive."""
+
+    def __init__(self, model: nn.Module, names: Collection[str]) -> None:
+        self._model = weakref.ref(model)
+        self._values = _read(model, names)
+
+    def is_changed(self) -> bool:
+        """Whether the model still exists, and has values that no move or cast explains."""
+        if (model := self._model()) is None:
+            return False
+        return not all(
+            any(self._values[name].to(cast).double().equal(values) for cast in CASTS)
+            for name, values in _read(model, self._values).items()
+        )
+
+
+def _read(model: nn.Module, names: Collection[str]) -> dict[str, torch.Tensor]:
+    unwrapped = name_unwrapper(model)
+    found = {}
+    for path, parameter in model.named_parameters():
+        is_plain = type(parameter) is nn.Parameter and parameter.layout is torch.strided
+        if (
+            unwrapped(path) in names
+            and is_plain
+            and has_values(parameter)
+            and parameter.dtype in CASTS
+        ):
+            values = parameter.detach().flatten()[:: parameter.numel() // VALUES + 1]
+            found[unwrapped(path)] = values.cpu().double().nan_to_num()
+    return found
