@@ -61,6 +61,7 @@ class BoundedSwarm(Swarm):
     Attributes:
         accept_further: begins to use an inbound further connection, and returns the event of its
             end. It raises an error to refuse the connection. None refuses all.
+        backoff: paces the dials to each address.
         connection_callbacks: called with each new connection. They must not raise.
         receive_budget: limits the memory for what all connections receive.
         traffic: the bytes of all connections.
@@ -96,6 +97,7 @@ class BoundedSwarm(Swarm):
             ),
         )
         self.auto_connector = _NoAutoConnector(self)
+        self.backoff = self._tcp.backoff
         self.limits = limits
         self.traffic = traffic
         self.connection_callbacks: list[Callable[[SwarmConn], None]] = []
@@ -149,7 +151,7 @@ class BoundedSwarm(Swarm):
         """Dial the address of a main connection again, and do a further connection's handshake."""
         remote = main.secured_conn.path.remote
         assert remote is not None
-        stream = self._tcp.adopt(await trio.open_tcp_stream(*remote))
+        stream = self._tcp.adopt(await self.backoff.connect(trio.open_tcp_stream, *remote))
         try:
             raw = RawConnection(stream, True)
             session = await self.upgrader.upgrade_security(raw, True, main.peer_id)

@@ -210,7 +210,7 @@ def total_control_bytes(exchange: ExchangeDriver) -> int:
     statistics = take_statistics(
         exchange,
         traffic=TrafficMeter(),
-        parallel=ParallelConnections(None, lambda: 1),
+        parallel=ParallelConnections(None, lambda: 1, None),
         swarm_id=b"s" * 32,
         round=1,
         total_rounds=1,

@@ -49,7 +49,9 @@ class Connector:
         self.dial_circuit: Callable[[str, Sequence[str]], Awaitable[None]] | None = None
         self._network = network
         self._name_lookup = NameLookup()
-        self.websockets = WebSocketDialer(self._name_lookup, connect_over, network.traffic.sockets)
+        self.websockets = WebSocketDialer(
+            self._name_lookup, connect_over, network.traffic.sockets, network.backoff
+        )
 
     async def connect(self, peer_id: str, addrs: Sequence[str]) -> None:
         """Connect to a peer, unless it is connected already.

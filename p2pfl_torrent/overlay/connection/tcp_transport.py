@@ -17,6 +17,7 @@ from libp2p.transport.exceptions import OpenConnectionError
 from libp2p.transport.tcp.tcp import TCP
 from multiaddr import Multiaddr
 
+from p2pfl_torrent.overlay.connection.dial_backoff import DialBackoff
 from p2pfl_torrent.overlay.connection.traffic_meter import ByteCount
 from p2pfl_torrent.overlay.connection_path import ConnectionPath, Endpoint
 from p2pfl_torrent.system.processes import after_fork_in_child
@@ -159,11 +160,13 @@ class BoundedTcp(TCP):
 
     Attributes:
         open_sockets: the sockets of all connections, so that all can be closed with the host.
+        backoff: paces the dials to each address.
     """
 
     def __init__(self, byte_count: ByteCount) -> None:
         super().__init__()
         self.open_sockets: set[ExactTcpStream] = set()
+        self.backoff = DialBackoff()
         self._byte_count = byte_count
 
     def adopt(
@@ -180,7 +183,7 @@ class BoundedTcp(TCP):
         if host is None or port is None:
             raise OpenConnectionError(f"{maddr} has no TCP address")
         try:
-            stream = await open_tcp_socket(host, int(port))
+            stream = await self.backoff.connect(open_tcp_socket, host, int(port))
         except OSError as error:
             raise OpenConnectionError(plain_reason(error)) from error
         return RawConnection(self.adopt(stream, replace(_tcp_path(stream), is_dialled=True)), True)

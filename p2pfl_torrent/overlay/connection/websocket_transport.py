@@ -19,6 +19,7 @@ import trio
 from multiaddr import Multiaddr
 
 from p2pfl_torrent.overlay.addresses import ip_of
+from p2pfl_torrent.overlay.connection.dial_backoff import DialBackoff
 from p2pfl_torrent.overlay.connection.dialing import DialError, happy_eyeballs, with_port
 from p2pfl_torrent.overlay.connection.http_proxy import Proxy, authority, open_tunnel, proxy_for
 from p2pfl_torrent.overlay.connection.name_lookup import NameLookup
@@ -95,10 +96,15 @@ class WebSocketDialer:
     """
 
     def __init__(
-        self, name_lookup: NameLookup, connect_over: ConnectOver, byte_count: ByteCount
+        self,
+        name_lookup: NameLookup,
+        connect_over: ConnectOver,
+        byte_count: ByteCount,
+        backoff: DialBackoff,
     ) -> None:
         self._name_lookup = name_lookup
         self._connect_over = connect_over
+        self._backoff = backoff
         self._byte_count = byte_count
         self._configured: set[str] | None = None  # None for all addresses
 
@@ -139,8 +145,9 @@ class WebSocketDialer:
     async def _dial_at(
         self, peer_id: str, target: WebSocketAddress, proxy: Proxy | None, host: str, port: int
     ) -> None:
+        connect = open_tcp_socket if proxy else partial(self._backoff.connect, open_tcp_socket)
         try:
-            tcp = await open_tcp_socket(host, port)
+            tcp = await connect(host, port)
         except (OSError, UnicodeError) as error:
             reason = plain_reason(error) if isinstance(error, OSError) else "a malformed name"
             raise DialError(f"{proxy} cannot be reached: {reason}" if proxy else reason) from error

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, suppress
 from typing import Protocol
 
@@ -40,6 +41,7 @@ class Owner(Protocol):
 
     host: Host
     bytes_on_long_paths: int
+    can_be_dialled_by: Callable[[str], Awaitable[bool]]
 
     def allowed(self, main: YamuxConn) -> int: ...
 
@@ -73,6 +75,8 @@ class Pair:
         self._requesting = trio.StrictFIFOLock()
         self._wish_to_serve: Wish | None = None  # the other side's latest, if a dial is due
         self._is_dialling = False
+        self._is_way_back_tested = False
+        self._way_back_found = trio.Event()  # set if the other side can dial this one
 
     @property
     def has_kept_further(self) -> bool:
@@ -169,6 +173,8 @@ class Pair:
                 response = await self._exchange(self._own_wish(lost_slots))
                 if self._rule.is_wanted:
                     self._dial_missing(response)
+                elif not response.is_wanted:
+                    self._wish_to_serve = None
 
     async def _exchange(self, request: Wish) -> Wish:
         host = self._owner.host
@@ -191,6 +197,7 @@ class Pair:
         if request.is_wanted:
             self._dial_missing(request)
         elif not self._rule.is_wanted:
+            self._wish_to_serve = None
             self.group.close_further()
         return self._own_wish()
 
@@ -206,15 +213,56 @@ class Pair:
 
     async def _serve_wishes(self) -> None:
         while (wish := self._wish_to_serve) is not None and not self._main.is_closed:
-            self._wish_to_serve = None
-            async with trio.open_nursery() as nursery:
-                for slot in range(1, min(wish.allowed, self._owner.allowed(self._main))):
-                    connection = self.group.further.get(slot)
-                    is_empty = connection is None or connection.event_closed.is_set()
-                    if is_empty and self._owner.has_room(self._main):
-                        nursery.start_soon(self._dial, slot, wish.token)
+            await self._dial_slots(wish)
+            if self._wish_to_serve is wish:
+                self._wish_to_serve = None
             await trio.sleep(DIAL_PAUSE)
         self._is_dialling = False
+
+    async def _dial_slots(self, wish: Wish) -> None:
+        """Dial once for each empty slot, unless another wish replaces this one.
+
+        A firewall that limits new connections must still let a lost main connection be replaced.
+        So the dials stay below the usual limit, unless the other side can dial this one instead.
+        """
+        remote = self._main.secured_conn.path.remote
+        assert remote is not None
+        backoff = self._owner.host.network.backoff
+        allowed = min(wish.allowed, self._owner.allowed(self._main))
+        slots = [slot for slot in range(1, allowed) if self._is_empty(slot)]
+
+        async def dial(slot: int) -> None:
+            await self._dial(slot, wish.token)
+            if self._is_empty(slot):  # the rest would be refused too
+                slots.clear()
+
+        async with trio.open_nursery() as nursery:
+            while slots and self._wish_to_serve is wish and not self._main.is_closed:
+                spare = max(0, backoff.spare_dials(remote) - len(nursery.child_tasks))
+                count = len(slots) if self._way_back_found.is_set() else spare
+                if self._owner.has_room(self._main):
+                    for slot in slots[:count]:
+                        nursery.start_soon(dial, slot)
+                del slots[:count]
+                if slots:
+                    await self._wait_for_way_back()
+
+    def _is_empty(self, slot: int) -> bool:
+        connection = self.group.further.get(slot)
+        return connection is None or connection.event_closed.is_set()
+
+    async def _wait_for_way_back(self) -> None:
+        """Wait up to DIAL_PAUSE for proof that the other side can dial this one."""
+
+        async def test() -> None:
+            if await self._owner.can_be_dialled_by(str(self._main.peer_id)):
+                self._way_back_found.set()
+
+        if not self._is_way_back_tested:
+            self._is_way_back_tested = True
+            self._owner.host.start_soon(test)
+        with trio.move_on_after(DIAL_PAUSE):
+            await self._way_back_found.wait()
 
     async def _dial(self, slot: int, token: bytes) -> None:
         """Open a further connection. If a firewall or the other side refuses it, that is all."""

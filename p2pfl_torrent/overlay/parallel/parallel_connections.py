@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from ipaddress import ip_address
 
@@ -25,6 +25,7 @@ from p2pfl_torrent.overlay.stream import Stream
 
 USUAL_TOTAL = 16  # connections to all neighbours together, unless the site sets a number
 USUAL_MOST = 8  # connections to one of them
+ROOM_INTERVAL = 3.0  # seconds between two checks whether a missing member needs room
 
 MAX_FURTHER = 64
 """Further connections of a host. They do not count among ``HostLimits.connections``, so they never
@@ -45,16 +46,24 @@ class ParallelConnections:
 
     Args:
         per_peer: returns how many connections a member may have, with the main one.
+        can_be_dialled_by: finds out whether a connected member can dial this host.
 
     Attributes:
         bytes_on_long_paths: the weights that the host has sent to distant members.
     """
 
-    def __init__(self, host: Host, per_peer: Callable[[], int]) -> None:
+    def __init__(
+        self,
+        host: Host,
+        per_peer: Callable[[], int],
+        can_be_dialled_by: Callable[[str], Awaitable[bool]],
+    ) -> None:
         self.host = host
+        self.can_be_dialled_by = can_be_dialled_by
         self.bytes_on_long_paths = 0
         self._per_peer = per_peer
         self._pairs: dict[YamuxConn, Pair] = {}
+        self._reduced: dict[YamuxConn, int] = {}  # what ``leave_room`` allows each
         self._most_used: dict[str, int] = {}  # has only members, whose number is limited
 
     def start(self) -> None:
@@ -81,12 +90,38 @@ class ParallelConnections:
         """Return the highest ``num_open`` of a peer so far."""
         return self._most_used.get(peer, 1)
 
+    async def leave_room(self, lacks_member: Callable[[], bool]) -> None:
+        """While a member is missing, accept one connection fewer from each peer. Never returns.
+
+        A firewall may limit the connections from one IP address, which two sites can share. This
+        host sees neither that limit nor the refused dials.
+        """
+        while True:
+            await trio.sleep(ROOM_INTERVAL)
+            pairs = {
+                main: pair
+                for main, pair in self._pairs.items()
+                if not main.is_initiator and (pair.group.further or main in self._reduced)
+            }
+            if not (pairs and lacks_member()):
+                self._reduced.clear()
+                continue
+            self._reduced = {
+                main: self._reduced.get(main, len(pair.group.further))
+                for main, pair in pairs.items()
+            }
+            for main, pair in pairs.items():
+                for slot, connection in pair.group.further.items():
+                    if slot >= self._reduced[main]:
+                        connection.close_now()
+
     # Called by the pairs
 
     def allowed(self, main: YamuxConn) -> int:
         """Return how many connections this side allows, with this main one."""
         is_member = self.host.network.receive_budget.is_member(str(main.peer_id))
-        return self._per_peer() if is_member and _can_have_further(main) else 1
+        usual = self._per_peer() if is_member and _can_have_further(main) else 1
+        return min(usual, self._reduced.get(main, usual))
 
     def has_room(self, main: YamuxConn) -> bool:
         """Whether the host and the peer of a main connection may have one more further connection.

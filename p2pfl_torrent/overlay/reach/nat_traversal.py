@@ -131,6 +131,12 @@ class NatTraversal:
         self._needs_detour = is_needed
         self._update_reservations()
 
+    async def can_be_dialled_by(self, peer: str) -> bool:
+        """Whether a connected peer can dial this one. Without a verdict, it is asked to try."""
+        if self.status in ("open", "hidden"):
+            return self.status == "open"
+        return await self._check.is_dialled_back(peer)
+
     async def open_detour(self, peer: str) -> None:
         """Connect to a peer through a configured relay, beside any direct connection.
 

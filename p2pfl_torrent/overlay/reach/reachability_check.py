@@ -95,6 +95,15 @@ class ReachabilityCheck:
                 break
         return verdict
 
+    async def is_dialled_back(self, peer: str) -> bool:
+        """Ask a connected peer to dial this host at the IP address of their connection."""
+        path = self._host.path_to(peer)
+        for endpoint in self._listening():
+            if path and path.local and path.local[0] == endpoint[0]:
+                address = tcp_address(endpoint)
+                return bool(await self._autonat.can_be_dialled(self._host, peer, address))
+        return False
+
     def _listening(self) -> list[Endpoint]:
         return [endpoint for one in self._host.addrs() if (endpoint := endpoint_of(one))]
 

@@ -109,7 +109,9 @@ class SwarmConnection:
             local, self.exchange, self.membership, dialer, local.feed.emit
         )
         self.uplink_meter = UplinkMeter(self.exchange, self.open_stream)
-        self.parallel = ParallelConnections(local.host, self._connections_per_peer)
+        self.parallel = ParallelConnections(
+            local.host, self._connections_per_peer, local.traversal.can_be_dialled_by
+        )
         self._server: ProtocolServer | None = None
 
     async def start(self, checkpoints: StateSource, pieces: PieceSource) -> None:
@@ -135,6 +137,7 @@ class SwarmConnection:
         self._nursery.start_soon(self.neighbourhood.run)
         self._nursery.start_soon(self.connectivity.run)
         self._nursery.start_soon(self.connectivity.close_unused)
+        self._nursery.start_soon(self.parallel.leave_room, self._lacks_member)
         reconnection = Reconnection(self._local.host, self.membership, self.exchange.banned_for)
         self._nursery.start_soon(reconnection.run)
         paths = BlockedPaths(self._local, self.exchange, self.membership, reconnection.connections)
@@ -161,6 +164,16 @@ class SwarmConnection:
     def _connections_per_peer(self) -> int:
         configured = self._local.config.network.connections_per_peer
         return configured or usual_connections(len(self.exchange.neighbours))
+
+    def _lacks_member(self) -> bool:
+        """Whether a member has yet to join or to return, or a neighbour is not connected."""
+        machine = self.membership.machine
+        gone = machine.left_for_good() | machine.finished() | machine.revoked()
+        expected = self._genesis.terms.rounds.client_num - len(gone)
+        unconnected = set(self.exchange.neighbours).difference(self._local.host.connected_peers())
+        return len(self.neighbourhood.members) < expected or bool(
+            unconnected or machine.dead() - gone
+        )
 
     def _is_trusted_member(self, peer: str) -> bool:
         """Whether a peer has joined or is joining, and is neither banned nor refused admission."""
@@ -190,6 +203,8 @@ class SwarmConnection:
         self._local.feed.emit(event)
         if event.change in ("dead", "left"):
             self.exchange.remove_member(event.member)
+        elif event.change in ("joined", "returned"):
+            self._local.host.network.backoff.skip_pause(self.membership.machine.addrs(event.member))
         self._on_member_change(event)
 
     def _update_roster(self, roster: tuple[Member, ...]) -> None:

@@ -41,7 +41,7 @@ async def hosts(request):
         listen = [f"/ip4/{ip}/tcp/4001"]
         listener = await stack.enter_async_context(open_host(Identity.ephemeral(), listen))
         listener.set_members(lambda peer: peer != clients[2].peer_id)
-        parallel = ParallelConnections(listener, lambda: ALLOWED)
+        parallel = ParallelConnections(listener, lambda: ALLOWED, can_be_dialled_by=None)
         parallel.start()
         PROCESS.reset(own_process)
         for client in clients:

@@ -1,0 +1,136 @@
+"""Paces a host's dials to each address, so that they do not keep a firewall's block alive.
+
+A usual rule, ``ufw limit``, refuses the sixth connection from one address in 30 s, and counts each
+refusal twice. Such a refusal looks like that of a port whose process is restarting.
+"""
+
+from __future__ import annotations
+
+import errno
+import math
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import dataclass, field
+
+import trio
+
+from p2pfl_torrent.overlay.addresses import ip_of, is_loopback, tcp_address
+from p2pfl_torrent.overlay.connection_path import Endpoint
+
+WINDOW = 30.0  # seconds in which such a firewall counts connections
+ALLOWED = 5  # connections that it accepts in that time
+
+FIRST_PAUSE = 0.5  # seconds after the first refusal
+PAUSE_SHARE = 0.5  # of the time since then, so that a quick restart is found quickly
+LONGEST_PAUSE = 11.0  # seconds; the window then has two refusals, and the next dial passes
+
+DROP_TIMEOUT = 5.0  # seconds after which a dial beyond the limit counts as dropped
+DROP_PAUSE = WINDOW + 1  # seconds after that, since TCP's own repeats have counted too
+
+EARLY_DIAL_INTERVAL = 2 * WINDOW  # seconds; a block can expire between two dials that skip a pause
+MAX_ENDPOINTS = 1024  # other peers supply addresses; the least recently dialled is forgotten
+
+OpenSocket = Callable[[str, int], Awaitable[trio.SocketStream]]
+
+
+@dataclass(slots=True)
+class _History:
+    """The recent dials to one address.
+
+    Attributes:
+        answered_at: the times of the last dials that were accepted or refused.
+        refused_since: the first of the present refusals in a row.
+        error_number: of the failure that has caused the pause.
+    """
+
+    answered_at: deque[float] = field(default_factory=lambda: deque(maxlen=ALLOWED))
+    refused_since: float | None = None
+    paused_until: float = -math.inf
+    skipped_at: float = -math.inf
+    error_number: int = errno.ECONNREFUSED
+
+    def num_recent(self, now: float) -> int:
+        return sum(now - time <= WINDOW for time in self.answered_at)
+
+    def record_success(self, now: float) -> None:
+        self.answered_at.append(now)
+        self.refused_since = None
+        self.paused_until = self.skipped_at = -math.inf
+
+    def record_error(self, number: int, now: float) -> None:
+        if not self.num_recent(now):
+            self.refused_since = None
+        # Some firewalls answer that the host is unreachable, but so does a router in an outage.
+        may_be_blocked = self.refused_since is not None or self.num_recent(now) >= ALLOWED
+        if number != errno.ECONNREFUSED and not (number == errno.EHOSTUNREACH and may_be_blocked):
+            return
+        if self.refused_since is None:
+            self.refused_since = now
+        self.answered_at.append(now)
+        pause = max(FIRST_PAUSE, PAUSE_SHARE * (now - self.refused_since))
+        self.paused_until = now + min(pause, LONGEST_PAUSE)
+        self.error_number = number
+
+    def record_drop(self, now: float) -> None:
+        self.paused_until = now + DROP_PAUSE
+        self.error_number = errno.ETIMEDOUT
+
+
+class DialBackoff:
+    """Opens a host's TCP connections, with one back-off for each IP address and port.
+
+    Silence alone causes no pause, since the end of an outage must be noticed within seconds.
+    """
+
+    def __init__(self) -> None:
+        self._histories: dict[Endpoint, _History] = {}
+
+    async def connect(self, open_socket: OpenSocket, ip: str, port: int) -> trio.SocketStream:
+        """Open a connection. During a pause, raise the last ``OSError`` again and send nothing."""
+        if is_loopback(tcp_address((ip, port))):
+            return await open_socket(ip, port)
+        history = self._history((ip, port))
+        if trio.current_time() >= history.paused_until:
+            is_beyond_limit = history.num_recent(trio.current_time()) >= ALLOWED
+            try:
+                with trio.fail_after(DROP_TIMEOUT if is_beyond_limit else math.inf):
+                    socket = await open_socket(ip, port)
+            except trio.TooSlowError:
+                history.record_drop(trio.current_time())
+            except OSError as error:
+                history.record_error(_error_number(error), trio.current_time())
+                raise
+            else:
+                history.record_success(trio.current_time())
+                return socket
+        await trio.lowlevel.checkpoint()
+        raise OSError(history.error_number, "the last dial has failed")
+
+    def spare_dials(self, endpoint: Endpoint) -> int:
+        """Return how many dials are possible now, if one more must pass a firewall afterwards."""
+        history = self._histories.get(endpoint, _History())
+        return max(0, ALLOWED - 1 - history.num_recent(trio.current_time()))
+
+    def skip_pause(self, addresses: Iterable[str]) -> None:
+        """Allow a dial to the addresses of a member that is known to be running again."""
+        now = trio.current_time()
+        for address in addresses:
+            known_ip = ip_of(address)  # None for a host name, of which only the port is compared
+            for (ip, port), history in self._histories.items():
+                matches = f"/tcp/{port}/" in f"{address}/" and ip == str(known_ip or ip)
+                is_due = history.skipped_at + EARLY_DIAL_INTERVAL <= now < history.paused_until
+                if matches and is_due:
+                    history.paused_until = history.skipped_at = now
+
+    def _history(self, endpoint: Endpoint) -> _History:
+        """Return an address's history, and make it the last to be forgotten."""
+        history = self._histories.pop(endpoint, None) or _History()
+        self._histories[endpoint] = history
+        if len(self._histories) > MAX_ENDPOINTS:
+            del self._histories[next(iter(self._histories))]
+        return history
+
+
+def _error_number(error: OSError) -> int:
+    cause, *_ = getattr(error.__cause__, "exceptions", (error,))  # trio keeps it in a group
+    return errno.ECONNREFUSED if isinstance(cause, ConnectionRefusedError) else cause.errno or 0
