@@ -94,14 +94,14 @@ def cancer_study(site: int, address: list[str], files: list[str]) -> None:
     x, y = (torch.tensor(each[site - 1 :: 2]) for each in load_breast_cancer(return_X_y=True))
     own = Records(x[:200], x[200:], y[:200], y[200:])
     usual = {"federate.total_round_num": 3, "storage.state_dir": f"study-{site}"}
-    model = nn.Linear(30, 1)
+    common = p2pfl_torrent.agree(
+        address, config=[usual, *files], table=own.x, sums={"labels": own.y.bincount(minlength=2)}
+    )
+    own.normalise(torch.tensor(common.mean), torch.tensor(common.deviation))
+    loss = nn.BCEWithLogitsLoss(pos_weight=common.sums["labels"][0] / common.sums["labels"][1])
+    model = nn.Linear(len(common.columns), 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    with p2pfl_torrent.join(model, address, config=[usual, *files], optimizer=optimizer) as peer:
-        x, labels = own.x, own.y.bincount(minlength=2)
-        total = peer.sum({"n": len(x), "x": x.sum(0), "xx": (x * x).sum(0), "labels": labels})
-        mean = total["x"] / total["n"]
-        own.normalise(mean, (total["xx"] / total["n"] - mean**2).sqrt())
-        loss = nn.BCEWithLogitsLoss(pos_weight=total["labels"][0] / total["labels"][1])
+    with p2pfl_torrent.join(model, config=common.config, optimizer=optimizer) as peer:
         train(peer, own, optimizer, loss, steps=10, size=20)
 
 
@@ -131,15 +131,13 @@ def read_hospital(path: Path) -> "pd.DataFrame":
     return table.astype(float)
 
 
-def print_statistics(peer: Peer, table: "pd.DataFrame") -> None:
+def print_statistics(common: p2pfl_torrent.Agreement) -> None:
     """Print the numbers of patients, and each feature's mean and deviation, over all hospitals."""
-    x, ill = table[FEATURES], (table["num"] > 0).value_counts().reindex([False, True], fill_value=0)
-    total = peer.sum({"x": x.sum(), "xx": (x * x).sum(), "ill": ill}, name="statistics")
-    n = total["ill"].sum()
-    means, variances = total["x"] / n, (total["xx"] - total["x"] ** 2 / n) / (n - 1)
-    print(f"{n} patients at {len(total.members)} hospitals, {total['ill'][1]} of them ill")
-    for name, mean, variance in zip(FEATURES, means, variances, strict=True):
-        print(f"{name}: mean {mean:.6f}, deviation {variance**0.5:.6f}")
+    n = common.sums["n"]
+    print(f"{n} patients at {len(common.members)} hospitals, {common.sums['ill']} of them ill")
+    of_sample = common.deviation * (n / (n - 1)) ** 0.5
+    for name, mean, deviation in zip(common.columns, common.mean, of_sample, strict=True):
+        print(f"{name}: mean {mean:.6f}, deviation {deviation:.6f}")
 
 
 def heart_study(site: int, address: list[str], files: list[str], folder: Path) -> None:
@@ -162,14 +160,21 @@ def heart_study(site: int, address: list[str], files: list[str], folder: Path) -
     own = Records(*map(torch.tensor, parts))
     own.normalise(own.x.mean(0), own.x.std(0))  # by its own records, as in FLamby
 
-    torch.manual_seed(SEED)  # secure sums need the same start weights at every site
-    model, same = nn.Linear(x.shape[1], 1), {"columns": features.columns}
     usual = {"federate.total_round_num": 15, "storage.state_dir": f"heart-{site}"}
+    common = p2pfl_torrent.agree(  # warns of another unit, or of reversed labels
+        address,
+        peers=4,
+        config=[usual, *files],
+        table=table[FEATURES].assign(ill=y),
+        label="ill",
+        sums={"n": len(y), "ill": y.sum()},
+    )
+    print_statistics(common)
+    torch.manual_seed(SEED)  # secure sums need the same start weights at every site
+    model = nn.Linear(x.shape[1], 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.001)
-    with p2pfl_torrent.join(
-        model, address, peers=4, config=[usual, *files], same=same, optimizer=optimizer
-    ) as peer:
-        print_statistics(peer, table)
+    same = {"columns": features.columns}
+    with p2pfl_torrent.join(model, config=common.config, same=same, optimizer=optimizer) as peer:
         train(peer, own, optimizer, nn.BCEWithLogitsLoss(), steps=100, size=4)
 
 

@@ -83,6 +83,7 @@ if TYPE_CHECKING:
         Scaffold,
         join,
     )
+    from p2pfl_torrent.peer.agreement.call import Agreement, agree
     from p2pfl_torrent.peer.sum_result import SumResult
 
     __version__: str
@@ -98,6 +99,9 @@ __all__ = [
     "Site",
     "attach",
     "join",
+    # before the model exists
+    "Agreement",
+    "agree",
     # importance, control variates, aggregators, topologies
     "AggregationTerms",
     "Aggregator",
@@ -200,6 +204,8 @@ def _load(name: str) -> Any:
         from p2pfl_torrent import peer as home
     elif name in ("Site", "attach"):
         from p2pfl_torrent.integrations import site as home
+    elif name in ("Agreement", "agree"):
+        from p2pfl_torrent.peer.agreement import call as home
     elif name == "split_indices":
         from p2pfl_torrent.integrations import data_split as home
     elif name == "SumResult":

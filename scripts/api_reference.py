@@ -20,6 +20,7 @@ Definition = ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef
 
 GROUPS = {
     "In a loop that you already have": ("attach", "Site"),
+    "Before the model exists": ("agree", "Agreement"),
     "A peer in your program": (
         "join",
         "Peer",

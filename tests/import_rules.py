@@ -124,6 +124,7 @@ CORE_LAYERS = (
     "lifecycle",
     "round",
     "value_sums",
+    "agreement",
     "record",
 )
 """The packages in core, the lowest first. Each may import those below it.

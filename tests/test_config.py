@@ -316,7 +316,7 @@ def test_genesis_keys_change_the_terms_and_local_keys_do_not() -> None:
         "privacy.clip_norm": 1.0, "privacy.delta": 1e-6, "federate.start_weights": "same",
         "federate.drift_correction": "on",
         "metrics.tensorboard_dir": "t", "federate.shared_metrics": ["loss"],
-        "federate.sample": 0.5,
+        "federate.sample": 0.5, "storage.fresh": True, "storage.agreement_dir": "a",
     }  # fmt: skip
     base = PeerConfig().with_values(federate__client_num=4, federate__min_members=2)
     spec = ModelSpec((TensorSpec("w", "F32", (10_000, 10)), TensorSpec("b", "F32", (10,))))

@@ -48,8 +48,9 @@ def test_a_file_from_a_spreadsheet_is_read_alike_and_a_wrong_cell_is_named(study
 def test_four_hospitals_print_the_pooled_statistics(study, tmp_path, monkeypatch, capsys):
     pooled = pd.concat(write_hospital(study, tmp_path, number)[1] for number in range(4))
     addresses, short = Queue(), [{"federate.total_round_num": 1, "federate.join_timeout": 60}]
-    join = partial(p2pfl_torrent.join, on_address=addresses.put, show_progress=False)
-    monkeypatch.setattr(p2pfl_torrent, "join", join)
+    for name in ("agree", "join"):
+        quiet = partial(getattr(p2pfl_torrent, name), on_address=addresses.put, show_progress=False)
+        monkeypatch.setattr(p2pfl_torrent, name, quiet)
     monkeypatch.chdir(tmp_path)
     with ThreadPoolExecutor(4) as pool:
         start = partial(pool.submit, study["heart_study"], files=short, folder=tmp_path)

@@ -205,6 +205,8 @@ def _next(commands: Any) -> None:
     add("--rounds", type=_whole_number(1), metavar="R", help="number of rounds (as in this run)")
     add("--before-round", type=_whole_number(1), metavar="N",
         help="start from the model before round N, which was far out of line")  # fmt: skip
+    add("--fresh", action="store_true",
+        help="start again from the program's weights, with a new agreement")  # fmt: skip
     add("--authority", metavar="DIR", help="directory of the key that invites, if there is one")
     _add_consortium_options(command)
     _add_import_option(command)

@@ -30,7 +30,9 @@ def check_site(config: PeerConfig) -> Iterator[CheckResult]:
             yield CheckResult("settings", "missing", text)
             return
         step = "previous_dir"
-        if config.storage.previous_dir and not config.swarm.newcomer:
+        if config.storage.previous_dir and config.storage.fresh:
+            yield CheckResult(step, "works", "the run takes only its key and its privacy account")
+        elif config.storage.previous_dir and not config.swarm.newcomer:
             text = f"the run starts from its model of round {site_check.previous_round(config)}"
             yield CheckResult(step, "works", text)
         step = "state_dir"

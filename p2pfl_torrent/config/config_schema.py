@@ -962,6 +962,19 @@ class StorageSection:
         "no training is lost; `p2pfl-torrent next --before-round` sets it",
         Bounds(0, MAX_COUNT),
     )
+    fresh: bool = local_key(
+        False,
+        "for `previous_dir`: take only the key and the privacy account, and neither the model nor "
+        "the result of `agree`",
+        "no training is lost; `p2pfl-torrent next --fresh` sets it",
+    )
+    agreement_dir: str = local_key(
+        "",
+        "directory with the result of `agree`, and with the key and ports that it has used; empty: "
+        "`state_dir`",
+        "`agree` sets it in the `config` that it returns",
+        normalize=absolute_path,
+    )
     run_dir: str = local_key(
         "", "directory for logs; empty: none", "writes nothing unasked", normalize=absolute_path
     )

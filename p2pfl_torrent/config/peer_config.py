@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, replace
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import msgspec
 import yaml
@@ -420,12 +420,16 @@ def dotted(values: Mapping[str, object]) -> dict[str, object]:
     return {name.replace("__", "."): value for name, value in values.items()}
 
 
-def combine_sources(*sources: ConfigSource) -> PeerConfig:
-    """Return the configuration in which each key of a later source replaces an earlier one.
+class MergedSources(NamedTuple):
+    """The keys of some sources, the files among these, and ``Origin.state_beside_file``."""
 
-    Raises:
-        ConfigError: the text names the wrong key, and its file if there is one.
-    """
+    keys: dict[str, Any]
+    files: list[Path]
+    state_beside_file: str
+
+
+def merge_sources(*sources: ConfigSource) -> MergedSources:
+    """Merge sources as ``combine_sources`` does, but add no defaults."""
     merged: dict[str, Any] = {}
     files, beside = [], ""
     for source in sources:
@@ -447,6 +451,16 @@ def combine_sources(*sources: ConfigSource) -> PeerConfig:
             )
         merged = merge_keys(PeerConfig, merged, keys)
         beside = state if "state_dir" in keys.get("storage", {}) else beside
+    return MergedSources(merged, files, beside)
+
+
+def combine_sources(*sources: ConfigSource) -> PeerConfig:
+    """Return the configuration in which each key of a later source replaces an earlier one.
+
+    Raises:
+        ConfigError: the text names the wrong key, and its file if there is one.
+    """
+    merged, files, beside = merge_sources(*sources)
     try:
         config = PeerConfig.from_mapping(merged)
     except ConfigError as error:

@@ -74,6 +74,11 @@ def check_sites(config: Sections) -> None:
             "storage.previous_dir is set, so the next run needs a directory of its own: name a new "
             "one in storage.state_dir."
         )
+    if storage.fresh and storage.before_round:
+        raise ConfigError(
+            "storage.fresh starts from the program's weights, and storage.before_round from an "
+            "earlier model: set only one of them."
+        )
     if swarm.newcomer and not config.network.bootstrap:
         raise ConfigError(
             "swarm.newcomer is true, but network.bootstrap is empty: list another site."

@@ -19,7 +19,7 @@ from p2pfl_torrent.core.genesis import (
     compression_without_cut,
     differences,
 )
-from p2pfl_torrent.core.meanings import FROZEN_HINT, adopt_meanings, is_meaning
+from p2pfl_torrent.core.meanings import AGREED, FROZEN_HINT, START_AGAIN, adopt_meanings, is_meaning
 from p2pfl_torrent.core.membership.registered_topologies import is_registered
 from p2pfl_torrent.core.model.codecs import CODECS
 from p2pfl_torrent.core.model.tensor_order import infer_order, reorder_spec
@@ -329,6 +329,8 @@ def advise(ours: Terms, theirs: Terms, other: str) -> str:
         )
     if protects_more(theirs, ours):
         return "Get the swarm's current file, and start this site again."
+    if advice := advise_on_agreement(ours, theirs):
+        return advice
     if compare_versions(ours, theirs) < 0:
         return "Upgrade p2pfl-torrent at this site."
     if explain_differences(ours, theirs) == OTHER_VERSION:
@@ -345,6 +347,16 @@ def advise(ours: Terms, theirs: Terms, other: str) -> str:
         "Use the same configuration and model as its members, or another swarm.name for a swarm of "
         "your own."
     )
+
+
+def advise_on_agreement(ours: Terms, theirs: Terms) -> str:
+    """Say what to do if two sites do not have the same result of ``agree``; empty if they have."""
+    results = {dict(terms.compared).get(AGREED) for terms in (ours, theirs)}
+    if len(results) == 1:
+        return ""
+    if None in results:
+        return "Call p2pfl_torrent.agree at every site, and pass on its result's config."
+    return f"The two sites have agreed separately. {START_AGAIN}"
 
 
 def _frozen_differences(ours: dict[str, str], theirs: dict[str, str]) -> list[str]:

@@ -12,6 +12,12 @@ FROM_MODEL = "the model's "  # begins the subject of labels that were found in t
 # versions take it for a label, and so adopt it.
 FROZEN_HINT = f"{FROM_MODEL}frozen "
 OF_ADAPTER = " of the adapter "  # stands between a setting's key and its adapter's name
+AGREED = "the result of agree"  # the subject of its hash, which no peer adopts or drops
+
+START_AGAIN = (
+    "To agree and train anew, use `p2pfl-torrent next --fresh`, or new state directories if you "
+    "have no files from init."
+)
 
 
 def is_meaning(subject: str) -> bool:

@@ -18,7 +18,6 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.drivers.interfaces import EdgeClosedError
 from p2pfl_torrent.overlay.addresses import is_loopback, with_peer_id
 from p2pfl_torrent.overlay.connection.dialing import is_dialable
-from p2pfl_torrent.overlay.connection.listening import bind_all
 from p2pfl_torrent.overlay.connection.websocket_transport import with_tls
 from p2pfl_torrent.overlay.host import Host, HostError, open_host
 from p2pfl_torrent.overlay.identity import Identity, verify
@@ -32,6 +31,7 @@ from p2pfl_torrent.peer.admission_controller import (
     send_admission_request,
 )
 from p2pfl_torrent.peer.joining.swarm_discovery import members_handler
+from p2pfl_torrent.peer.kept_ports import with_kept_ports
 from p2pfl_torrent.protocols.admission_protocol import PROTOCOL_ID as ADMISSION
 from p2pfl_torrent.protocols.admission_protocol import (
     AdmissionRequest,
@@ -42,12 +42,8 @@ from p2pfl_torrent.protocols.admission_protocol import (
     Revoked,
 )
 from p2pfl_torrent.protocols.member_protocol import PROTOCOL_ID as MEMBERS
-from p2pfl_torrent.store.chosen_ports import load_ports, save_ports
-from p2pfl_torrent.store.store_errors import StoreError
 
 log = logging.getLogger(__name__)
-
-ANY_PORT = "/tcp/0"
 
 OnReady = Callable[[tuple[str, ...]], None]
 
@@ -88,7 +84,7 @@ async def serve_bootstrap(
                 "/dns4/meet.example.org/tcp/443."
             )
     if state_dir is not None:
-        listen = await _with_kept_ports(listen, state_dir, warn)
+        listen = await with_kept_ports(listen, state_dir, warn, "--listen")
     async with open_host(identity, listen) as host:
         registry = SwarmRegistry(verify, trio.current_time)
         async with trio.open_nursery() as nursery:
@@ -102,45 +98,6 @@ async def serve_bootstrap(
                 )
             on_ready(announced or host.addrs())
             await trio.sleep_forever()
-
-
-async def _with_kept_ports(
-    listen: Sequence[str], state_dir: Path, warn: Callable[[str], None]
-) -> list[str]:
-    """Replace port 0 by the port that this node had before, or by a free one that it keeps."""
-    stored = load_ports(state_dir)
-    ports = dict(stored)
-    addresses = []
-    for address in listen:
-        if address.endswith(ANY_PORT):
-            anywhere = address.removesuffix("0")
-            try:
-                port = await _try_to_listen(f"{anywhere}{stored.get(address, 0)}")
-            except HostError:
-                port = await _try_to_listen(address)  # raises if the port was not the cause
-                warn(
-                    f"Port {stored.get(address)}, which this node had before, is taken. It now has "
-                    f"port {port}: give the peers its new address, or free the old port and name "
-                    "it in --listen."
-                )
-            ports[address] = port
-            addresses.append(f"{anywhere}{port}")
-        else:
-            addresses.append(address)
-    if ports != stored:
-        try:
-            save_ports(state_dir, ports)
-        except StoreError as error:
-            warn(f"{error} So the next start gets another port, unless you name one in --listen.")
-    return addresses
-
-
-async def _try_to_listen(address: str) -> int:
-    """Return the port that an address gets, and free it again. Raises ``HostError``."""
-    [(listener, _)] = await bind_all([address])
-    bound = str(listener.get_addrs()[0])
-    await listener.close()
-    return int(bound.rpartition("/")[2])
 
 
 def tls_addresses(addrs: Sequence[str]) -> list[str]:

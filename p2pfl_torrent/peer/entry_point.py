@@ -70,12 +70,17 @@ def join(
 
 @dataclass(frozen=True, slots=True)
 class PeerPlan:
-    """The class and the checked arguments of a peer that is yet to be created."""
+    """The class and the checked arguments of a peer that is yet to be created.
+
+    Attributes:
+        sources: of the keys that the user has given.
+    """
 
     kind: type[Peer | DistributedPeer]
     config: PeerConfig
     model: Module
     options: Mapping[str, Any]
+    sources: tuple[ConfigSource, ...]
 
     def make_peer(self) -> Peer | DistributedPeer:
         return self.kind(self.config, self.model, **self.options)
@@ -106,7 +111,7 @@ def plan_peer(
     options.setdefault("on_address", _print_address)
     if not isinstance(model, Module):
         raise ConfigError(f"The model is {quoted(model)}: give {function} {_wanted_model(model)}.")
-    if _is_configuration(address):
+    if is_configuration(address):
         raise ConfigError(
             f"The second argument of {function} is another peer's address: pass a file or keys as "
             "config=."
@@ -125,14 +130,14 @@ def plan_peer(
         for name, key in KEYS.items()
         if given[name] is not None or not (config or key in dotted(keys))
     )
+    sources = (
+        *(config if is_sequence(config) else [config]),
+        dotted(keys),
+        {KEYS[name]: value for name, value in given.items() if value is not None},
+    )
     try:
         combined = combine_sources(
-            DEFAULTS,
-            keys_from_environment(DEFAULTS_VARIABLE),
-            defaults,
-            *(config if is_sequence(config) else [config]),
-            dotted(keys),
-            {KEYS[name]: value for name, value in given.items() if value is not None},
+            DEFAULTS, keys_from_environment(DEFAULTS_VARIABLE), defaults, *sources
         )
     except ConfigError as error:
         error.args = (name_arguments(str(error), arguments),)
@@ -143,7 +148,7 @@ def plan_peer(
             "alone, pass bittorrent__enable=False."
         )
     combined = replace(combined, _origin=replace(combined._origin, arguments=arguments))
-    return PeerPlan(kind, combined, model, options)
+    return PeerPlan(kind, combined, model, options, sources)
 
 
 def _wanted_model(given: object) -> str:
@@ -168,9 +173,10 @@ def _suggestion(name: str, function: str, arguments: Iterable[str]) -> str:
     )
 
 
-def _is_configuration(address: object) -> bool:
+def is_configuration(address: object) -> bool:
+    """Whether a file or keys were passed in place of an address."""
     if is_sequence(address):
-        return any(map(_is_configuration, address))
+        return any(map(is_configuration, address))
     if isinstance(address, str):
         return address.endswith((".yaml", ".yml"))
     return isinstance(address, (PeerConfig, Mapping, os.PathLike))

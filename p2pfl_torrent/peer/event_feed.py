@@ -123,6 +123,10 @@ class EventFeed:
             event = replace(event, message=self._with_names(self.advice.in_text(event.message)))
             if not self.warnings.add(event, is_urgent=is_urgent):
                 return
+        self.deliver(event)
+
+    def deliver(self, event: PeerEvent) -> None:
+        """As ``emit``, but a warning is not issued: the user has already seen it."""
         log_event(event, self._with_names)
         t = time.time()
         for subscription in self._subscriptions:

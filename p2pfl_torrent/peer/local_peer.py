@@ -11,6 +11,7 @@ from pathlib import Path
 
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.overlay.addresses import with_peer_id
 from p2pfl_torrent.overlay.host import Host, open_host
 from p2pfl_torrent.overlay.identity import Identity
@@ -22,10 +23,12 @@ from p2pfl_torrent.peer.admission_controller import AdmissionController
 from p2pfl_torrent.peer.event_feed import EventFeed
 from p2pfl_torrent.peer.joining.lan_search import LanSearch
 from p2pfl_torrent.peer.joining.swarm_discovery import parse_nodes
+from p2pfl_torrent.peer.kept_ports import with_kept_ports
 from p2pfl_torrent.peer.router_port import open_router_port
 from p2pfl_torrent.peer.site_key import KEY_FILE, existing_key, warn_of_second_directory
 from p2pfl_torrent.store import StoreError, check_format, locked
 from p2pfl_torrent.store.previous_run import inherit_account
+from p2pfl_torrent.store.stored_agreement import has_agreement
 from p2pfl_torrent.store.temporary_state import temporary_state_dir
 from p2pfl_torrent.system.processes import allow_open_files
 
@@ -64,8 +67,13 @@ class LocalPeer:
 
 
 @asynccontextmanager
-async def open_local_peer(config: PeerConfig, feed: EventFeed) -> AsyncIterator[LocalPeer]:
+async def open_local_peer(
+    config: PeerConfig, feed: EventFeed, *, directory: str = ""
+) -> AsyncIterator[LocalPeer]:
     """Lock the state directory, load the key, and connect to the network while the block runs.
+
+    Args:
+        directory: is used in place of a temporary state directory.
 
     Raises:
         StoreError: the state directory cannot be used, or another peer uses it.
@@ -74,7 +82,10 @@ async def open_local_peer(config: PeerConfig, feed: EventFeed) -> AsyncIterator[
     """
     if (key := existing_key(config)) is None:
         warn_of_second_directory(config, feed.emit)
-    with _open_state_dir(config.storage.state_dir) as state_dir, ExitStack() as resources:
+    with (
+        _open_state_dir(config.storage.state_dir or directory) as state_dir,
+        ExitStack() as resources,
+    ):
         if config.storage.previous_dir:
             inherit_account(Path(config.storage.previous_dir), state_dir)
         identity = Identity.load_or_create(state_dir / KEY_FILE, key)
@@ -87,8 +98,9 @@ async def open_local_peer(config: PeerConfig, feed: EventFeed) -> AsyncIterator[
         configured = [
             each for addrs in (*bootstrap_nodes.values(), *relays.values()) for each in addrs
         ]
+        listen = await _with_agreed_ports(config, state_dir, feed)
         async with (
-            open_host(identity, _listen_addresses(config), access_policy=admission) as host,
+            open_host(identity, listen, access_policy=admission) as host,
             open_gossip(host) as gossip,
             open_nat_traversal(host, bootstrap_nodes, relays, announced) as traversal,
             _open_lan(config, host, feed, rng) as lan,
@@ -111,6 +123,19 @@ async def open_local_peer(config: PeerConfig, feed: EventFeed) -> AsyncIterator[
                 lan=lan,
                 resources=resources,
             )
+
+
+async def _with_agreed_ports(config: PeerConfig, state_dir: Path, feed: EventFeed) -> list[str]:
+    """Return the addresses to listen on. The one that ``agree`` prints also serves the run."""
+    listen = _listen_addresses(config)
+    if not (config.storage.agreement_dir or has_agreement(state_dir)):
+        return listen
+
+    def warn(message: str) -> None:
+        feed.emit(WarningIssued("port", message))
+
+    folder = Path(config.storage.agreement_dir or state_dir)
+    return await with_kept_ports(listen, folder, warn, "network.listen")
 
 
 def _listen_addresses(config: PeerConfig) -> list[str]:

@@ -34,7 +34,7 @@ async def run_peer(peer: ArrayPeer) -> AsyncIterator[ArrayPeer]:
     members do not wait until they detect that it is gone.
     """
     try:
-        _check_main_guard()
+        check_main_guard()
         existing_key(peer.config)  # fails before any directory is made
         with keeping_subnormals():
             async with (
@@ -80,7 +80,7 @@ async def _run(peer: ArrayPeer) -> AsyncIterator[None]:
         if peer.adopted is not None:
             await peer.before_close()
     except BaseExceptionGroup as group:
-        cause = _only_error(group)
+        cause = only_error(group)
         reason = _reason(cause)
         raise cause from None
     except BaseException as error:
@@ -90,7 +90,7 @@ async def _run(peer: ArrayPeer) -> AsyncIterator[None]:
         peer.close(reason)
 
 
-def _check_main_guard() -> None:
+def check_main_guard() -> None:
     """Refuse to run while a worker imports the program, by the flag that Python itself checks."""
     if getattr(multiprocessing.current_process(), "_inheriting", False):
         raise ConfigError(
@@ -141,7 +141,7 @@ def _reason(error: BaseException) -> str:
     return str(error) or type(error).__name__
 
 
-def _only_error(error: BaseException) -> BaseException:
+def only_error(error: BaseException) -> BaseException:
     """Return the only error in nested groups, apart from cancellations; else the group."""
     leaves = list(_leaves(error))
     errors = [leaf for leaf in leaves if not isinstance(leaf, trio.Cancelled)]

@@ -28,7 +28,8 @@ def existing_key(config: PeerConfig) -> Identity | None:
     folders = [Path(each) for each in (storage.state_dir, storage.previous_dir) if each]
     for each in folders:
         refuse_virtual_state(each)
-    folder = next((each for each in folders if _may_have_key(each)), None)
+    agreed = [Path(storage.agreement_dir)] if storage.agreement_dir else []
+    folder = next(filter(_may_have_key, [*folders, *agreed]), None)
     if folder is None:
         is_named = site or storage.previous_dir or security.invitation or security.allow
         if is_named and folders:

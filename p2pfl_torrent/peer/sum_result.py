@@ -77,13 +77,17 @@ class SumArguments:
 
     def convert(self, result: Result, config: PeerConfig) -> SumResult:
         """Return a result with the types that were passed, and the sites' names."""
-        names, arrays = SiteNames(config), unpack(result.fields, result.data)
-        order = [name for name in self.arrays if name in arrays] or arrays
+        names = SiteNames(config)
         return SumResult(
-            {name: self._convert(name, arrays[name]) for name in order},
+            self.with_types(unpack(result.fields, result.data)),
             tuple(sorted(map(names.of, result.owners))),
             dict(sorted((names.of(peer), shown) for peer, shown in result.shown.items())),
         )
+
+    def with_types(self, arrays: Mapping[str, npt.NDArray[Any]]) -> dict[str, Any]:
+        """Return sums with the types and in the order of the values that were passed."""
+        order = [name for name in self.arrays if name in arrays] or arrays
+        return {name: self._convert(name, arrays[name]) for name in order}
 
     def _convert(self, name: str, array: npt.NDArray[Any]) -> Any:
         if name in self._tensors:

@@ -1,4 +1,4 @@
-"""``<state>/ports.json``: the ports that the system has chosen for a bootstrap node."""
+"""``<state>/ports.json``: the ports that the system has chosen for a node, or in ``agree``."""
 
 from __future__ import annotations
 

@@ -18,6 +18,11 @@ from p2pfl_torrent.store.store_errors import StoreError
 from p2pfl_torrent.store.stored_genesis import load_genesis
 from p2pfl_torrent.store.stored_model import load_spec, spec_of_file
 
+USE_FRESH = (
+    "set this run's files and new state directories aside, and write it again with "
+    "`p2pfl-torrent next --fresh`"
+)
+
 
 def saved_before(state_dir: Path, round: int | str) -> Path:
     """Return the file for the model from before a round whose change was far out of line."""
@@ -48,7 +53,8 @@ def previous_models(
     if not files:
         raise StoreError(
             f"storage.previous_dir: {previous} holds no model. If this site has not trained in the "
-            "previous run, set swarm.newcomer: true in its own file, and it downloads the model."
+            "previous run, set swarm.newcomer: true in its own file, and it downloads the model. "
+            f"If no site has a model, {USE_FRESH}."
         )
     check_format(previous)
     stored = load_spec(previous)
@@ -60,7 +66,8 @@ def previous_models(
             raise StoreError(
                 f"{previous} holds no model from before round {before}: correct "
                 "storage.before_round. If only other sites have saved that model, set "
-                "swarm.newcomer: true in this site's own file, and it downloads the model."
+                "swarm.newcomer: true in this site's own file, and it downloads the model. To "
+                f"start from the program's weights, {USE_FRESH}."
             )
     for round in sorted(files, reverse=True):
         spec = stored or spec_of_file(files[round])

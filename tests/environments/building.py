@@ -29,11 +29,13 @@ ARM_LIBRARIES = Path("/usr/aarch64-linux-gnu")
 MINGW = "x86_64-w64-mingw32-gcc"
 CONSTRAINTS = ROOT / "constraints.txt"
 RECIPE_PACKAGES = HERE / "recipes.txt"
+FRAMEWORK_PACKAGES = HERE / "frameworks.txt"
 INPUTS = (
     Path(__file__),
     OLDEST,
     CONSTRAINTS,
     RECIPE_PACKAGES,
+    FRAMEWORK_PACKAGES,
     ROOT / "pyproject.toml",
     ROOT / "scripts" / "overrides.txt",
     HERE / "wine" / "random_bytes.c",
@@ -185,11 +187,21 @@ def _build_conda(folder: Path) -> None:
 def _build_recipes(folder: Path) -> None:
     """The packages of examples/recipes, with a torch that is newer than the pinned one."""
     _conda(folder, "linux-64", "python=3.13", "pytorch=2.14=cpu*", "numpy=2.5")
-    replaced = {name for name, _ in pinned(RECIPE_PACKAGES)}
+    _install_beside_conda(folder, RECIPE_PACKAGES, "accelerate")
+
+
+def _build_frameworks(folder: Path) -> None:
+    """The packages of the recipes for ``agree``, with a torch for which there is a torchvision."""
+    _conda(folder, "linux-64", "python=3.13", "pytorch=2.10=cpu*", "torchvision=0.25=cpu*")
+    _install_beside_conda(folder, FRAMEWORK_PACKAGES, "lightning")
+
+
+def _install_beside_conda(folder: Path, pins: Path, *packages: str) -> None:
+    replaced = {name for name, _ in pinned(pins)}
     lines = CONSTRAINTS.read_text(encoding="utf-8").splitlines()
     kept = folder / "constraints.txt"
     kept.write_text("\n".join(line for line in lines if line.partition("==")[0] not in replaced))
-    _install_pinned(*_beside_conda(folder), "-r", RECIPE_PACKAGES, "accelerate", constraints=kept)
+    _install_pinned(*_beside_conda(folder), "-r", pins, *packages, constraints=kept)
 
 
 def _beside_conda(folder: Path) -> tuple[object, ...]:
@@ -251,6 +263,7 @@ _BUILDERS: dict[str, tuple[Callable[[Path], None], Callable[[Path], Environment]
     "oldest": (_build_oldest, _native),
     "conda": (_build_conda, _native),
     "recipes": (_build_recipes, _native),
+    "frameworks": (_build_frameworks, _native),
     "windows": (_build_windows, _windows),
     "arm": (_build_arm, _arm),
 }

@@ -65,6 +65,7 @@ SELECTED = {
     "arm": (*SAME_BITS, *FAST),
     "oldest": (*SAME_BITS, *SYSTEM, *LIBRARIES, *OLD_CALLS),
     "recipes": ("tests/environments/recipes.py", *OLD_CALLS),
+    "frameworks": ("tests/environments/frameworks.py",),
     "conda": (
         *SAME_BITS,
         *SYSTEM,

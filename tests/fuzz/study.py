@@ -1,13 +1,23 @@
-"""Decoders of sums of values and the record, for ``decoders``. What decodes is also handled."""
+"""Decoders of sums, agreements and the record, for ``decoders``. What decodes is also handled."""
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 from msgspec.structs import replace
 
+from p2pfl_torrent import PeerConfig, SumError
+from p2pfl_torrent.core.agreement import messages as agreement
+from p2pfl_torrent.core.agreement.combining import check_offers, combine
+from p2pfl_torrent.core.agreement.names import Unions
 from p2pfl_torrent.core.record import earlier_runs
 from p2pfl_torrent.core.record.history import read_history
 from p2pfl_torrent.core.value_sums import messages as m
+from p2pfl_torrent.core.value_sums.exact import to_digits
 from p2pfl_torrent.overlay.identity import verify
+from p2pfl_torrent.peer.agreement.collecting import result_alone
+from p2pfl_torrent.peer.agreement.site_input import SiteInput
+from p2pfl_torrent.peer.agreement.site_result import check_fit, review
 from tests.core.record import signed_runs
 from tests.core.value_sums.sum_owners import Owner, all_messages, collected
 
@@ -41,7 +51,46 @@ def earlier_record(data: bytes) -> None:
         read_history(record.genesis, record.entries, link.round, b"", verify)
 
 
+OWN = SiteInput({"classes": ["a", 1, 0.5]}, {"n": 2}, {"x": [1, 2], "y": [0, 1]}, "y")
+OFFER = agreement.Offer(OWN.form, OWN.names, 2, b"", None, (), bytes(32))
+STATUS = agreement.Status(True, False, False)
+AGREEMENT_REQUESTS = (
+    agreement.Ask(STATUS, ("/ip4/127.0.0.1/tcp/1",)),
+    agreement.Begin(),
+    agreement.Collect((m.Key("a", bytes(32), bytes(64)),)),
+    agreement.Unmask(()),
+    agreement.Abort("why"),
+    agreement.Fetch(),
+)
+AGREEMENT_RESPONSES = (
+    agreement.Present(STATUS, {"a": ("/ip4/127.0.0.1/tcp/1",)}),
+    OFFER,
+    result_alone("a", OWN),
+    agreement.Declined(),
+)
+CONFIG = PeerConfig()
+
+
+def agreement_response(data: bytes) -> None:
+    response = agreement.decode_response(data)
+    with suppress(SumError):
+        if isinstance(response, agreement.Offer):
+            offers = {"a": response, "b": OFFER}
+            check_offers(offers)
+            unions = Unions()
+            unions.add(response.names)
+            combine(offers, to_digits(OWN.values), unions, b"")
+        elif isinstance(response, agreement.Result):
+            check_fit(OWN, response)
+            list(review(CONFIG, OWN, response))
+
+
 DECODERS = {
+    "agreement_request": (
+        agreement.decode_request,
+        tuple(map(agreement.encode, AGREEMENT_REQUESTS)),
+    ),
+    "agreement_response": (agreement_response, tuple(map(agreement.encode, AGREEMENT_RESPONSES))),
     "earlier_request": (
         earlier_runs.decode_request,
         (earlier_runs.encode_request(LINK.record, 0),),

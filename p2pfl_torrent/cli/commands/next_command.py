@@ -32,11 +32,17 @@ from p2pfl_torrent.wording import joined, some_of
 PATH_KEYS = [
     key for key, item, _ in iterate_keys(PeerConfig) if item.metadata["normalize"] is absolute_path
 ]
+FOR_ONE_RUN = ("swarm.newcomer", "storage.before_round", "storage.fresh")
 Keys = dict[str, Any]
 
 
 def run(arguments: Namespace) -> int:
     """Write the files, and print how the sites start."""
+    if arguments.fresh and arguments.before_round:
+        raise ConfigError(
+            "--fresh starts from the program's weights, and --before-round from an earlier model: "
+            "give only one of them."
+        )
     path = Path(arguments.config)
     config, common = PeerConfig.load(path), _read_keys(path)
     number = _number_of_run(path, config)
@@ -44,11 +50,15 @@ def run(arguments: Namespace) -> int:
     least = MIN_SUM_MEMBERS if config.federate.secure_sums or arguments.secure_sums else 2
     sites = _next_sites(list(old), arguments.drop or (), arguments.add or (), path.parent, least)
     before = {site.peer: keys for site, keys in old.items()}
-    if not any(site.peer in before for site in sites):
+    if not arguments.fresh and not any(site.peer in before for site in sites):
         raise ConfigError("No site of this run would be left to bring its model: keep one.")
     own = _own_keys(sites, old, path, number)
+    if arguments.fresh:
+        for keys in own.values():
+            keys.pop("swarm.newcomer", None)
     nodes = [each for each in config.network.bootstrap if each.rpartition("/")[2] not in before]
-    common.pop("storage.before_round", None)
+    for key in FOR_ONE_RUN:
+        common.pop(key, None)
     common |= _changed_keys(arguments, config, number, len(old), len(sites))
     common |= member_keys(sites, common, [*nodes, *(arguments.bootstrap or ())])
     target = path.with_stem(_renumbered(path.stem, number, number + 1))
@@ -61,11 +71,7 @@ def run(arguments: Namespace) -> int:
     files.write({}, arguments.authority and Path(arguments.authority), arguments.days)
     print(*files.instructions("train.py", arguments.days), sep="\n")
     print("If the current run is not over, all sites stop it first.")
-    back = arguments.before_round
-    model = f"model from before round {back}" if back else "last model"
-    print(f"The sites that stay keep its {model}, their keys and their privacy accounts.")
-    if added := [site.name for site in sites if site.peer not in before]:
-        print(f"The others send that model to {joined(added)}.")
+    _print_start(arguments, [site.name for site in sites if site.peer not in before])
     if arguments.drop and common.get("security.admission", "open") == "open":
         print("Note: the swarm is open, so a dropped site can still join.")
     changed = {site.peer for site in sites} ^ before.keys()
@@ -76,7 +82,25 @@ def run(arguments: Namespace) -> int:
             "the same statistics to peer.sum, comparing them reveals those values, despite secure "
             "sums. To avoid that, reuse the earlier results."
         )
+    if arguments.fresh and common.get("federate.secure_sums"):
+        print(
+            "Note: if both runs call agree, comparing its results reveals what has changed, such "
+            "as one site's correction, despite secure sums."
+        )
     return 0
+
+
+def _print_start(arguments: Namespace, added: Sequence[str]) -> None:
+    """Print what the next run begins with."""
+    if arguments.fresh:
+        print("The run starts from the program's weights, so let it load no old checkpoint.")
+        print("The sites that stay keep their keys and their privacy accounts.")
+        return
+    back = arguments.before_round
+    model = f"model from before round {back}" if back else "last model"
+    print(f"The sites that stay keep its {model}, their keys and their privacy accounts.")
+    if added:
+        print(f"The others send that model to {joined(added)}.")
 
 
 def _read_keys(path: Path) -> Keys:
@@ -211,6 +235,8 @@ def _changed_keys(
     }
     if arguments.before_round:
         keys["storage.before_round"] = arguments.before_round
+    if arguments.fresh:
+        keys["storage.fresh"] = True
     if arguments.rounds:
         keys["federate.total_round_num"] = arguments.rounds
     if arguments.secure_sums:
@@ -259,8 +285,7 @@ def _continued(
     site: NamedSite, before: Keys, last_run: int, next_run: int, *, has_moved: bool
 ) -> Keys:
     """Return the own keys of a site for the next run, from those of its last run."""
-    for_one_run = ("swarm.newcomer", "storage.before_round")
-    keys = {key: value for key, value in before.items() if key not in for_one_run}
+    keys = {key: value for key, value in before.items() if key not in FOR_ONE_RUN}
     if has_moved:
         keys.pop("network.announce", None)
         keys |= site.network_keys()

@@ -20,6 +20,7 @@ from p2pfl_torrent.peer.joining.swarm_discovery import (
 
 NEWCOMER_WAITS = "This site is new, so a site that has the previous run's model must start, too."
 OTHER_RUN = "The others may still be in the previous run."
+STILL_BUILDING = "The sites have agreed, and the others may still be building their models."
 MAX_REPORTS = 8  # different reasons, which come from other peers
 
 
@@ -32,7 +33,10 @@ class EarlyStart:
         terms: RoundTerms,
         local: PeerId,
         emit: Callable[[PeerEvent], None],
+        *,
+        has_agreed: bool,
     ) -> None:
+        self._has_agreed = has_agreed
         self._config, self._terms, self._emit = config, terms, emit
         self._others = tuple(PeerId(peer) for peer in config.swarm.sites.values() if peer != local)
         self._until = trio.current_time() + terms.join_timeout
@@ -44,6 +48,8 @@ class EarlyStart:
         if isinstance(error, OtherRunError):
             if config.swarm.sites or config.swarm.newcomer or config.storage.previous_dir:
                 return await self.pause(f"{OTHER_RUN} {error}")
+        elif self._has_agreed:
+            return await self.pause(f"{STILL_BUILDING} {error}")
         elif config.swarm.sites and not is_given(config, "topology.max_connection_attempts"):
             return await self.pause(str(error))
         raise JoinError(str(error)) from None

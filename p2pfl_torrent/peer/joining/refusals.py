@@ -8,9 +8,14 @@ from dataclasses import replace
 import trio
 
 from p2pfl_torrent.config import PeerConfig, SiteNames, explain_differences
-from p2pfl_torrent.config.term_differences import compare_versions, protects_more
+from p2pfl_torrent.config.term_differences import (
+    advise_on_agreement,
+    compare_versions,
+    protects_more,
+)
 from p2pfl_torrent.core.errors import RemoteProtocolError, shorten
 from p2pfl_torrent.core.genesis import Genesis, Terms, decode_genesis, decode_terms
+from p2pfl_torrent.core.meanings import AGREED
 from p2pfl_torrent.core.membership.member_messages import Join
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import JoinRefused, PeerEvent, WaitingForMembers, WarningIssued
@@ -93,7 +98,9 @@ class Refusals:
         reason = self._names.in_text(self._reason_for(what))[:MAX_REASON]
         if reason.startswith(OTHER_NAME) and self._is_finished():
             return  # that peer has gone ahead to the next run
-        if reason and peer not in self._present() and reason not in self._reported.get(peer, ()):
+        # A site in ``agree`` registers as joining, so that a node relays for it.
+        is_absent = peer not in self._present() or AGREED in reason
+        if reason and is_absent and reason not in self._reported.get(peer, ()):
             self._reported.setdefault(peer, []).append(reason)
             self._emit(JoinRefused(peer, reason))
 
@@ -129,7 +136,8 @@ class Refusals:
             )
         if protects_more(ours, theirs):
             return f"{differences}. It needs the swarm's current file."
-        return f"{differences}. Both sites need the same file and program."
+        advice = advise_on_agreement(ours, theirs) or "Both sites need the same file and program."
+        return f"{differences}. {advice}"
 
     def with_absent(self, event: PeerEvent) -> PeerEvent:
         """Add to a `WaitingForMembers` who is missing; return other events as they are."""

@@ -17,19 +17,28 @@ from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.peer.joining.swarm_setup import SwarmSetup
 from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
-from p2pfl_torrent.peer.site_key import KEY_FILE, existing_key
+from p2pfl_torrent.peer.site_key import existing_key
 from p2pfl_torrent.store import StoreError, load_genesis
 from p2pfl_torrent.store.checkpoints import checkpoint_files
-from p2pfl_torrent.store.previous_run import doubtful_round, inherit_records, previous_models
+from p2pfl_torrent.store.previous_run import (
+    USE_FRESH,
+    doubtful_round,
+    inherit_records,
+    previous_models,
+)
 from p2pfl_torrent.store.unshared_tensors import Unshared, load_unshared
 from p2pfl_torrent.wording import some_of
 
-ACCOUNT_FILES = ("privacy.json", "account.pt")  # the second is that of the recipe for Opacus
 SENT_IN_CLEAR = (
     "This peer starts the swarm, so the others get its weights and buffers without masks or noise, "
     "with all that these have learned from your data. To send none, give every site the same "
     "weights, and set federate.start_weights: same."
 )
+
+
+def continues_model(config: PeerConfig) -> bool:
+    """Whether the run starts from the model of a previous run in which this site took part."""
+    return bool(config.storage.previous_dir) and not config.storage.fresh
 
 
 def continue_previous_run(
@@ -75,7 +84,7 @@ def warn_of_other_base(config: PeerConfig, changes: Callable[[Unshared], Iterabl
         changes: describes what differs from that run, among what it has not exchanged.
     """
     storage = config.storage
-    if not storage.previous_dir or _has_start_weights(Path(storage.state_dir)):
+    if not continues_model(config) or _has_start_weights(Path(storage.state_dir)):
         return
     try:
         previous = load_unshared(Path(storage.previous_dir))
@@ -92,18 +101,11 @@ def warn_of_other_base(config: PeerConfig, changes: Callable[[Unshared], Iterabl
 
 def _how_to_change_model(config: PeerConfig) -> str:
     """Return the steps that begin a run with another model, and keep the key and epsilon."""
-    previous = Path(config.storage.previous_dir)
-    accounts = [name for name in ACCOUNT_FILES if (previous / name).exists()]
-    steps = (
-        "Use the same model as in that run. Or, to change it, do this at every site: copy "
-        f"{some_of([KEY_FILE, *accounts])} from {previous} into a new directory "
-        f"{config.storage.state_dir}, remove storage.previous_dir from the site's file, run "
-        f'`p2pfl-torrent export "{previous}" old.safetensors`, and let the program load the '
-        "old weights that still fit."
+    return (
+        f"Use the same model as in that run. Or, to change it, {USE_FRESH}. Your program can load "
+        f'the weights that still fit from `p2pfl-torrent export "{config.storage.previous_dir}" '
+        "old.safetensors`."
     )
-    if accounts:
-        return f"{steps} Without {some_of(accounts)}, epsilon would wrongly start from 0."
-    return steps
 
 
 def link_previous_run(config: PeerConfig) -> PreviousRun | None:
@@ -117,7 +119,7 @@ def link_previous_run(config: PeerConfig) -> PreviousRun | None:
 
 
 def _brings_previous_model(config: PeerConfig) -> bool:
-    if not config.storage.previous_dir or config.swarm.newcomer:
+    if not continues_model(config) or config.swarm.newcomer:
         return False
     return not _has_start_weights(Path(config.storage.state_dir))
 
@@ -135,7 +137,7 @@ def start_weights_error(local: LocalPeer, genesis: Genesis, setup: SwarmSetup) -
     if setup.start.hash.hex() == genesis.initial_hash:
         return None
     creator = SiteNames(config).of(genesis.creator)
-    if not config.storage.previous_dir:
+    if not continues_model(config):
         return JoinError(
             f"federate.start_weights is same, but the model's weights differ from those of "
             f"{creator}, which started the swarm: load the same file at every site, or "
@@ -188,7 +190,7 @@ def warn_of_start_weights(local: LocalPeer, genesis: Genesis) -> None:
     terms, config = genesis.terms, local.config
     is_protected = terms.privacy is not None or terms.secure_sums is not None
     is_sender = genesis.creator == local.id and config.bittorrent.enable
-    is_own = terms.start_weights != "same" and not config.storage.previous_dir
+    is_own = terms.start_weights != "same" and not continues_model(config)
     if is_protected and is_sender and is_own and not _is_stored(local, genesis):
         local.feed.emit(WarningIssued("start weights", SENT_IN_CLEAR))
 

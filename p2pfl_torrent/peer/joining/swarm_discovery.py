@@ -26,6 +26,7 @@ from p2pfl_torrent.core.genesis import (
     decode_terms,
     encode_terms,
 )
+from p2pfl_torrent.core.meanings import AGREED
 from p2pfl_torrent.core.membership.member_messages import (
     MAX_REFUSAL,
     Join,
@@ -68,6 +69,7 @@ RETRY_PAUSE = 0.5  # seconds before the second attempt; doubles each time
 LONGEST_PAUSE = 2.0  # seconds between two requests for the members of a swarm that has none yet
 MAX_MISSES = 4  # such requests in a row without that swarm in the answer, before a peer stops
 NOT_STARTED = "no peer has started"  # begins the refusals of peers and of bootstrap nodes
+IS_AGREEING = f"{NOT_STARTED} the run there, since that site is still in agree"
 # A refusal has only a text. These begin that of a peer whose swarm has another name.
 OTHER_SWARM = ("this peer is in the swarm ", "This peer is not in the swarm ", "It runs the swarm ")
 NEWER_VERSION = "its swarm needs a newer version of p2pfl-torrent: upgrade this site."
@@ -477,6 +479,9 @@ async def ask_all(
                     failures[addresses[0]] = str(error)
                     return
                 answer = Refused(refusal[:MAX_REFUSAL])
+            if answer == Refused(IS_AGREEING) and AGREED in dict(terms.compared):
+                failures[addresses[0]] = IS_AGREEING  # it is asked again, as if it were starting
+                return
             answers[node] = answer
             if isinstance(answer, Welcome):
                 scope = nursery.cancel_scope

@@ -32,6 +32,7 @@ from p2pfl_torrent.core.round.plan import frozen_bits
 from p2pfl_torrent.core.user_events import StorageChanged, WarningIssued
 from p2pfl_torrent.drivers.interfaces import EdgeClosedError
 from p2pfl_torrent.overlay.host import Host
+from p2pfl_torrent.peer.agreement.handover import stored_result, take_over, with_result
 from p2pfl_torrent.peer.joining.early_start import NEWCOMER_WAITS, EarlyStart
 from p2pfl_torrent.peer.joining.lan_search import LanSearch
 from p2pfl_torrent.peer.joining.start_weights import (
@@ -94,6 +95,11 @@ class SwarmSearch:
     def __init__(
         self, config: PeerConfig, setup: SwarmSetup, earlier_model: ModelSpec | None = None
     ) -> None:
+        self._agreement = stored_result(config)
+        if self._agreement is not None:
+            model = with_result(setup.model, self._agreement)
+            setup = dataclasses.replace(setup, model=model, terms=config.terms(model, setup.layout))
+            earlier_model = None  # no version that had it could agree
         self.setup = setup
         self.uses_earlier_model = False
         self._earlier_model = earlier_model
@@ -120,6 +126,8 @@ class SwarmSearch:
             damage = error
         previous = self._resume(local)
         self._previous_run = link_previous_run(self._config)
+        if self._agreement is not None:
+            take_over(local, self._agreement)
         if previous is not None:
             self.known_members = load_known_members(local.state_dir)
         proposed = previous or self._propose(local)
@@ -130,7 +138,13 @@ class SwarmSearch:
         ]
         if (addresses or local.lan) and self._config.bittorrent.enable:
             attempts = self._config.topology.max_connection_attempts if addresses else 1
-            early = EarlyStart(self._config, self.setup.terms.rounds, local.id, local.feed.emit)
+            early = EarlyStart(
+                self._config,
+                self.setup.terms.rounds,
+                local.id,
+                local.feed.emit,
+                has_agreed=self._agreement is not None,
+            )
             find = partial(
                 find_swarm_and_respond,
                 local.host,

@@ -93,10 +93,12 @@ def adapt_training(sockets: Sockets, processor: Processor) -> None:
         progress_output,
         site_key,
     )
+    from p2pfl_torrent.peer.agreement import call as agree_call
 
-    for module in (blocking_peer, interruption, progress_output, live_view):
+    for module in (agree_call, blocking_peer, interruption, progress_output, live_view):
         replace(module, "threading", THREADING)
-    replace(blocking_peer, "trio", _trio_with(sockets))
+    for module in (agree_call, blocking_peer):
+        replace(module, "trio", _trio_with(sockets))
     replace(progress_output, "INTERVAL", PROGRESS_INTERVAL)
     replace(live_view, "PLAIN_INTERVAL", PROGRESS_INTERVAL)
     replace(peer_runner, "check_arithmetic", lambda: None)  # the server has done that for all

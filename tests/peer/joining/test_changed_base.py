@@ -59,7 +59,7 @@ def test_a_merged_base_is_named_with_the_steps_for_another_model(first, second, 
     run(adapted(), tmp_path / "1", first)
     [warning] = run(changed("base"), tmp_path / "2", second, tmp_path / "1")
     assert "the frozen tensors base.weight have other values" in warning
-    assert "remove storage.previous_dir" in warning
+    assert "next --fresh" in warning
     assert not run(changed("base"), tmp_path / "2", second, tmp_path / "1")  # a restart
 
 

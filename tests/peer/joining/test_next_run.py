@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from pathlib import Path
 
 import pytest
@@ -73,7 +72,7 @@ async def test_the_next_run_goes_back_to_a_saved_model_or_warns_that_it_does_not
     assert main(["next", "swarm.yaml", "--rounds=1", "--before-round=2"]) == 0
     with pytest.warns(P2PFLWarning, match="next --before-round 2"):
         site("a", {"storage.before_round": 0}, "-2")
-    with pytest.raises(P2PFLError, match="no model from before round 7"):
+    with pytest.raises(P2PFLError, match=r"no model from before round 7.*next --fresh"):
         site("a", {"storage.before_round": 7}, "-2")
     await finished("ab", run="-2")
     verified = verified_at("state-a-2")
@@ -158,18 +157,18 @@ async def test_the_steps_to_a_wider_model_keep_the_key_the_weights_and_epsilon()
     assert main(["next", "swarm.yaml"]) == 0
     reports = []
 
+    def wider():
+        return nn.Sequential(nn.Linear(64, 128, bias=False), nn.ReLU(), nn.Linear(128, 70))
+
+    with pytest.raises(ConfigError, match=r"files .* aside, .*next --fresh.*p2pfl-torrent export"):
+        AsyncPeer(config_of("a", noise, "-2"), wider())
+    for file in ("swarm-2.yaml", "site-a-2.yaml", "site-b-2.yaml"):
+        await trio.Path(file).unlink()
+    assert main(["next", "swarm.yaml", "--fresh"]) == 0
+
     async def follow_the_advice(name):
-        model = nn.Sequential(nn.Linear(64, 128, bias=False), nn.ReLU(), nn.Linear(128, 70))
-        steps = (
-            f"copy identity.key and privacy.json from .*state-{name} into .*state-{name}-2, "
-            "remove storage.previous_dir .*p2pfl-torrent export"
-        )
-        with pytest.raises(ConfigError, match=steps):
-            AsyncPeer(config_of(name, noise, "-2"), model)
-        await trio.Path(f"state-{name}-2").mkdir(exist_ok=True)
-        for file in ("identity.key", "privacy.json"):
-            shutil.copy(f"state-{name}/{file}", f"state-{name}-2")
-        config = config_of(name, {**noise, "storage.previous_dir": ""}, "-2")
+        model = wider()
+        config = config_of(name, noise, "-2")
         assert main(["export", f"state-{name}", f"{name}.safetensors"]) == 0
         model[0].weight.data.copy_(load_file(f"{name}.safetensors")["0.weight"])
         async with AsyncPeer(config, model) as peer:
@@ -183,6 +182,18 @@ async def test_the_steps_to_a_wider_model_keep_the_key_the_weights_and_epsilon()
     assert reports[0].model_hash == reports[1].model_hash
     assert [report.privacy.updates for report in reports] == [2, 2]
     assert reports[0].privacy.epsilon > first[0].reports[0].privacy.epsilon
+    assert verified_at("state-a-2").genesis.previous is None
+
+
+def test_fresh_holds_for_one_run_and_makes_no_site_a_newcomer(capsys):
+    init("a", "b")
+    assert main(["next", "swarm.yaml", "--fresh", "--before-round=2"]) != 0
+    assert "give only one" in capsys.readouterr().err
+    assert main(["next", "swarm.yaml", "--fresh", "--add=c"]) == 0
+    assert config_of("a", run="-2").storage.fresh
+    assert not config_of("c", run="-2").swarm.newcomer
+    assert main(["next", "swarm-2.yaml"]) == 0
+    assert not config_of("a", run="-3").storage.fresh
 
 
 @pytest.mark.parametrize(("option", "name"), [("--drop=d", "d"), ("--add=e", "e"), ("", None)])

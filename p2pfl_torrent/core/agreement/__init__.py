@@ -1,0 +1,1 @@
+"""The messages and the arithmetic of ``agree`` (docs/specs/agreement.md)."""

@@ -1,0 +1,27 @@
+"""The terms of the swarm in which sites that agree register at bootstrap nodes."""
+
+from __future__ import annotations
+
+import hashlib
+
+from p2pfl_torrent.core.agreement.messages import encode
+from p2pfl_torrent.core.genesis import RoundTerms, Terms, TopologyTerms
+from p2pfl_torrent.core.membership.credentials import AdmissionTerms
+
+
+def meeting_terms(name: str, admission: AdmissionTerms) -> Terms:
+    """Return the terms for a run's name and admission.
+
+    Only their name has a meaning. Nodes compare the rest, so it must be the same in every release.
+    """
+    subject = encode((name, admission.policy, admission.authorities, admission.allowed))
+    return Terms(
+        name=f"agreement {hashlib.sha256(subject).hexdigest()}",
+        mode="swarm",
+        aggregator="fedavg",
+        seed=0,
+        model="",
+        layout="",
+        topology=TopologyTerms("full", 1, 1, (), ()),
+        rounds=RoundTerms(1, 1, 1, 1.0, 1.0, 1.0, 1.0, 1.0, 1, 1, 1),
+    )

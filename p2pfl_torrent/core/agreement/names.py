@@ -1,0 +1,66 @@
+"""Unites the sites' lists of names."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from typing import TypeVar
+
+from p2pfl_torrent.core.agreement.messages import MAX_NAME_BYTES, MAX_NAMES, Name, Names, encode
+from p2pfl_torrent.core.errors import SumError
+
+MAX_SLIPS = 10  # a site with more variants within its own list, as in a vocabulary, means them
+
+_N = TypeVar("_N", bound=Name)
+
+
+def in_order(names: Iterable[_N]) -> tuple[_N, ...]:
+    """Sort names: first numbers by value, then texts by code point."""
+    return tuple(sorted(names, key=lambda name: (isinstance(name, str), name)))
+
+
+def check_size(lists: Mapping[str, Collection[Name]], whose: str) -> None:
+    """Raise SumError if an agreement cannot hold these names."""
+    count = sum(map(len, lists.values()))
+    size = len(encode({key: list(names) for key, names in lists.items()}))
+    if count > MAX_NAMES or size > MAX_NAME_BYTES:
+        raise SumError(
+            f"{whose} {count:,} names of {size:,} bytes, but agree takes {MAX_NAMES:,} names of "
+            f"{MAX_NAME_BYTES:,} bytes: leave out the rare ones."
+        )
+
+
+class Unions:
+    """The unions of the lists that were added so far."""
+
+    def __init__(self) -> None:
+        self._counts: defaultdict[str, Counter[Name]] = defaultdict(Counter)
+        self._case_sensitive: set[str] = set()
+        self._sites = 0
+
+    def add(self, lists: Names) -> None:
+        """Add one site's lists; SumError if the unions become too large."""
+        self._sites += 1
+        for key, names in lists.items():
+            self._counts[key].update(names)
+            if len(names) - len(set(map(_folded, names))) > MAX_SLIPS:
+                self._case_sensitive.add(key)
+        check_size(self._counts, "Together, the sites have at least")
+
+    def names(self) -> Names:
+        """Return the sorted unions."""
+        return {key: in_order(self._counts[key]) for key in sorted(self._counts)}
+
+    def similar(self) -> Iterator[tuple[str, Name, Name]]:
+        """Yield pairs that differ only in case or spaces, unless every site has both names."""
+        for key in sorted(self._counts.keys() - self._case_sensitive):
+            counts = self._counts[key]
+            spellings: dict[str, Name] = {}
+            for name in in_order(counts):
+                first = spellings.setdefault(_folded(name), name)
+                if first != name and min(counts[first], counts[name]) < self._sites:
+                    yield key, first, name
+
+
+def _folded(name: Name) -> str:
+    return "".join(str(name).casefold().split())

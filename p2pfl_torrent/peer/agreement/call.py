@@ -1,0 +1,237 @@
+"""`agree`, and the `Agreement` that it returns."""
+
+from __future__ import annotations
+
+import atexit
+import os
+import threading
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import ExitStack, closing
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+import trio
+from outcome import Outcome, capture
+
+from p2pfl_torrent.config import PeerConfig, SiteNames
+from p2pfl_torrent.config.open_keys import with_settings
+from p2pfl_torrent.config.peer_config import merge_sources
+from p2pfl_torrent.core.agreement.messages import Result
+from p2pfl_torrent.core.agreement.names import in_order
+from p2pfl_torrent.core.agreement.table import Statistics
+from p2pfl_torrent.core.errors import ConfigError, P2PFLError, quoted
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.user_input import is_sequence
+from p2pfl_torrent.core.value_sums.exact import unpack
+from p2pfl_torrent.learning.ranks.rank_group import RankGroup, count_ranks
+from p2pfl_torrent.learning.state import Module
+from p2pfl_torrent.peer.agreement.collecting import result_alone
+from p2pfl_torrent.peer.agreement.handover import log_later, stored_result
+from p2pfl_torrent.peer.agreement.site_input import SiteInput
+from p2pfl_torrent.peer.agreement.site_result import check_fit, obtain_result, review
+from p2pfl_torrent.peer.blocking_peer import SIGNAL_LATENCY
+from p2pfl_torrent.peer.entry_point import PeerPlan, is_configuration, plan_peer
+from p2pfl_torrent.peer.event_feed import EventFeed
+from p2pfl_torrent.peer.outputs.user_warnings import warn_user
+from p2pfl_torrent.peer.peer_runner import check_main_guard
+from p2pfl_torrent.peer.ranks.site_ranks import SiteRanks
+from p2pfl_torrent.progress.status_line import open_status_line
+from p2pfl_torrent.store.temporary_state import temporary_state_dir
+
+
+@dataclass(frozen=True, eq=False)
+class Agreement:
+    """The result of `agree`. Apart from ``config``, it is the same at every site.
+
+    Attributes:
+        names: for each list, the sorted union of the sites' names.
+        sums: for each name, the sum, with the types of a `SumResult`.
+        columns: the table's numeric columns without the label, in the order that most sites have.
+        count: for each of these columns, the number of values that are not missing.
+        mean: their mean; 0 if there are none.
+        deviation: their standard deviation, as of ``numpy.std``. It is 1 for a constant column, so
+            that you can divide by it.
+        members: whose data it contains: their names in ``swarm.sites``, or else their PeerIds.
+        config: the keys that `agree` was given, and where its result is. Pass it as ``config=`` to
+            `attach`, `join` or a callback.
+    """
+
+    names: dict[str, list[Any]]
+    sums: dict[str, Any]
+    columns: list[Any]
+    count: npt.NDArray[np.int64]
+    mean: npt.NDArray[np.float64]
+    deviation: npt.NDArray[np.float64]
+    members: tuple[str, ...]
+    config: dict[str, Any] = field(repr=False)
+
+
+def agree(
+    address: str | Sequence[str] | None = None,
+    *,
+    names: Mapping[str, Iterable[Any]] | None = None,
+    sums: Mapping[str, Any] | None = None,
+    table: Any = None,
+    label: str | int | None = None,
+    **options: Any,
+) -> Agreement:
+    """Agree with the other sites on classes, columns and scales, before the model is built::
+
+        common = agree(address, names={"classes": labels}, table=frame, label="outcome")
+        model = Net(len(common.columns), len(common.names["classes"]))
+        x = (frame[common.columns] - common.mean) / common.deviation
+        site = attach(model, config=common.config, num_samples=len(x))
+
+    Every site calls it once. It waits for all expected sites, for up to ``federate.join_timeout``,
+    and warns of signs of mistakes. A site that restarts or joins later gets the same result. With
+    several ranks, call it at each; only the arguments of rank 0 count.
+
+    Args:
+        address: as ``join``.
+        names: lists of texts or numbers, such as classes, categories or words. They are never
+            masked.
+        sums: as the values of ``Peer.sum``.
+        table: a data frame, a dictionary of columns, or an array with two dimensions. Only sums
+            over its numeric columns leave the site.
+        label: the table's column with the target, which is then checked for reversed labels.
+        options: ``peers``, ``rounds``, ``listen``, ``config``, ``on_address``, ``show_progress``
+            and keys, as for `join`.
+
+    Raises:
+        SumError: the input is wrong or too large, or does not fit the other sites'; or the run
+            adds noise.
+        JoinError: too few sites came in time, or one has begun the run without this call.
+        ConfigError: a key is wrong, or the stored run has begun without this call.
+    """
+    is_address = address is None or isinstance(address, str) or is_sequence(address)
+    if not is_address or is_configuration(address):
+        raise ConfigError(
+            f"The first argument of agree is another site's address, not {quoted(address)}: pass "
+            "files as config=, and data as names=, sums= or table=."
+        )
+    plan = plan_peer(agree, Module(), address, {}, **options)
+    if unused := plan.options.keys() - {"on_address", "show_progress"}:
+        raise ConfigError(
+            f"agree takes no {min(unused)}=: pass it to attach, join or the callback."
+        )
+    check_main_guard()
+    own = SiteInput(names, sums, table, label)
+    if count_ranks() == 1:
+        _check_rank(plan.config)
+        result, folder = _agree(plan, own)
+    else:
+        with closing(RankGroup()) as group:
+            ranks = SiteRanks(group, {})
+            result, folder = ranks.call("agree", partial(_agree, plan, own), tuple[Result, str])
+    keys = merge_sources(*plan.sources, {"storage.agreement_dir": folder}).keys
+    return _as_agreement(result, own, plan.config, keys)
+
+
+def _check_rank(config: PeerConfig) -> None:
+    """Refuse a further rank without its process group, which would count as another site.
+
+    Lightning starts such ranks after the first one has agreed, so they can read its result.
+    """
+    is_further = any(
+        os.environ.get(name, "") not in ("", "0", "-1") for name in ("RANK", "LOCAL_RANK")
+    )
+    if is_further and config.bittorrent.enable and stored_result(config) is None:
+        raise ConfigError(
+            "RANK or LOCAL_RANK shows that this process is a further rank of a site: call "
+            "torch.distributed.init_process_group before agree. If Lightning starts the ranks, set "
+            "storage.state_dir instead."
+        )
+
+
+def _agree(plan: PeerPlan, own: SiteInput) -> tuple[Result, str]:
+    """Return the result, and the directory that has it."""
+    config = plan.config
+    if not config.bittorrent.enable:
+        return result_alone(PeerId(config.swarm.site or "this site"), own), ""
+    folder = config.storage.state_dir or _directory_until_exit()
+    config = with_settings(config, {"storage.agreement_dir": folder})
+    names = SiteNames(config)
+    feed = EventFeed(names)
+
+    def show(text: str) -> None:
+        if plan.options["show_progress"]:
+            with open_status_line() as line:
+                line.print(text)
+
+    try:
+        obtain = partial(obtain_result, config, own, feed, plan.options["on_address"], show)
+        result = _run_in_thread(obtain, feed.warnings.issue)
+    except P2PFLError as error:
+        error.args = (names.in_text(str(error)),)
+        raise
+    check_fit(own, result)
+    warnings = list(review(config, own, result))
+    log_later(config, warnings)
+    for warning in warnings:
+        warn_user(warning)
+    return result, folder
+
+
+def _directory_until_exit() -> str:
+    """Create a directory for the key and the result of a site that has no state directory."""
+    stack = ExitStack()
+    owner = os.getpid()
+    atexit.register(lambda: stack.close() if os.getpid() == owner else None)
+    return str(stack.enter_context(temporary_state_dir()))
+
+
+def _run_in_thread(
+    function: Callable[[], Awaitable[Result]], meanwhile: Callable[[], None]
+) -> Result:
+    """Run trio in a thread, so that neither Ctrl-C nor the caller's event loop disturbs it."""
+    outcomes: list[Outcome[Result]] = []
+    is_wanted = True
+    running = threading.Lock()  # unlike an Event, a lock survives Ctrl-C
+    running.acquire()
+
+    async def cancel_if_unwanted(scope: trio.CancelScope) -> None:
+        while is_wanted:  # noqa: ASYNC110 - another thread changes it
+            await trio.sleep(SIGNAL_LATENCY)
+        scope.cancel()
+
+    async def main() -> Result:
+        with trio.CancelScope() as scope:
+            trio.lowlevel.spawn_system_task(cancel_if_unwanted, scope)
+            return await function()
+
+    def run() -> None:
+        outcomes.append(capture(trio.run, main))
+        running.release()
+
+    thread = threading.Thread(target=run, name="p2pfl-torrent", daemon=True)
+    try:
+        thread.start()
+        while not running.acquire(timeout=SIGNAL_LATENCY):
+            meanwhile()
+    finally:
+        is_wanted = False
+        if thread.is_alive():
+            thread.join()
+    meanwhile()
+    return outcomes[0].unwrap()  # a cancelled run never gets here
+
+
+def _as_agreement(
+    result: Result, own: SiteInput, config: PeerConfig, keys: dict[str, Any]
+) -> Agreement:
+    pooled = Statistics.decode(result.statistics)
+    places = {name: place for place, name in enumerate(in_order(result.form.columns))}
+    order = [places[name] for name in result.form.columns]
+    return Agreement(
+        names={key: list(names) for key, names in result.names.items()},
+        sums=own.sums.with_types(unpack(result.form.fields, result.sums)),
+        columns=list(result.form.columns),
+        count=pooled.rows[order].astype(np.int64),
+        mean=pooled.mean[order],
+        deviation=np.sqrt(np.where(pooled.variance > 0, pooled.variance, 1))[order],
+        members=tuple(sorted(map(SiteNames(config).of, result.owners))),
+        config=keys,
+    )

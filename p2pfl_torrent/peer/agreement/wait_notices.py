@@ -1,0 +1,86 @@
+"""Reports which sites an agreement waits for, why, and for how long."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+
+import trio
+
+from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.core.lifecycle.gathering import LATER_REMINDER
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.wording import duration, printable, some_of
+
+QUIET_SECONDS = 3.0  # in which sites that start together fail to reach each other
+MAX_PROBLEMS = 16  # that are kept and shown, since they come from other peers
+
+
+class WaitNotices:
+    """Prints a line when a wait changes.
+
+    Args:
+        expected: the number of sites; 0 if this site only waits for a member with the result.
+
+    Attributes:
+        deadline: when the wait ends.
+    """
+
+    def __init__(
+        self, config: PeerConfig, local: PeerId, expected: int, show: Callable[[str], None]
+    ) -> None:
+        self._seconds = config.federate.join_timeout
+        self._began = trio.current_time()
+        self.deadline = self._began + self._seconds
+        listed = dict.fromkeys([*config.swarm.sites.values(), *config.security.allow])
+        self._others = [peer for peer in listed if peer != local]
+        self._expected = expected
+        self._show = show
+        self._problems: dict[PeerId, str] = {}
+        self._shown: set[str] = set()
+        self._last_wait = ""
+        self._remind_at = self._began
+
+    def note(self, peer: PeerId, problem: str) -> None:
+        """Keep why a peer does not take part; an empty text withdraws that."""
+        self._problems.pop(peer, None)
+        if problem and len(self._problems) < MAX_PROBLEMS:
+            self._problems[peer] = printable(problem)
+
+    def note_refusal(self, peer: PeerId, reason: str) -> None:
+        """Print at once that this site has refused a peer."""
+        problem = printable(f"{peer} was refused: {reason}")
+        self.note(peer, problem)
+        self._show_once(problem)
+
+    def show_news(self, present: Collection[PeerId]) -> None:
+        """Print what has changed, given the other sites that are here."""
+        now = trio.current_time()
+        wait = self._describe(present)
+        if wait != self._last_wait or now >= self._remind_at:
+            self._last_wait = wait
+            self._remind_at = now + LATER_REMINDER
+            self._show(f"waits up to {duration(round(self.deadline - now))} to agree: {wait}")
+        if now >= self._began + QUIET_SECONDS:
+            for problem in self._problems.values():
+                self._show_once(problem)
+
+    def _show_once(self, problem: str) -> None:
+        if problem not in self._shown and len(self._shown) < MAX_PROBLEMS:
+            self._shown.add(problem)
+            self._show(problem)
+
+    def describe_timeout(self, present: Collection[PeerId]) -> str:
+        """Return the error for the end of the wait."""
+        problems = (text for peer, text in self._problems.items() if peer not in present)
+        return (
+            f"There was no agreement within {self._seconds:g} s (federate.join_timeout): "
+            f"{self._describe(present)}. Start all sites, each with the same call of agree. "
+            f"{next(problems, '')}"
+        ).rstrip()
+
+    def _describe(self, present: Collection[PeerId]) -> str:
+        if not self._expected:
+            return "a member that has the run's agreement must be running"
+        text = f"{1 + len(present)} of {self._expected} sites are here"
+        missing = [peer for peer in self._others if peer not in present]
+        return f"{text}; missing: {some_of(missing)}" if missing else text

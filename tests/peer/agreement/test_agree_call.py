@@ -1,0 +1,143 @@
+"""``agree`` as programs call it, on real threads and sockets."""
+
+from __future__ import annotations
+
+import os
+import signal
+from concurrent.futures import ThreadPoolExecutor
+from queue import Queue
+
+import numpy as np
+import pandas as pd
+import pytest
+import torch
+
+from p2pfl_torrent import ConfigError, P2PFLWarning, SumError, agree, attach
+
+ALONE = {"bittorrent__enable": False, "show_progress": False}
+QUIET = {"show_progress": False, "federate__join_timeout": 60}
+
+
+def at_two_sites(program):
+    """Call ``program(number, options)`` in two threads; the second gets the first's address."""
+    addresses = Queue()
+    with ThreadPoolExecutor(2) as pool:
+        first = pool.submit(program, 0, {"on_address": addresses.put, **QUIET})
+        second = pool.submit(program, 1, {"address": addresses.get(timeout=60), **QUIET})
+        return first.result(), second.result()
+
+
+def test_one_address_serves_both_steps_without_a_state_directory():
+    frames = [
+        pd.DataFrame({"b": [1, 2], "a": [5.0, None], "same": 7, "who": "Ann", "y": [0, 1]}),
+        pd.DataFrame({"same": 7, "a": [9, 7], "b": [3, 6], "y": [1, 2]}).convert_dtypes(),
+    ]
+
+    def program(number, options):
+        frame = frames[number]
+        sums = {"n": len(frame), "t": torch.ones(2)}
+        common = agree(names={"y": frame.y}, sums=sums, table=frame, label="y", **options)
+        model = torch.nn.Linear(len(common.columns), len(common.names["y"]))
+        steps = {"total_steps": 2, "steps_per_round": 1}
+        site = attach(model, config=common.config, num_samples=2, show_progress=False, **steps)
+        assert site.peer.peer_id in common.members
+        assert site.peer.config.federate.total_round_num == 2
+        while not site.is_finished:
+            model.weight.data += 0.01 * (1 + number)
+            site.step()
+        return common, model.weight
+
+    with pytest.warns(P2PFLWarning, match="columns in another order"):
+        (one, weight), (other, other_weight) = at_two_sites(program)
+    assert weight.equal(other_weight)
+    both = pd.concat(frames)[one.columns].astype(float)
+    for common in (one, other):
+        assert common.names == {"y": [0, 1, 2]}
+        assert (common.sums["n"], common.sums["t"].tolist()) == (4, [2, 2])
+        assert common.columns == one.columns
+        assert common.count.tolist() == both.count().tolist()
+        assert common.mean == pytest.approx(both.mean().to_numpy())
+        assert common.deviation == pytest.approx(both.std(ddof=0).replace(0, 1).to_numpy())
+
+
+@pytest.mark.slow
+def test_a_large_vocabulary_is_united_and_a_restart_needs_no_other_site(tmp_path):
+    words = [f"wörd-{number:06}" for number in range(150_000)]
+
+    def program(number, options):
+        own = set(words[50_000 * number :][:100_000])
+        return agree(names={"words": own}, storage__state_dir=tmp_path / str(number), **options)
+
+    for common in (*at_two_sites(program), program(1, QUIET)):
+        assert common.names["words"] == words
+
+
+def test_names_are_compared_by_their_meaning():
+    names = {
+        "mixed": ["e\u0301", "é", 10, 2.0, np.int8(2), 0.5, None, np.nan, pd.NA],
+        "tensor": torch.tensor([3, 1, 3]),
+    }
+    assert agree(names=names, **ALONE).names == {"mixed": [0.5, 2, 10, "é"], "tensor": [1, 3]}
+
+
+@pytest.mark.parametrize(
+    "table",
+    [
+        [[1, 2], [3, None]],
+        torch.tensor([[1, 2], [3, np.nan]], dtype=torch.bfloat16),
+        np.ma.masked_equal([[1, 2], [3, -9]], -9),
+        np.array([(1, 2, "x"), (3, np.nan, "y")], "i4,f4,U1"),
+        {"b": [1, 3], "a": [2, None], "day": np.zeros(2, "M8[ns]")},
+    ],
+)
+def test_a_table_needs_no_pandas(table):
+    common = agree(table=table, **ALONE)
+    assert (common.count.tolist(), common.mean.tolist()) == ([2, 1], [2, 2])
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ({}, "nothing to agree on"),
+        ({"names": ["cat"]}, "pass a dictionary"),
+        ({"names": {"c": "cat"}}, "pass a list"),
+        ({"names": {"c": [["cat"]]}}, "a name must be"),
+        ({"names": {"c": ["\udc80"]}}, "valid Unicode"),
+        ({"names": {"c": (f"{n:9000}" for n in range(900))}}, "leave out the rare ones"),
+        ({"sums": {"n": np.inf}}, "finite values"),
+        ({"sums": {"n": np.zeros(300_001)}}, "peer.sum"),
+        ({"table": {"a": [1], "b": [1, 2]}}, "equally long"),
+        ({"table": "data.csv"}, "must be a data frame"),
+        ({"table": {"a": ["1", "?"]}}, "no numeric column"),
+        ({"table": {"a": [1, np.inf]}}, "'a' has values up to inf"),
+        ({"table": np.zeros((1, 30_001))}, "at most 30,000 columns"),
+        ({"table": pd.DataFrame([[1, 2]], columns=["a", "a"])}, "same name"),
+        ({"table": {"a": [1]}, "label": [0]}, "the name of a column"),
+        ({"names": {}, "same": {}}, "agree takes no same="),
+        ({"name": {}}, "did you mean names="),
+        ({"address": "swarm.yaml"}, "files as config="),
+        ({"names": {}, "privacy__clip_norm": 1, "privacy__noise_multiplier": 1}, "epsilon"),
+    ],
+)
+def test_wrong_input_is_refused_before_the_site_listens(arguments, message):
+    with pytest.raises((ConfigError, SumError), match=message):
+        agree(**arguments, on_address=pytest.fail, **QUIET)
+
+
+def test_a_rank_without_its_group_is_no_further_site(monkeypatch):
+    monkeypatch.setenv("LOCAL_RANK", "1")
+    with pytest.raises(ConfigError, match="init_process_group before agree"):
+        agree(sums={"n": 1}, **QUIET)
+
+
+def test_ctrl_c_ends_the_wait_and_a_restart_has_the_same_address(tmp_path):
+    addresses = []
+
+    def interrupt(address):
+        addresses.append(address)
+        os.kill(os.getpid(), signal.SIGINT)
+
+    for _ in range(2):
+        with pytest.raises(KeyboardInterrupt):
+            agree(sums={"n": 1}, on_address=interrupt, storage__state_dir=tmp_path, **QUIET)
+    assert addresses[0] == addresses[1]
