@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import threading
 import time
 from collections import deque
@@ -14,8 +15,11 @@ from p2pfl_torrent.core.advice import FOR_ROUNDS
 from p2pfl_torrent.core.user_events import PeerEvent, WarningIssued
 from p2pfl_torrent.peer.outputs.event_logging import log_event
 from p2pfl_torrent.peer.outputs.user_warnings import UserWarnings
+from p2pfl_torrent.wording import joined, name_order
 
 DEFAULT_BACKLOG = 10_000  # events that a slow subscriber may lag behind: at most some 20 MB
+
+_PEER_LIST = re.compile(r"(?<![\w/])12D3KooW\w{44}(, 12D3KooW\w{44})* and 12D3KooW\w{44}")
 
 
 class Subscription(Iterator[PeerEvent]):
@@ -120,7 +124,8 @@ class EventFeed:
             is_urgent: issue a warning at once, as the user's thread may be blocked for long.
         """
         if isinstance(event, WarningIssued):
-            event = replace(event, message=self._with_names(self.advice.in_text(event.message)))
+            message = _PEER_LIST.sub(self._sort_by_name, self.advice.in_text(event.message))
+            event = replace(event, message=self._with_names(message))
             if not self.warnings.add(event, is_urgent=is_urgent):
                 return
         self.deliver(event)
@@ -131,6 +136,13 @@ class EventFeed:
         t = time.time()
         for subscription in self._subscriptions:
             subscription.put(event, t)
+
+    def _sort_by_name(self, peers: re.Match[str]) -> str:
+        """Sort a list of PeerIds by their sites' names, which the core does not know."""
+        listed = re.split(r", | and ", peers[0])
+        if all(self._with_names(peer) == peer for peer in listed):
+            return peers[0]
+        return joined(sorted(listed, key=lambda peer: name_order(self._with_names(peer))))
 
     def end(self) -> None:
         """End all subscriptions: the peer has stopped."""

@@ -3,18 +3,31 @@
 import pytest
 
 from p2pfl_torrent import PeerConfig
+from p2pfl_torrent.config.site_settings import SiteNames
+from p2pfl_torrent.core.user_events import WarningIssued
+from p2pfl_torrent.peer.event_feed import EventFeed
 from p2pfl_torrent.peer.outputs.snapshot import changed_settings
 from p2pfl_torrent.progress.result_tables import rounds_table
 from p2pfl_torrent.report.html_page import html_page
 from p2pfl_torrent.report.load_run import load_run
 from p2pfl_torrent.wording import describe_equal_rows, sorted_names
-from tests.progress.swarms import drawn
+from tests.progress.swarms import IDS, drawn
 from tests.report.written_runs import Written, write_run
 
 
 def test_numbers_in_names_are_sorted_by_their_value():
     names = ["7", "north", "peer-2", "peer-9", "peer-10", "peer-10b", "x²" + "9" * 5000]
     assert sorted_names(reversed(names)) == names
+
+
+def test_a_warning_lists_sites_in_the_order_of_their_names():
+    names = SiteNames(PeerConfig())
+    names.by_id = dict(zip(IDS, ["peer-10", "peer-2", "peer-9"], strict=False))
+    feed = EventFeed(names)
+    events = feed.subscribe()
+    feed.emit(WarningIssued("absent", "It lacks {}, {} and {}.".format(*IDS)))
+    [(_, warning)] = events.drain_timed()
+    assert warning.message == "It lacks peer-2, peer-9 and peer-10."
 
 
 def test_sixteen_equal_rows_become_a_sentence(tmp_path):
