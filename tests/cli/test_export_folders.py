@@ -152,6 +152,27 @@ def test_the_configuration_of_another_model_is_refused(change, reason, tmp_path,
     assert export(FILE) == (0, "")
 
 
+def test_a_replaced_head_is_written_with_the_way_to_load_it(tmp_path, export):  # noqa: F811
+    model = vit()
+    model.classifier = nn.Linear(model.config.hidden_size, 5)
+    model.config.save_pretrained(tmp_path / "folder")
+    train(model, tmp_path)
+    code, note = export(FILE)
+    assert (code, "num_labels=5" in note) == (0, True), note
+    loaded = type(model).from_pretrained(tmp_path / "folder", num_labels=5)
+    torch.testing.assert_close(outputs(loaded), outputs(model), rtol=0, atol=1e-4)
+
+
+def test_trained_tensors_that_the_loader_ignores_are_named(tmp_path, export):  # noqa: F811
+    model = bert()
+    model.classifier.gain = nn.Parameter(torch.ones(2))
+    model.config.save_pretrained(tmp_path / "folder")
+    train(model, tmp_path)
+    assert "would ignore classifier.gain" in export(FILE)[1]
+    assert not (tmp_path / FILE).exists()
+    assert export("folder/other.safetensors")[0] == 0
+
+
 def test_a_learned_prompt_is_not_left_out_in_silence(tmp_path, export):  # noqa: F811
     llama().save_pretrained(tmp_path / "folder")
     config = peft.PromptTuningConfig(task_type="CAUSAL_LM", num_virtual_tokens=2)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import sys
 import warnings
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -93,6 +93,10 @@ class EmptyModel:
             n for n, shape in given.items() if self.shapes.get(self._own_name(n), shape) != shape
         ]
 
+    def ignored(self, given: Iterable[str]) -> list[str]:
+        """Return the file's tensors for which this model has no place."""
+        return [name for name in given if self._own_name(name) not in self.shapes]
+
     def _own_name(self, name: str) -> str:
         """Add or remove the base model's prefix, as the loader does."""
         prefix = f"{self.base_prefix}."
@@ -103,15 +107,15 @@ class EmptyModel:
         return prefix + name if prefix + name in self.shapes else name
 
 
-def build_empty(folder: Path, class_name: str) -> EmptyModel | None:
+def build_empty(folder: Path, class_name: str, num_labels: int = 0) -> EmptyModel | None:
     """Build a class of transformers without memory; None if that is impossible on this machine.
 
-    No code from the folder is run.
+    No code from the folder is run. ``num_labels``, unless 0, replaces that of the folder.
     """
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")
-            model = _build(folder, class_name)
+            model = _build(folder, class_name, num_labels)
     except Exception:  # noqa: BLE001 - the library may be missing, and each model has its own errors
         return None
     state = model.state_dict(keep_vars=True)
@@ -131,7 +135,7 @@ def build_empty(folder: Path, class_name: str) -> EmptyModel | None:
     )
 
 
-def _build(folder: Path, class_name: str) -> Any:
+def _build(folder: Path, class_name: str, num_labels: int) -> Any:
     import transformers  # an extra, and slow to import
 
     kind = getattr(transformers, class_name)
@@ -139,7 +143,10 @@ def _build(folder: Path, class_name: str) -> Any:
         config = transformers.AutoConfig.from_pretrained(folder, trust_remote_code=False)
         make = partial(kind.from_config, config, trust_remote_code=False)
     else:
-        make = partial(kind, kind.config_class.from_json_file(folder / "config.json"))
+        config = kind.config_class.from_json_file(folder / "config.json")
+        make = partial(kind, config)
+    if num_labels:
+        config.num_labels = num_labels
     with torch.device("meta"):
         model = make()
     model.tie_weights()

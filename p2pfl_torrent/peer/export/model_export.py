@@ -108,7 +108,7 @@ def export_model(
     if output.name == WHOLE_FILE and unshared is not None:
         shapes = {tensor.name: tensor.shape for tensor in unshared.tensors}
         shapes |= {name: tensor.shape for name, tensor in tensors.items()}
-        check_folder(output, unshared, shapes, prefix)
+        notes += check_folder(output, unshared, shapes, prefix)
         notes += note_on_modules(output, [name for name in tensors if not name.startswith(prefix)])
     lacking: list[str] = []
     if output.name == ADAPTER_FILE:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 from pathlib import Path
 from typing import Any
 
@@ -16,29 +16,36 @@ OWN_CONFIG = "write the trained model's own there, with model.config.save_pretra
 OTHER_NAME = "give the file another name, and load it with load_state_dict"
 
 
-def check_folder(output: Path, unshared: Unshared, shapes: Shapes, prefix: str) -> None:
+def check_folder(output: Path, unshared: Unshared, shapes: Shapes, prefix: str) -> list[str]:
     """Raise ExportError unless ``from_pretrained`` would load the output with the site's outputs.
 
     Args:
         shapes: of all tensors of the site's model, also of those that are not exchanged.
+
+    Returns:
+        A note if it needs an argument for that.
     """
     config = _read_config(output.parent)
     models = unshared.transformers
     if config is None or models is None or not _below(prefix, shapes):
-        return
+        return []
     fitting = [model for model in models if model.model_type == config["model_type"]]
     chosen = _outermost([model for model in fitting if model.path.startswith(prefix)])
     if not chosen:
         _check_without_model(output, config, models, _below(prefix, shapes))
-        return
+        return []
     exchanged = shapes.keys() - {tensor.name for tensor in unshared.tensors}
     trained = [model for model in chosen if any(name.startswith(model.path) for name in exchanged)]
     plain = [model for model in trained or chosen if not model.has_adapter]
     if not plain:
         raise ExportError(f"{output} cannot hold a model with an adapter. {_merging(unshared)}")
-    problems = [_find_problem(output.parent, config, model, shapes, prefix) for model in plain]
-    if all(problems):
-        raise ExportError(f"{output} was not written, because {problems[0]}.")
+    problems = []
+    for model in plain:
+        empty, notes = _as_loaded(output.parent, config, model, _below(model.path, shapes))
+        if not (problem := _find_problem(empty, model, shapes, exchanged, prefix)):
+            return notes
+        problems.append(problem)
+    raise ExportError(f"{output} was not written, because {problems[0]}.")
 
 
 def note_on_modules(output: Path, left_out: Sequence[str]) -> list[str]:
@@ -94,18 +101,48 @@ def _merging(unshared: Unshared) -> str:
     )
 
 
-def _find_problem(
-    folder: Path, config: dict[str, Any], model: TransformersModel, shapes: Shapes, prefix: str
-) -> str:
-    """Return why a model would not be loaded from the tensors below a prefix; "" if it would."""
+def _as_loaded(
+    folder: Path, config: dict[str, Any], model: TransformersModel, given: Shapes
+) -> tuple[EmptyModel | None, list[str]]:
+    """Return what the loader would build, if that is known, and a note if it needs ``num_labels``.
+
+    A program that replaces the head itself leaves the old number in its configuration.
+    """
     is_quantised = "quantization_config" in config  # the loader then replaces layers
     empty = build_empty(folder, model.class_name) if model.class_name and not is_quantised else None
     if empty is None or empty.version != model.version:  # versions name some tensors differently
+        return None, []
+    if (names := empty.resized(given)) and (shape := given[names[0]]):
+        for count in (shape[0], shape[0] - 1):  # a detector has a further row, for "no object"
+            wider = build_empty(folder, model.class_name, count)
+            if wider is not None and not wider.resized(given):
+                return wider, [
+                    "The config.json beside it has another number of classes: load the model with "
+                    f"from_pretrained(FOLDER, num_labels={count})."
+                ]
+    return empty, []
+
+
+def _find_problem(
+    empty: EmptyModel | None,
+    model: TransformersModel,
+    shapes: Shapes,
+    exchanged: Set[str],
+    prefix: str,
+) -> str:
+    """Return why a model would not be loaded from the tensors below a prefix; "" if it would."""
+    if empty is None:
         is_found = model.path in (prefix, f"{prefix}{model.base_prefix}.")
     else:
         if problem := _compare(empty, model, _below(model.path, shapes)):
             return problem
         own = {name: shape for name, shape in shapes.items() if name.startswith(model.path)}
+        trained = _below(model.path, {name: own[name] for name in own if name in exchanged})
+        if names := empty.ignored(trained):
+            return (
+                f"from_pretrained would ignore {some_of(names)}, which the swarm has trained. If "
+                f"the program has added them, {OTHER_NAME}; otherwise {OWN_CONFIG}"
+            )
         is_found = not empty.lacking(_below(prefix, own))
     if is_found:
         return ""
@@ -118,7 +155,10 @@ def _find_problem(
 def _compare(empty: EmptyModel, model: TransformersModel, given: Shapes) -> str:
     """Return how the site's model differs from the one that the folder describes, or ""."""
     if names := empty.resized(given):
-        return f"the config.json beside it gives {some_of(names)} another shape: {OWN_CONFIG}"
+        return (
+            f"the config.json beside it gives {some_of(names)} another shape: {OWN_CONFIG}. If the "
+            f"program has replaced layers, {OTHER_NAME}"
+        )
     for key, value in model.settings.items():
         if (there := empty.settings.get(key, value)) != value:
             return f"{key} is {there} in the config.json beside it, and not {value}: {OWN_CONFIG}"
