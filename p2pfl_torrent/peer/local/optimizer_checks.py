@@ -70,10 +70,14 @@ def kept_weights_warnings(config: PeerConfig, given: object, model: Module) -> I
     # The innermost one, since a wrapper such as Accelerate's offers its options as its own.
     if (keeping := next(filter(keeps_weights, reversed(optimizers)), None)) is not None:
         passing = "" if given is not None else ", and pass the optimizer as optimizer="
+        advice = f"Set federate.on_merge: reset{passing}."
+        # State from before the first step may be its constructor's, which no step would restore.
+        if not has_state(keeping) or keeping.state:
+            advice = "Create it anew after each exchange, or use another optimizer."
         yield (
             f"{type(keeping).__name__} keeps weights of its own, which no average reaches. It "
             "moves the model back towards them, so the sites may save different and poor models. "
-            f"Set federate.on_merge: reset{passing}."
+            f"{advice}"
         )
 
 

@@ -118,6 +118,16 @@ def test_such_an_optimizer_is_known_by_its_options_and_named_inside_a_wrapper():
         Peer(NETWORKED, model, optimizer=wrapper)
 
 
+def test_reset_is_not_advised_for_state_that_a_constructor_has_made():
+    model = nn.Linear(4, 2)
+    optimizer = torch.optim.SGD(model.parameters())
+    optimizer.defaults["lookahead_k"] = 5
+    optimizer.state[model.weight]["slow"] = model.weight.detach().clone()
+
+    with pytest.warns(P2PFLWarning, match="poor models. Create it anew after each exchange"):
+        Peer(NETWORKED, model, optimizer=optimizer)
+
+
 def test_adalora_is_named():
     model = nn.Linear(4, 2)
     model.peft_config = {"default": SimpleNamespace(peft_type="ADALORA")}
