@@ -9,6 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from p2pfl_torrent.config.open_keys import TIMING_KEYS
+from p2pfl_torrent.config.own_values import own_value
 from p2pfl_torrent.core.decoding import MALFORMED, prepared
 from p2pfl_torrent.core.errors import shorten
 from p2pfl_torrent.core.genesis import (
@@ -364,7 +365,7 @@ def _frozen_differences(ours: dict[str, str], theirs: dict[str, str]) -> list[st
     here, there = ours.pop(FROZEN_HASH, None), theirs.pop(FROZEN_HASH, None)
     found = [
         f"{shorten(key)} is {ours.get(key, 'unset')} here and "
-        f"{shorten(theirs.get(key, 'unset'))} there"
+        f"{shorten(theirs.get(key, 'unset'))} there{own_value(ours.get(key, ''))}"
         for key in sorted(ours.keys() | theirs.keys())
         if ours.get(key) != theirs.get(key) and not key.startswith(FROZEN_HINT)
     ]

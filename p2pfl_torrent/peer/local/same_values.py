@@ -10,6 +10,7 @@ from collections.abc import KeysView, Mapping, Sequence, ValuesView
 from contextlib import suppress
 from typing import Any
 
+from p2pfl_torrent.config.own_values import remember
 from p2pfl_torrent.core.errors import ConfigError, quoted
 from p2pfl_torrent.core.meanings import DECLARED, FROM_MODEL, Compared
 
@@ -78,4 +79,6 @@ def _abridged(text: str) -> str:
     if len(text) <= MAX_TEXT and text.isprintable():
         return text
     digest = hashlib.sha256(text.encode(errors="surrogatepass")).hexdigest()
-    return f"a value with the hash {digest[:32]}"
+    hashed = f"a value with the hash {digest[:32]}"
+    remember(hashed, text)
+    return hashed

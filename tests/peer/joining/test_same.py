@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from types import SimpleNamespace
 
 import numpy as np
@@ -11,6 +12,9 @@ import torch
 from torch import nn
 
 from p2pfl_torrent import AsyncPeer, ConfigError, GenesisMismatchError, P2PFLError, Peer
+from p2pfl_torrent.config import PeerConfig, explain_differences
+from p2pfl_torrent.core.genesis import encode_terms
+from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from p2pfl_torrent.peer.local.same_values import meanings
 from tests.peer.sites import Sites, are_equal, merged, nudge
 
@@ -46,6 +50,19 @@ async def test_only_the_site_with_other_values_is_stopped(tmp_path):
     config = merged(sites.settings, {"storage": {"state_dir": str(sites.state_dir(0))}})
     with pytest.raises(P2PFLError, match="columns is"):  # nor may they change at a restart
         await AsyncPeer(config, classifier(NAMES), same=odd[0][1]).__aenter__()
+
+
+@pytest.mark.parametrize(
+    ("count", "shown"), [(12, '"class 6", "class 7"'), (900, '900 entries, .* 129 is "class 128"')]
+)
+def test_a_long_value_is_shown_at_its_site_and_sent_as_a_hash(count, shown):
+    def terms(count):
+        compared = meanings({"classes": [f"class {n}" for n in range(count)]}, {})
+        spec = ModelSpec((TensorSpec("w", "F32", (2, 2)),), compared=compared)
+        return PeerConfig().terms(spec, PeerConfig().plan_layout(spec))
+
+    assert re.search(shown, explain_differences(terms(count), terms(count - 1)))
+    assert b"class 0" not in encode_terms(terms(count))
 
 
 @pytest.mark.thorough
