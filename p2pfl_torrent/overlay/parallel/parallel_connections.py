@@ -50,6 +50,7 @@ class ParallelConnections:
 
     Attributes:
         bytes_on_long_paths: the weights that the host has sent to distant members.
+        lacks_member: returns whether a member is missing, for which a firewall must have room.
     """
 
     def __init__(
@@ -61,9 +62,11 @@ class ParallelConnections:
         self.host = host
         self.can_be_dialled_by = can_be_dialled_by
         self.bytes_on_long_paths = 0
+        self.lacks_member: Callable[[], bool] = lambda: False
         self._per_peer = per_peer
         self._pairs: dict[YamuxConn, Pair] = {}
-        self._reduced: dict[YamuxConn, int] = {}  # what ``leave_room`` allows each
+        self._reduced: dict[YamuxConn, int] = {}  # what ``_leave_room`` allows each
+        self._is_leaving_room = False
         self._most_used: dict[str, int] = {}  # has only members, whose number is limited
 
     def start(self) -> None:
@@ -89,31 +92,6 @@ class ParallelConnections:
     def most_used(self, peer: str) -> int:
         """Return the highest ``num_open`` of a peer so far."""
         return self._most_used.get(peer, 1)
-
-    async def leave_room(self, lacks_member: Callable[[], bool]) -> None:
-        """While a member is missing, accept one connection fewer from each peer. Never returns.
-
-        A firewall may limit the connections from one IP address, which two sites can share. This
-        host sees neither that limit nor the refused dials.
-        """
-        while True:
-            await trio.sleep(ROOM_INTERVAL)
-            pairs = {
-                main: pair
-                for main, pair in self._pairs.items()
-                if not main.is_initiator and (pair.group.further or main in self._reduced)
-            }
-            if not (pairs and lacks_member()):
-                self._reduced.clear()
-                continue
-            self._reduced = {
-                main: self._reduced.get(main, len(pair.group.further))
-                for main, pair in pairs.items()
-            }
-            for main, pair in pairs.items():
-                for slot, connection in pair.group.further.items():
-                    if slot >= self._reduced[main]:
-                        connection.close_now()
 
     # Called by the pairs
 
@@ -170,8 +148,37 @@ class ParallelConnections:
             is_named = main.peer_id == session.remote_peer and pair.token == token
             if is_named and session.path.local is not None and pair.can_add(slot):
                 await session.write(JOINED)
+                if not self._is_leaving_room:
+                    self._is_leaving_room = True
+                    self.host.start_soon(self._leave_room)
                 return pair.add(slot, session).event_closed
         raise RemoteProtocolError("a further connection that was not agreed on")
+
+    async def _leave_room(self) -> None:
+        """While a member is missing, accept one connection fewer from each peer.
+
+        A firewall may limit the connections from one IP address, which two sites can share. This
+        host sees neither that limit nor the refused dials.
+        """
+        while self._is_leaving_room:
+            await trio.sleep(ROOM_INTERVAL)
+            accepted = {
+                main: pair.group.further
+                for main, pair in self._pairs.items()
+                if not (main.is_initiator or main.is_closed)
+                and (pair.group.further or main in self._reduced)
+            }
+            self._is_leaving_room = bool(accepted)
+            if not (accepted and self.lacks_member()):
+                self._reduced.clear()
+                continue
+            self._reduced = {
+                main: self._reduced.get(main, len(further)) for main, further in accepted.items()
+            }
+            for main, further in accepted.items():
+                for slot, connection in further.items():
+                    if slot >= self._reduced[main]:
+                        connection.close_now()
 
 
 def _can_have_further(main: YamuxConn) -> bool:

@@ -112,6 +112,7 @@ class SwarmConnection:
         self.parallel = ParallelConnections(
             local.host, self._connections_per_peer, local.traversal.can_be_dialled_by
         )
+        self.parallel.lacks_member = self._lacks_member
         self._server: ProtocolServer | None = None
 
     async def start(self, checkpoints: StateSource, pieces: PieceSource) -> None:
@@ -137,7 +138,6 @@ class SwarmConnection:
         self._nursery.start_soon(self.neighbourhood.run)
         self._nursery.start_soon(self.connectivity.run)
         self._nursery.start_soon(self.connectivity.close_unused)
-        self._nursery.start_soon(self.parallel.leave_room, self._lacks_member)
         reconnection = Reconnection(self._local.host, self.membership, self.exchange.banned_for)
         self._nursery.start_soon(reconnection.run)
         paths = BlockedPaths(self._local, self.exchange, self.membership, reconnection.connections)
