@@ -110,12 +110,12 @@ MEMBERS = {
     "Peer": (
         *("rounds", "exchange", "sum", "progress", "stop", "restore_weights"),
         *("statistics", "snapshot", "events"),
-        *("is_drawn", "config", "model", "peer_id", "addrs"),
+        *("is_drawn", "is_due", "config", "model", "peer_id", "addrs"),
     ),
     "AsyncPeer": ("exchange", "sum", "events"),
     "PeerConfig": ("load", "from_mapping", "with_values", "to_mapping", "to_yaml"),
     "HuggingFaceCallback": ("peer", "close"),
-    "LightningCallback": ("peer",),
+    "LightningCallback": ("peer", "close"),
     "GradientStats": ("on_before_step",),
 }
 """The methods and attributes to list; the library itself calls the others."""
@@ -123,9 +123,9 @@ MEMBERS = {
 AS_IN_PEER = {
     "DistributedPeer": (
         *("rounds", "exchange", "sum", "progress", "stop", "restore_weights", "statistics"),
-        *("is_drawn", "config", "model"),
+        *("is_drawn", "is_due", "config", "model"),
     ),
-    "AsyncPeer": ("rounds", "progress", "statistics", "is_drawn", "peer_id", "addrs"),
+    "AsyncPeer": ("rounds", "progress", "statistics", "is_drawn", "is_due", "peer_id", "addrs"),
 }
 """Further members, which the section on ``Peer`` describes."""
 

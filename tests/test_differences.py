@@ -140,7 +140,8 @@ def test_if_the_architecture_setting_differs_the_layout_is_not_mentioned() -> No
         ),
         (
             model("w 2 3", "b 3", aliases=(("v", "w"),)),
-            "the models differ in tensors after 'b', or in which weights are tied",
+            "the models differ in tensors after 'b' (if the head differs, the sites probably have "
+            "different classes), or in which weights are tied",
         ),
     ],
 )

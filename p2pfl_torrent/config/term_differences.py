@@ -31,6 +31,7 @@ MAX_OUTLINE = 4096
 first difference between two models. A large model's full list would not fit."""
 
 OTHER_CUT = "chunk.num_chunks differs, or one of the two sites must upgrade p2pfl-torrent"
+OTHER_CLASSES = " (if the head differs, the sites probably have different classes)"
 OTHER_VERSION = "the swarm there was started by another version of p2pfl-torrent"
 _LABELS = {*CODECS, "delta", "zstd"}  # other parts of a label tell versions apart
 _CHOSEN_CODECS = {"progressive", "none"}  # by ``federate.mode: auto``
@@ -422,7 +423,7 @@ def _model_difference(ours: str, theirs: str) -> str:
         if here != there and here.name == there.name:
             return (
                 f"the model's tensor {here.name!r} is {_tensor_text(here)} here and "
-                f"{_tensor_text(there)} there"
+                f"{_tensor_text(there)} there{_likely_cause(here, there)}"
             )
         if here != there:
             return (
@@ -431,13 +432,21 @@ def _model_difference(ours: str, theirs: str) -> str:
             )
     if a.count == b.count:
         last = a.first_tensors[-1].name
-        return f"the models differ in tensors after {last!r}, or in which weights are tied"
+        return (
+            f"the models differ in tensors after {last!r}{OTHER_CLASSES}, or in which weights "
+            "are tied"
+        )
     tensors = "1 tensor" if a.count == 1 else f"{a.count} tensors"
     text = f"the model has {tensors} here and {b.count} there"
     where, longer = ("here", a.first_tensors) if a.count > b.count else ("there", b.first_tensors)
     for tensor in longer[min(a.count, b.count) :]:  # the first additional one, if it is listed
         return f"{text}: {tensor.name!r} {_tensor_text(tensor)} is only {where}"
     return text
+
+
+def _likely_cause(here: TensorSpec, there: TensorSpec) -> str:
+    has_other_rows = here.shape[:1] != there.shape[:1] and here.shape[1:] == there.shape[1:]
+    return OTHER_CLASSES if has_other_rows else ""
 
 
 def _tensor_text(tensor: TensorSpec) -> str:

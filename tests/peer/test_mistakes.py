@@ -79,7 +79,8 @@ async def first_member() -> AsyncIterator[str]:
         (
             {},
             nn.Linear(4, 3),
-            "the model's tensor 'weight' is F32[3, 4] here and F32[2, 4] there",
+            "the model's tensor 'weight' is F32[3, 4] here and F32[2, 4] there (if the head "
+            "differs, the sites probably have different classes)",
         ),
         (
             {"chunk__include": ["weight"]},

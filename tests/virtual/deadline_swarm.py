@@ -20,6 +20,7 @@ from tests.virtual.deadline_cases import (
     ONE_MODEL,
     ROUNDS_TO_REUNITE,
     SLOW_FOR_GOOD,
+    TIMELY_COUNT,
 )
 from tests.virtual.deadline_site import DeadlineSite, Exchange
 from tests.virtual.ledger import TENSORS, Ledger, Weights
@@ -140,7 +141,9 @@ class DeadlineSwarm:
                 yield f"{len(counted)} chunks of {owner.name} have counted, {reported} are reported"
             if entry.status == "dropped":
                 continue
-            if lost := _timely_chunks(site, call, owner.id, round) - counted:
+            if site.peer.config.federate.mode == "reduce":
+                self._exemptions[TIMELY_COUNT] = "only a chunk's lead decides what is timely"
+            elif lost := _timely_chunks(site, call, owner.id, round) - counted:
                 yield f"{len(lost)} timely chunks of {owner.name} were discarded"
 
     def _chunks_with(self, site: DeadlineSite, call: Exchange, owner: int, round: int) -> set[int]:
