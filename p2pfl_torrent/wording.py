@@ -221,8 +221,8 @@ def describe_slow_training(name: str, rounds: int, seconds: float, waited: float
     """Describe these values of the event ``SlowTraining``, and name the remedy."""
     return (
         f"{counted(rounds, 'round')} took {duration(seconds)}, and waited {duration(waited)} for "
-        f"the training of {name}. With federate.min_work: 0.1, that site would end its rounds "
-        "early: see docs/how-to/deadline.md."
+        f"the training of {name}. To end its rounds earlier, lower federate.min_work there, for "
+        "example to 0.1: see docs/how-to/deadline.md."
     )
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -12,6 +13,20 @@ from lightning.pytorch import Trainer
 from lightning.pytorch.utilities.types import LRSchedulerConfig
 
 from p2pfl_torrent.learning.lr_schedules import advance_scheduler
+from p2pfl_torrent.peer.outputs.user_warnings import warn_user
+
+RELOADED = (
+    "The trainer reloads its loader, so short rounds use only its first batches. Shuffle the data, "
+    "or remove federate.min_work."
+)
+OWN_SCHEDULE = (
+    "The module steps its schedulers itself, so they may lag behind after short rounds. Step them "
+    'in on_train_epoch_end, or after each batch with "interval": "step" in configure_optimizers.'
+)
+SKIPPED_EPOCHS = (
+    "A short round has skipped whole epochs, and their hooks. If your program acts in a certain "
+    "epoch, as when it unfreezes layers, give each epoch a round or more."
+)
 
 
 class LightningProgress:
@@ -29,6 +44,7 @@ class LightningProgress:
         self._trainer = trainer
         self._taken_over: dict[int, int] = {}  # each scheduler's frequency, by its id
         self._open_epoch: dict[str, Any] | None = None  # the counters of epochs at a stop
+        self._warnings: set[str] = set()
         self._take_over_schedulers()
 
     def count_batch(self, done: int) -> None:
@@ -65,7 +81,20 @@ class LightningProgress:
             loop.update_lr_schedulers("epoch", update_plateau_schedulers=False)
         if trainer.num_training_batches < math.inf:
             _continue_loader(trainer.fit_loop._data_fetcher, within)
+        epoch = trainer.current_epoch
         self.skip(done + within, batches - within)
+        is_manual = not trainer.lightning_module.automatic_optimization
+        if is_manual and any(each.interval == "epoch" for each in trainer.lr_scheduler_configs):
+            self._warn_once(OWN_SCHEDULE)
+        if trainer.reload_dataloaders_every_n_epochs:
+            self._warn_once(RELOADED)
+        if trainer.current_epoch > epoch:
+            self._warn_once(SKIPPED_EPOCHS)
+
+    def _warn_once(self, message: str) -> None:
+        if message not in self._warnings:
+            self._warnings.add(message)
+            warn_user(message)
 
     def skip(self, done: int, batches: int) -> None:
         """Skip so many batches after ``done`` others."""
@@ -147,10 +176,10 @@ def _add(tracker: object, count: int) -> None:
 
 def _continue_loader(fetcher: Any, skipped: int) -> None:
     """Count batches as fetched, but keep them for later."""
-    fetcher.fetched += skipped
     if not isinstance(fetcher.iterator, _EndlessLoader):
-        fetcher.iterator = _EndlessLoader(fetcher.combined_loader)
+        fetcher.iterator = _EndlessLoader(fetcher.combined_loader, fetcher.fetched)
         fetcher.setup(fetcher.iterator)
+    fetcher.fetched += skipped
 
 
 class _EndlessLoader:
@@ -159,18 +188,22 @@ class _EndlessLoader:
     A slow site that began each epoch anew would never see the last rows of an unshuffled loader.
     """
 
-    def __init__(self, loader: Any) -> None:
+    def __init__(self, loader: Any, fetched: int) -> None:
         self._loader = loader
+        self._fetched = fetched  # in the loader's current pass
+        self._length = len(loader)
         self.reset = loader.reset
 
     def __len__(self) -> int:
-        return len(self._loader)
+        return self._length
 
     def __iter__(self) -> Iterator[Any]:
         return self
 
     def __next__(self) -> Any:
-        try:
-            return next(self._loader)
-        except StopIteration:
-            return next(iter(self._loader))
+        self._fetched += 1
+        if self._fetched <= self._length:  # the loader itself ignores limit_train_batches
+            with suppress(StopIteration):
+                return next(self._loader)
+        self._fetched = 1
+        return next(iter(self._loader))

@@ -11,6 +11,7 @@ from p2pfl_torrent.core.step_plan import StepPlan
 from p2pfl_torrent.core.value_sums.origins import TrainerPhase
 from p2pfl_torrent.integrations.caller_advice import advice_for_loop
 from p2pfl_torrent.integrations.exchange_schedule import ExchangeSchedule, Training
+from p2pfl_torrent.integrations.loop_schedulers import LoopSchedulers
 from p2pfl_torrent.integrations.round_counts import check_plan
 from p2pfl_torrent.integrations.validation_check import ValidationCheck
 from p2pfl_torrent.peer import DistributedPeer, Peer
@@ -42,9 +43,6 @@ class LoopSchedule(ExchangeSchedule):
         knows_rounds: whether the program itself has said when to average.
         has_checkpoints: whether the program has passed ``steps_done``.
 
-    Attributes:
-        calls: of ``step`` so far.
-
     Raises:
         ConfigError: the loop does not fit the swarm's rounds.
     """
@@ -58,6 +56,7 @@ class LoopSchedule(ExchangeSchedule):
         *,
         knows_rounds: bool,
         has_checkpoints: bool,
+        schedulers: LoopSchedulers,
     ) -> None:
         rounds = peer.config.federate.total_round_num
         total = total_steps or rounds * (steps_per_round or 1)
@@ -68,9 +67,14 @@ class LoopSchedule(ExchangeSchedule):
         self._has_total = total_steps is not None
         self._has_left = self._has_undone = False
         self._can_resume = has_checkpoints and bool(self.config.storage.state_dir)
-        self.calls = 0
+        self._calls = 0  # of `step`
+        self._schedulers = schedulers
         self._is_unaware = not knows_rounds and total > rounds
         self._validation: ValidationCheck | None = None
+
+    def advance_schedulers(self, steps: int) -> None:
+        """Advance the loop's schedulers past skipped steps."""
+        self._schedulers.skip(steps, trained=self._calls)
 
     def trust_validation(self) -> None:
         """Record that the program knows where its rounds end."""
@@ -94,7 +98,7 @@ class LoopSchedule(ExchangeSchedule):
     @property
     def _has_missed_its_steps(self) -> bool:
         """Whether the loop should have gone back from its checkpoint's step, and took no step."""
-        return not self.calls and self._first_step < self._training.step
+        return not self._calls and self._first_step < self._training.step
 
     def _make_plan(self) -> StepPlan:
         return self._plan
@@ -164,13 +168,13 @@ class LoopSchedule(ExchangeSchedule):
         self._leave_if_over()
 
     def step(self, loss: Callable[[], float | None]) -> bool:
-        self.calls += 1
+        self._calls += 1
         if self.awaits_restart:
             self.peer.restore_weights()
             raise PeerStoppedError(self._describe_stop())
         if self.is_over:
             is_undone = self.config.bittorrent.enable and self.peer.restore_weights()
-            if is_undone and self._first_step + self.calls > self.planned_steps:
+            if is_undone and self._first_step + self._calls > self.planned_steps:
                 self._warn_of_result(TOO_MANY_STEPS.format(self.planned_steps))
             elif is_undone and not self._has_undone:
                 self._has_undone = True
@@ -180,7 +184,7 @@ class LoopSchedule(ExchangeSchedule):
                 warn_user(UNDONE.format(cause))
             return True
         if self.may_shorten and (skipped := self.shorten_if_due()):
-            self._training.skip(skipped)
+            self.advance_schedulers(skipped)
         check = self._validation
         if check is not None and (warning := check.check_step(ends_round=self.is_last_step)):
             self._validation = None
@@ -202,6 +206,10 @@ class LoopSchedule(ExchangeSchedule):
             f"{message} To use the average of round {round - 1} instead, run `p2pfl-torrent export "
             f'"{self.config.storage.state_dir}" model.safetensors`.'
         )
+
+    def _release_optimizer(self) -> None:
+        super()._release_optimizer()
+        self._schedulers.release(is_finished=self.ending is Ending.FINISHED)
 
     def _leave_if_over(self) -> None:
         if self.is_over:

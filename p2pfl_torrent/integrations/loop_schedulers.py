@@ -8,6 +8,7 @@ from p2pfl_torrent.core.errors import ConfigError, quoted
 from p2pfl_torrent.learning.lr_schedules import advance_scheduler
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 
+LEAST_SHARE = 0.75  # of the loop's steps, at which it must have stepped a scheduler
 OTHER_UNIT = (
     "The loop has stepped its scheduler {} times in {} calls of site.step(), so attach cannot "
     "advance it past skipped steps, and its learning rate lags behind the other sites'. Step it "
@@ -32,9 +33,20 @@ class LoopSchedulers:
         for scheduler, start in list(self._schedulers):
             stepped = trained if start is None else scheduler.last_epoch - start - self._skipped
             # The loop may step it after site.step(), or omit a step whose gradients overflow.
-            if (trained - 1) / 2 <= stepped <= trained + 1:
+            if LEAST_SHARE * (trained - 1) <= stepped <= trained + 1:
                 advance_scheduler(scheduler, steps)
             else:
                 self._schedulers.remove((scheduler, start))
                 warn_user(OTHER_UNIT.format(stepped, trained))
         self._skipped += max(0, steps)
+
+    def release(self, *, is_finished: bool) -> None:
+        """Forget the schedulers, which keep their optimizers alive.
+
+        A loop of fixed length still takes the skipped steps after the last round. ``OneCycleLR``
+        would raise an error in them, so it gets these steps back.
+        """
+        for scheduler, start in self._schedulers:
+            if is_finished and start is not None and hasattr(scheduler, "total_steps"):
+                scheduler.last_epoch -= self._skipped
+        self._schedulers = []

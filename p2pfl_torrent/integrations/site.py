@@ -106,6 +106,7 @@ def attach(
         num_samples,
         knows_rounds=knows_rounds,
         has_checkpoints=has_checkpoints,
+        schedulers=schedulers,
     )
     training = Training(
         peer.model,
@@ -114,7 +115,7 @@ def attach(
         total=schedule.planned_steps,
         processes=processes,
         step=steps_done,
-        skip=lambda steps: schedulers.skip(steps, trained=schedule.calls),
+        skip=schedule.advance_schedulers,
     )
     schedule.begin(training)
     return Site(schedule, steps_done)

@@ -312,7 +312,10 @@ class ArrayPeer:
         labels: Mapping[str, bytes],
     ) -> Result:
         """Sum named arrays over all members; see ``ValueSums.sum``."""
-        if self.work.steps.done and not self.member.layout.is_masked:
+        done, planned = self.work.steps
+        # With secure sums, the others' activities show that they have trained.
+        has_trained = done >= planned or self.work.is_short
+        if done and not (has_trained and self.member.layout.is_masked):
             self.work.warn(SUM_BEFORE_EXCHANGE)
         with self.member.summing():
             return await self.member.value_sums.sum(arrays, shown, origin, labels)

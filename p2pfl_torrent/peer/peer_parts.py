@@ -85,7 +85,8 @@ class PeerParts:
         self._gradients = gradients  # `inner` has only a weak reference: see `release`
         self.has_other_start = False
         self._has_controls = controls is not None
-        self._compares_classes = "class_to_idx" not in (options.get("same") or ())
+        is_declared = "class_to_idx" in (options.get("same") or ())
+        self._compares_classes = not (is_declared or config.storage.agreement_dir)
         self._has_kept_checkpoint = False
         self._round_after_checkpoint = 0  # a later round that starts from the checkpoint's weights
         self._checks_moving_average = show_progress and config.bittorrent.enable
@@ -253,7 +254,7 @@ class PeerParts:
         self.inner.feed.warnings.issue()
 
     def compare_classes(self, classes: Mapping[Any, Any]) -> None:
-        """Begin the ``ClassCheck``, unless ``same`` covers the classes, or the head is private."""
+        """Begin the ``ClassCheck``, unless the head is private, or the classes are agreed on."""
         token = self.token()
         if token is None or not (self._compares_classes and self.inner.config.bittorrent.enable):
             return

@@ -87,6 +87,23 @@ def test_a_scheduler_that_counts_epochs_is_left_alone():
         alone(scheduler=scheduler.optimizer)
 
 
+@pytest.mark.filterwarnings("ignore:The swarm's last round is over")
+def test_a_loop_of_fixed_length_does_not_overrun_one_cycle():
+    model = Counter()
+
+    def program(options):
+        optimizer = torch.optim.SGD(model.parameters())
+        scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 1.0, ROUNDS * EPOCH)
+        site = attach(model, num_samples=10, steps_per_round=EPOCH, scheduler=scheduler, **options)
+        for _ in range(ROUNDS * EPOCH):
+            model.learn()
+            optimizer.step()
+            scheduler.step()
+            site.step()
+
+    assert beside_a_fast_site(program) == model.value
+
+
 def taken_steps(length, taken):
     return [step for step in range(ROUNDS * length) if step % length < taken]
 
@@ -138,8 +155,8 @@ def test_lightning(tmp_path, length, taken, interval, arguments):
         lightning.Trainer(
             accelerator="cpu", callbacks=[p2pfl_torrent.LightningCallback(**options), saving],
             logger=False, enable_progress_bar=False, enable_model_summary=False,
-            num_sanity_val_steps=0, **arguments,
-        ).fit(Module(), *map(torch.utils.data.DataLoader, (range(EPOCH), [0])))  # fmt: skip
+            num_sanity_val_steps=0, limit_train_batches=EPOCH, **arguments,
+        ).fit(Module(), *map(torch.utils.data.DataLoader, (range(EPOCH + 3), [0])))  # fmt: skip
 
     final = beside_a_fast_site(program)
 

@@ -66,6 +66,8 @@ class LossCheck:
     def _remedies(self) -> str:
         config = self._config
         remedies = "standardise the inputs at each site"
-        if not is_in_force(config, DRIFT_KEY) and not conflicting_setting(config, DRIFT_KEY):
+        if config.federate.min_work < 1:
+            remedies += " or raise federate.min_work"
+        elif not is_in_force(config, DRIFT_KEY) and not conflicting_setting(config, DRIFT_KEY):
             remedies += f" or set {DRIFT_KEY}: auto"
         return f"tune it at this site, or {remedies} in a new run"

@@ -98,7 +98,7 @@ class SlowTrainings:
         if state.local in late and self._own_delay > allowed_delay(state, self._route):
             return " With federate.min_work: 0.1, this site would end its rounds early instead."
         if any(each != state.local and not state.seen.downlinks.get(each) for each in late):
-            return " A slow machine with less than half of the data can set federate.min_work: 0.1."
+            return " A slow machine with less than half of the data can lower federate.min_work."
         return ""
 
     def _has_most_data(self, member: PeerId) -> bool:
