@@ -19,7 +19,6 @@ class Advice:
     share_metric: str = "Pass it to exchange, as metrics="
     report_work: str = "call peer.progress now and then"
     stop_between_rounds: str = "leave the loop right after exchange"
-    end_when_due: str = "After each step, call peer.progress(done, total), and break if peer.is_due"
     after_leaving: str = "outside the block"
     leave_for_good: str = " To leave for good instead, end the loop with break."
 

@@ -11,7 +11,6 @@ FOR_FLOWER = Advice(
     lengthen_training="",
     share_metric="Let the app's training return it as a metric",
     report_work="make its rounds shorter",
-    end_when_due="A Flower app trains a round in one call, so remove the key",
     leave_for_good="",
 )
 

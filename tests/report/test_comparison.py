@@ -15,6 +15,7 @@ from p2pfl_torrent.cli import main
 from p2pfl_torrent.report.comparison import Spread, compare_runs
 from p2pfl_torrent.report.comparison_page import comparison_plots
 from p2pfl_torrent.report.comparison_tables import completeness_tables, csv_files
+from p2pfl_torrent.report.deadline_advice import advised_deadline
 from p2pfl_torrent.report.highlights import headline
 from p2pfl_torrent.report.load_run import load_run
 from p2pfl_torrent.report.slow_links import SlowLink
@@ -94,8 +95,19 @@ def test_the_share_that_arrived_is_that_of_the_runs_own_page(tmp_path):
     assert share.replace(" ", "") in headline(load_run(tmp_path))
 
 
-def test_an_outlier_does_not_decide_the_advised_deadline():
-    assert SlowLink("", needed_seconds=[11, 900, 10, 14]).usual_need == 14
+def test_an_outlier_does_not_decide_the_advised_deadline(tmp_path):
+    run = load_run(write_run(tmp_path, Written()))
+    peer = run.peers["peer-1"]
+    peer.peak_up = peer.peak_down = 1e4
+
+    def advice(*shares):
+        for round, share in enumerate(shares, 1):
+            peer.reports[round] = replace(
+                peer.reports[round], completeness=share, bytes_payload=10**7
+            )
+        return advised_deadline(run, [SlowLink(peer.peer, cut_rounds=[1, 2, 3])])
+
+    assert advice(0.5, 0.01, 0.5) == advice(0.5, 0.5, 0.5) < advice(0.01, 0.01, 0.5)
 
 
 def test_each_varied_name_has_a_column_and_a_property_of_the_lines(tmp_path, monkeypatch):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-from p2pfl_torrent.core.advice import FOR_ROUNDS
 from p2pfl_torrent.core.round.short_rounds import (
     Steps,
     SwarmProgress,
@@ -18,6 +17,10 @@ from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver
 from p2pfl_torrent.peer.inputs import training_steps
 from p2pfl_torrent.wording import counted
 
+NO_CHECK = (
+    "its loop does not check for that. After each step, call peer.progress(done, total), and break "
+    "if peer.is_due. If one call trains a whole round, as in a Flower app, remove the key"
+)
 SUM_BEFORE_EXCHANGE = (
     "the other sites wait in a sum before they publish their updates. Call sum after a round's "
     "exchange, or before its first step"
@@ -101,7 +104,7 @@ class RoundWork:
         if self._has_checked_loop:
             return
         if self._last_check is None:
-            self.warn(f"its loop does not check for that. {FOR_ROUNDS.end_when_due}")
+            self.warn(NO_CHECK)
         self.check_length(self.steps.planned)
 
     def check_length(self, planned: int) -> None:

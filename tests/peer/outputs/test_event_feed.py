@@ -59,6 +59,7 @@ def test_the_log_levels_of_events(caplog: pytest.LogCaptureFixture) -> None:
         ("WARNING", "PeerDropped"),
         ("INFO", "RoundFinished"),
         ("WARNING", "WarningIssued"),
+        ("INFO", "SlowTraining"),
         ("INFO", "Participation"),
         ("INFO", "Left"),
     ]

@@ -9,6 +9,7 @@ import p2pfl_torrent
 import testnet
 
 TAKE_TURNS = {
+    "peer/agreement/call.py",
     "cli/live_view.py",
     "peer/blocking_peer.py",
     "peer/interruption.py",
