@@ -8,16 +8,19 @@ from pathlib import Path
 from p2pfl_torrent.core.genesis import PreviousRun
 from p2pfl_torrent.core.model.tensors import Array, ModelSpec
 from p2pfl_torrent.core.record.earlier_runs import close_record, follow_chain
+from p2pfl_torrent.store.atomic_files import replace_file
 from p2pfl_torrent.store.checkpoints import checkpoint_files, read_checkpoint
 from p2pfl_torrent.store.database import check_format, recorded_hash
 from p2pfl_torrent.store.earlier_records import EarlierRecords
 from p2pfl_torrent.store.lock import locked
 from p2pfl_torrent.store.privacy_account import load_account, save_account
 from p2pfl_torrent.store.record_log import RecordLog
-from p2pfl_torrent.store.store_errors import StoreError
+from p2pfl_torrent.store.store_errors import StoreError, storage_error
 from p2pfl_torrent.store.stored_genesis import load_genesis
 from p2pfl_torrent.store.stored_model import load_spec, spec_of_file
+from p2pfl_torrent.system.files import read_file
 
+OPACUS_ACCOUNT = "account.pt"  # of the recipe in docs/how-to/privacy.md
 USE_FRESH = (
     "set this run's files and new state directories aside, and write it again with "
     "`p2pfl-torrent next --fresh`"
@@ -77,7 +80,7 @@ def previous_models(
 
 
 def inherit_account(previous: Path, state_dir: Path) -> None:
-    """Copy the privacy account into the state directory of a run that has not begun.
+    """Copy the privacy accounts into the state directory of a run that has not begun.
 
     Raises:
         StoreError: the previous run is still running, or the file cannot be copied.
@@ -87,6 +90,17 @@ def inherit_account(previous: Path, state_dir: Path) -> None:
     with locked(previous):  # a running peer could still add to the account
         if (account := load_account(previous)).cost > load_account(state_dir).cost:
             save_account(state_dir, account)
+        _copy_if_newer(previous / OPACUS_ACCOUNT, state_dir / OPACUS_ACCOUNT)
+
+
+def _copy_if_newer(source: Path, target: Path) -> None:
+    try:
+        if not target.exists() or target.stat().st_mtime < source.stat().st_mtime:
+            replace_file(target, [read_file(source)])
+    except FileNotFoundError:
+        pass
+    except OSError as error:
+        raise storage_error(source, error) from error
 
 
 def inherit_records(previous: Path, state_dir: Path, before: int = 0) -> PreviousRun | None:

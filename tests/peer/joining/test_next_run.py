@@ -165,6 +165,7 @@ async def test_the_steps_to_a_wider_model_keep_the_key_the_weights_and_epsilon()
     for file in ("swarm-2.yaml", "site-a-2.yaml", "site-b-2.yaml"):
         await trio.Path(file).unlink()
     assert main(["next", "swarm.yaml", "--fresh"]) == 0
+    await trio.Path("state-a/account.pt").write_bytes(b"of Opacus")
 
     async def follow_the_advice(name):
         model = wider()
@@ -183,6 +184,7 @@ async def test_the_steps_to_a_wider_model_keep_the_key_the_weights_and_epsilon()
     assert [report.privacy.updates for report in reports] == [2, 2]
     assert reports[0].privacy.epsilon > first[0].reports[0].privacy.epsilon
     assert verified_at("state-a-2").genesis.previous is None
+    assert await trio.Path("state-a-2/account.pt").read_bytes() == b"of Opacus"
 
 
 def test_fresh_holds_for_one_run_and_makes_no_site_a_newcomer(capsys):
