@@ -5,13 +5,14 @@ Only this site's messages use them. The terms, which other peers get, have just 
 
 from __future__ import annotations
 
+import hashlib
 from collections import deque
 
 from p2pfl_torrent.core.errors import shorten
 
 MAX_KEPT = 64  # values; a peer has 16 at most, and a process may run several peers
 MAX_SHOWN = 300  # characters of a value that is shown whole
-SAMPLES = 8  # entries that are shown of a longer one, beside the last
+SAMPLES = 8  # entries that are shown of a longer one, each with a hash of those up to the next
 MAX_SAMPLE = 24  # characters
 
 _kept: deque[tuple[str, str]] = deque(maxlen=MAX_KEPT)
@@ -23,10 +24,16 @@ def remember(hashed: str, text: str) -> None:
         entries = text[1:-1].split(", ")
         # These places are the same at sites whose numbers of entries differ a little.
         step = 1 << (len(entries) // SAMPLES).bit_length()
-        places = sorted({*range(0, len(entries), step), len(entries) - 1})
-        shown = (f"no. {place + 1} is {shorten(entries[place])[:MAX_SAMPLE]}" for place in places)
+        shown = (_sample(entries[at : at + step], at + 1) for at in range(0, len(entries), step))
         text = f"{len(entries):,} entries, of which {', '.join(shown)}"
     _kept.append((hashed, text if text.isprintable() else ascii(text)))
+
+
+def _sample(entries: list[str], first: int) -> str:
+    """Show the first of some entries, and a hash by which a difference in any of them shows."""
+    digest = hashlib.sha256(ascii(entries).encode()).hexdigest()[:4]
+    last = first + len(entries) - 1
+    return f"no. {first} is {shorten(entries[0])[:MAX_SAMPLE]} [{first} to {last}: hash {digest}]"
 
 
 def own_value(hashed: str) -> str:

@@ -13,6 +13,7 @@ from torch import nn
 
 from p2pfl_torrent import AsyncPeer, ConfigError, GenesisMismatchError, P2PFLError, Peer
 from p2pfl_torrent.config import PeerConfig, explain_differences
+from p2pfl_torrent.config.own_values import own_value
 from p2pfl_torrent.core.genesis import encode_terms
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from p2pfl_torrent.peer.local.same_values import meanings
@@ -63,6 +64,16 @@ def test_a_long_value_is_shown_at_its_site_and_sent_as_a_hash(count, shown):
 
     assert re.search(shown, explain_differences(terms(count), terms(count - 1)))
     assert b"class 0" not in encode_terms(terms(count))
+
+
+def test_the_samples_of_long_values_differ_in_the_range_of_a_renamed_entry():
+    def samples(name):
+        classes = [name if n == 40 else f"class {n}" for n in range(100)]
+        [(_, hashed)] = meanings({"classes": classes}, {})
+        return set(own_value(hashed).split(", "))
+
+    [differing] = samples("cat") - samples("dog")
+    assert "33 to 48" in differing
 
 
 @pytest.mark.thorough
