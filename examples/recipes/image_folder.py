@@ -5,6 +5,7 @@ python image_folder.py 2 ADDRESS     # reads images-2, in another terminal
 """
 
 import sys
+from unicodedata import normalize
 
 import torch
 from safetensors.torch import save_file
@@ -21,7 +22,7 @@ data = datasets.ImageFolder(f"images-{number}", prepare)
 # ImageFolder numbers the folders that it finds, so a missing class would shift all later ones.
 common = p2pfl_torrent.agree(address, names={"classes": data.classes})
 classes = common.names["classes"]
-data.target_transform = lambda own: classes.index(data.classes[own])
+data.target_transform = lambda own: classes.index(normalize("NFC", data.classes[own]))
 
 torch.manual_seed(0)
 model = nn.Sequential(nn.Flatten(), nn.Linear(192, 64), nn.ReLU(), nn.Linear(64, len(classes)))

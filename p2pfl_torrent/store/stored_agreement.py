@@ -15,6 +15,7 @@ from p2pfl_torrent.system.files import read_file
 
 FILE = "agreement.bin"
 OWNERS_FILE = "agreement-owners.txt"
+INPUT_FILE = "agreement-input.bin"
 HASH_BYTES = 32
 
 
@@ -53,6 +54,16 @@ def load_owners(state_dir: Path) -> tuple[PeerId, ...]:
 def save_owners(state_dir: Path, owners: tuple[PeerId, ...]) -> None:
     """Save those owners; StoreError if the disk is full or fails."""
     replace_file(state_dir / OWNERS_FILE, [" ".join(owners).encode()])
+
+
+def load_fingerprint(state_dir: Path) -> bytes | None:
+    """Load the fingerprint of the input that this site has sent masked; None if there is none."""
+    return _read(state_dir / INPUT_FILE)
+
+
+def save_fingerprint(state_dir: Path, fingerprint: bytes) -> None:
+    """Save that fingerprint; StoreError if the disk is full or fails."""
+    replace_file(state_dir / INPUT_FILE, [fingerprint])
 
 
 def _read(path: Path) -> bytes | None:

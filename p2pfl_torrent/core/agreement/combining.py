@@ -11,18 +11,25 @@ from msgspec.structs import replace
 from p2pfl_torrent.core.agreement.messages import MAX_SIMILAR, Form, Name, Offer, Result, encode
 from p2pfl_torrent.core.agreement.names import Unions, in_order
 from p2pfl_torrent.core.agreement.table import pool
-from p2pfl_torrent.core.errors import SumError, quoted
+from p2pfl_torrent.core.errors import MAX_QUOTED, SumError, quoted
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.value_sums.exact import Digits, pack
 from p2pfl_torrent.core.value_sums.messages import count_values
 
 MAX_LISTED = 3  # names in a message
+WHAT_IS_NUMERIC = " (an empty column counts as numeric, and one with any text does not)"
 
 
-def listed(names: Collection[Name]) -> str:
+def spelled(name: Name) -> str:
+    """Quote a name with all its spaces, which may be all that sets it apart."""
+    text = repr(name)
+    return text if len(text) <= MAX_QUOTED else f"{text[: MAX_QUOTED - 3]}..."
+
+
+def listed(names: Collection[Name], limit: int = MAX_LISTED) -> str:
     """Quote the first names, and give the number of the others."""
-    text = ", ".join(map(quoted, in_order(names)[:MAX_LISTED]))
-    return text if len(names) <= MAX_LISTED else f"{text} and {len(names) - MAX_LISTED:,} more"
+    text = ", ".join(map(spelled, in_order(names)[:limit]))
+    return text if len(names) <= limit else f"{text} and {len(names) - limit:,} more"
 
 
 def form_difference(one: Form, first: str, other: Form, second: str) -> str:
@@ -37,7 +44,8 @@ def form_difference(one: Form, first: str, other: Form, second: str) -> str:
     for argument, ours, theirs in parts:
         sides = (first, theirs - ours, second), (second, ours - theirs, first)
         if lacks := [f"{a} lacks {listed(names)}, which {b} has" for a, names, b in sides if names]:
-            return f"in {argument}, {', and '.join(lacks)}"
+            remark = WHAT_IS_NUMERIC if argument.endswith("table=") else ""
+            return f"in {argument}, {', and '.join(lacks)}{remark}"
     for a, b in zip(one.fields, other.fields, strict=True):
         if a.shape != b.shape:
             return f"in sums[{a.name!r}], {first} has the shape {a.shape}, and {second} {b.shape}"

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import atexit
 import os
 import threading
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import ExitStack, closing
+from contextlib import closing
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -28,8 +27,9 @@ from p2pfl_torrent.core.user_input import is_sequence
 from p2pfl_torrent.core.value_sums.exact import unpack
 from p2pfl_torrent.learning.ranks.rank_group import RankGroup, count_ranks
 from p2pfl_torrent.learning.state import Module
+from p2pfl_torrent.learning.summed_tensors import array_to_tensor, is_tensor
 from p2pfl_torrent.peer.agreement.collecting import result_alone
-from p2pfl_torrent.peer.agreement.handover import log_later, stored_result
+from p2pfl_torrent.peer.agreement.handover import directory_until_exit, note_call, stored_result
 from p2pfl_torrent.peer.agreement.site_input import SiteInput
 from p2pfl_torrent.peer.agreement.site_result import check_fit, obtain_result, review
 from p2pfl_torrent.peer.blocking_peer import SIGNAL_LATENCY
@@ -39,7 +39,9 @@ from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 from p2pfl_torrent.peer.peer_runner import check_main_guard
 from p2pfl_torrent.peer.ranks.site_ranks import SiteRanks
 from p2pfl_torrent.progress.status_line import open_status_line
-from p2pfl_torrent.store.temporary_state import temporary_state_dir
+
+RANK_VARIABLES = ("RANK", "LOCAL_RANK", "SLURM_PROCID")
+_Agreed = tuple[Result, str, dict[str, bool]]  # with its directory, and ``_tensors_in``
 
 
 @dataclass(frozen=True, eq=False)
@@ -118,40 +120,50 @@ def agree(
             f"agree takes no {min(unused)}=: pass it to attach, join or the callback."
         )
     check_main_guard()
-    own = SiteInput(names, sums, table, label)
-    if count_ranks() == 1:
-        _check_rank(plan.config)
-        result, folder = _agree(plan, own)
-    else:
+
+    def at_first_rank() -> _Agreed:
+        return *_agree(plan, SiteInput(names, sums, table, label)), _tensors_in(sums)
+
+    if count_ranks() > 1:
         with closing(RankGroup()) as group:
-            ranks = SiteRanks(group, {})
-            result, folder = ranks.call("agree", partial(_agree, plan, own), tuple[Result, str])
-    keys = merge_sources(*plan.sources, {"storage.agreement_dir": folder}).keys
-    return _as_agreement(result, own, plan.config, keys)
+            agreed = SiteRanks(group, {}).call("agree", at_first_rank, _Agreed)
+    elif (stored := _result_at_further_rank(plan.config)) is not None:
+        agreed = stored, plan.config.storage.state_dir, _tensors_in(sums)
+    else:
+        agreed = at_first_rank()
+    return _as_agreement(plan, *agreed)
 
 
-def _check_rank(config: PeerConfig) -> None:
-    """Refuse a further rank without its process group, which would count as another site.
+def _tensors_in(sums: object) -> dict[str, bool]:
+    """Return whether each sum is a tensor, in the order of the call."""
+    given = sums if isinstance(sums, Mapping) else {}
+    return {str.__str__(name): is_tensor(value) for name, value in given.items()}
 
-    Lightning starts such ranks after the first one has agreed, so they can read its result.
+
+def _result_at_further_rank(config: PeerConfig) -> Result | None:
+    """Return the stored result at a further rank without its process group; None elsewhere.
+
+    Lightning starts such ranks after the first one has agreed. Without a result, the rank would
+    count as another site, and gets a ConfigError.
     """
-    is_further = any(
-        os.environ.get(name, "") not in ("", "0", "-1") for name in ("RANK", "LOCAL_RANK")
-    )
-    if is_further and config.bittorrent.enable and stored_result(config) is None:
+    signs = [name for name in RANK_VARIABLES if os.environ.get(name, "") not in ("", "0", "-1")]
+    if not signs:
+        return None
+    if (result := stored_result(config)) is None and config.bittorrent.enable:
         raise ConfigError(
-            "RANK or LOCAL_RANK shows that this process is a further rank of a site: call "
+            f"{signs[0]} shows that this process is a further rank of a site: call "
             "torch.distributed.init_process_group before agree. If Lightning starts the ranks, set "
-            "storage.state_dir instead."
+            "storage.state_dir instead. If the process is a site of its own, unset that variable."
         )
+    return result
 
 
 def _agree(plan: PeerPlan, own: SiteInput) -> tuple[Result, str]:
     """Return the result, and the directory that has it."""
     config = plan.config
-    if not config.bittorrent.enable:
+    if not config.bittorrent.enable and stored_result(config) is None:
         return result_alone(PeerId(config.swarm.site or "this site"), own), ""
-    folder = config.storage.state_dir or _directory_until_exit()
+    folder = config.storage.state_dir or directory_until_exit()
     config = with_settings(config, {"storage.agreement_dir": folder})
     names = SiteNames(config)
     feed = EventFeed(names)
@@ -169,18 +181,10 @@ def _agree(plan: PeerPlan, own: SiteInput) -> tuple[Result, str]:
         raise
     check_fit(own, result)
     warnings = list(review(config, own, result))
-    log_later(config, warnings)
+    note_call(config, result, warnings)
     for warning in warnings:
         warn_user(warning)
     return result, folder
-
-
-def _directory_until_exit() -> str:
-    """Create a directory for the key and the result of a site that has no state directory."""
-    stack = ExitStack()
-    owner = os.getpid()
-    atexit.register(lambda: stack.close() if os.getpid() == owner else None)
-    return str(stack.enter_context(temporary_state_dir()))
 
 
 def _run_in_thread(
@@ -220,18 +224,24 @@ def _run_in_thread(
 
 
 def _as_agreement(
-    result: Result, own: SiteInput, config: PeerConfig, keys: dict[str, Any]
+    plan: PeerPlan, result: Result, folder: str, tensors: dict[str, bool]
 ) -> Agreement:
+    def convert(name: str, array: npt.NDArray[Any]) -> Any:
+        if tensors.get(name):
+            return array_to_tensor(array)
+        return array if array.ndim else array.item()
+
+    sums = unpack(result.form.fields, result.sums)
     pooled = Statistics.decode(result.statistics)
     places = {name: place for place, name in enumerate(in_order(result.form.columns))}
     order = [places[name] for name in result.form.columns]
     return Agreement(
         names={key: list(names) for key, names in result.names.items()},
-        sums=own.sums.with_types(unpack(result.form.fields, result.sums)),
+        sums={name: convert(name, sums[name]) for name in {**tensors, **sums} if name in sums},
         columns=list(result.form.columns),
         count=pooled.rows[order].astype(np.int64),
         mean=pooled.mean[order],
         deviation=np.sqrt(np.where(pooled.variance > 0, pooled.variance, 1))[order],
-        members=tuple(sorted(map(SiteNames(config).of, result.owners))),
-        config=keys,
+        members=tuple(sorted(map(SiteNames(plan.config).of, result.owners))),
+        config=merge_sources(*plan.sources, {"storage.agreement_dir": folder}).keys,
     )

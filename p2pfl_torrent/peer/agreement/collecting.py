@@ -24,7 +24,8 @@ from p2pfl_torrent.core.value_sums.messages import Key, Pads, Values, shapes_of
 from p2pfl_torrent.overlay.identity import verify
 from p2pfl_torrent.peer.agreement.site_input import NONCE_BYTES, SiteInput
 from p2pfl_torrent.peer.local_peer import LocalPeer
-from p2pfl_torrent.store.stored_agreement import load_owners, save_owners
+from p2pfl_torrent.store.stored_agreement import load_owners, save_fingerprint, save_owners
+from p2pfl_torrent.wording import some_of
 
 DOMAIN = b"p2pfl-torrent agreement v1\x00"
 SALT_BYTES = 32
@@ -69,10 +70,14 @@ class Contribution:
         )
 
     async def values(self, keys: Sequence[Key]) -> Values | Declined:
-        """Return the response to ``Collect``."""
+        """Return the response to ``Collect``; StoreError if the disk fails."""
         if self._masker is None:
             return Values(self._values.astype(FLOAT).tobytes())
-        return await trio.to_thread.run_sync(self._masker.mask, keys) or Declined()
+        if (masked := await trio.to_thread.run_sync(self._masker.mask, keys)) is None:
+            return Declined()
+        # Already now, since the others may be able to unmask the sum without this site.
+        save_fingerprint(self._state_dir, self.offer.fingerprint)
+        return masked
 
     def pads(self, keys: Sequence[Key]) -> Pads | Declined:
         """Return the response to ``Unmask``; StoreError if the disk fails."""
@@ -98,12 +103,17 @@ def result_alone(site: PeerId, own: SiteInput) -> Result:
 
 
 class Attempt:
-    """A lead's attempt to get the result of some sites, of which it is one."""
+    """A lead's attempt to get the result of some sites, of which it is one.
+
+    Attributes:
+        problem: the reason, if it has given no result.
+    """
 
     def __init__(self, sites: Sequence[PeerId], own: Contribution, send: Send) -> None:
         self._sites = sorted(sites)
         self._own = own
         self._send = send
+        self.problem = "the sum could not be unmasked"
 
     async def run(self) -> Result | None:
         """Return the result; None if a site has failed, or follows another lead.
@@ -115,7 +125,8 @@ class Attempt:
         if not await self._ask_all(Begin(), Offer, offers.__setitem__):
             return None
         if bound := max(offer.bound_to for offer in offers.values()):
-            if not offers.keys() >= set(bound):
+            if absent := sorted(set(bound) - offers.keys()):
+                self.problem = f"it needs {some_of(absent)}, whose input an earlier attempt had"
                 return None
             self._sites = sorted(set(bound))
         owners = {site: offers[site] for site in self._sites}
@@ -174,4 +185,6 @@ class Attempt:
         async with trio.open_nursery() as nursery:
             for site in self._sites:
                 nursery.start_soon(ask, site)
+        if missing:
+            self.problem = f"{some_of(sorted(missing))} declined, or sent no valid response"
         return not missing

@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 
+import trio
 from msgspec.structs import replace
 
 from p2pfl_torrent.core.agreement.meeting_terms import meeting_terms
@@ -47,6 +48,8 @@ from p2pfl_torrent.peer.joining.swarm_discovery import (
 )
 from p2pfl_torrent.peer.local_peer import LocalPeer
 
+# Requests of a registered site keep a node from forgetting a run whose members have died.
+RUN_CONTACT_SECONDS = 20.0
 CALL_AGREE = (
     "it calls p2pfl_torrent.agree before it builds its model: make the same call at this site, and "
     "pass on its result's config."
@@ -60,14 +63,29 @@ class Finding:
     Attributes:
         is_agreeing: whether it is a site in a call of ``agree``.
         digest: of its result, if it is a site that has gone on to the run.
+        shows_agreed_run: whether it is a member or a node of a run that has a result.
         others: the peers that it knows, if it is a bootstrap node.
         problem: why it is of no use.
     """
 
     is_agreeing: bool = False
     digest: str = ""
+    shows_agreed_run: bool = False
     others: Mapping[PeerId, Sequence[str]] = field(default_factory=dict)
     problem: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class _Run:
+    """A run that a node knows, and until when this site may send it requests as a member."""
+
+    genesis: Genesis
+    table: MemberTable
+    contact_until: float
+
+    @property
+    def is_recent(self) -> bool:
+        return trio.current_time() < self.contact_until
 
 
 class Directory:
@@ -81,7 +99,7 @@ class Directory:
         terms = meeting_terms(name, admission)
         self._run_terms = replace(terms, name=name, admission=admission)
         self._proposal = Genesis(terms, secrets.token_hex(16), local.id, "0" * 64)
-        self._runs: dict[PeerId, tuple[Genesis, MemberTable]] = {}  # by the node that knows it
+        self._runs: dict[PeerId, _Run] = {}  # by the node that knows it
         self._registered: dict[PeerId, Sequence[str]] = {}  # the addresses that each node has got
 
     def answer(self, request: MemberRequest) -> Refused:
@@ -104,25 +122,30 @@ class Directory:
             return Finding(problem=f"{peer} cannot be reached: {''.join(failures.values())}")
         if answer == Refused(IS_AGREEING):
             return Finding(is_agreeing=True)
+        has_agreed = False
         try:
+            if isinstance(answer, Mismatch):
+                has_agreed = AGREED in dict(decode_terms(answer.terms).compared)
+            else:
+                self._runs.pop(peer, None)
             if peer in self._nodes and (others := await self._register(peer)) is not None:
                 if isinstance(answer, Mismatch):
                     others |= await self._members_of_run(peer, answer.terms)
-                return Finding(others=others)
+                return Finding(others=others, shows_agreed_run=has_agreed)
             if isinstance(answer, Mismatch):
                 return await self._look_at_run(peer, decode_terms(answer.terms))
         except (EdgeClosedError, RemoteProtocolError):
             pass  # the next look reports it, if it lasts
         if isinstance(answer, Refused):
             return Finding(problem=f"{peer} refused: {answer.reason}")
-        return Finding()
+        return Finding(shows_agreed_run=has_agreed)
 
     async def introduce(self, relay: str) -> None:
         """Register in the run at a node, which relays only between the members of one swarm."""
         node = PeerId(relay)
-        if node in self._runs:
+        if (run := self._runs.get(node)) and run.is_recent:
             with suppress(EdgeClosedError, RemoteProtocolError):
-                await self._send_record(node, *self._runs[node])
+                await self._send_record(node, run.genesis, run.table)
 
     async def _register(self, node: PeerId) -> dict[PeerId, Sequence[str]] | None:
         """Return the sites that have registered at a node; None if it is no bootstrap node."""
@@ -138,16 +161,22 @@ class Directory:
         return _addresses_in(table)
 
     async def _members_of_run(self, peer: PeerId, terms: bytes) -> dict[PeerId, Sequence[str]]:
+        until = trio.current_time() + RUN_CONTACT_SECONDS
+        if (run := self._runs.get(peer)) and run.genesis.terms == decode_terms(terms):
+            if self._local.id in run.table:
+                if not run.is_recent:
+                    return _addresses_in(run.table)
+                until = run.contact_until
         if not isinstance(answer := await self._ask(peer, Join(terms, b"", b"")), Welcome):
             return {}
         genesis, table = _read(answer)
         if peer in self._nodes:
-            self._runs[peer] = genesis, table
+            self._runs[peer] = _Run(genesis, table, until)
         return _addresses_in(table)
 
     async def _look_at_run(self, site: PeerId, theirs: Terms) -> Finding:
         if digest := dict(theirs.compared).get(AGREED):
-            return Finding(digest=digest)
+            return Finding(digest=digest, shows_agreed_run=True)
         if site not in await self._members_of_run(site, encode_terms(theirs)):
             return Finding()  # it still looks for its swarm, and this site will refuse it
         # From this request, the site learns why it waits in vain.

@@ -35,6 +35,10 @@ PAUSE_PER_CONTACT = 0.02  # seconds; a site makes at most 50 visits in a second
 RETRY_PAUSE = 0.2  # seconds after a failed attempt; doubles each time
 LONGEST_RETRY_PAUSE = 10.0
 LINGER = 60.0  # seconds that a site with the result stays for others; later, the run serves them
+KNOWS_RUN = (
+    "knows a run of this name that has agreed, so this site waits for its result. A bootstrap node "
+    "forgets a stopped run within two minutes."
+)
 
 
 @dataclass(slots=True)
@@ -45,6 +49,7 @@ class _Contact:
     status: Status | None = None
     is_due: trio.Event = field(default_factory=trio.Event)
     is_informed: bool = False  # that this site has the result
+    may_know_run: bool = False  # one with a result; a configured peer may until its first visit
 
     @property
     def is_done(self) -> bool:
@@ -169,21 +174,30 @@ class Meeting:
                 await trio.sleep(pause * self._local.rng.uniform(0.5, 1))
                 pause = min(2 * pause, LONGEST_RETRY_PAUSE)
 
+    def _may_have_agreed(self) -> bool:
+        """Whether a result may exist, so that this site must neither lead nor contribute."""
+        return self._result is not None or any(
+            each.may_know_run or (each.status and each.status.has_result)
+            for each in self._contacts.values()
+        )
+
     def _should_lead(self) -> bool:
         has_rival = any(
-            status.has_result or status.is_collecting or (status.is_ready and site < self._local.id)
+            status.is_collecting or (status.is_ready and site < self._local.id)
             for site, status in self._present().items()
         )
-        is_free = self._lead is None and self._result is None
+        is_free = self._lead is None and not self._may_have_agreed()
         return is_free and self._status().is_ready and not has_rival
 
     async def _collect(self, own: Contribution) -> bool:
         """Lead one attempt, and return whether this site has the result."""
         self._lead = self._local.id
         self._note_change()
-        result = await Attempt([self._local.id, *self._present()], own, self._send).run()
-        if result is not None:
+        attempt = Attempt([self._local.id, *self._present()], own, self._send)
+        if (result := await attempt.run()) is not None:
             self._keep(result)
+        else:
+            self._notices.note_failed_attempt(attempt.problem)
         self._lead = None
         self._note_change()
         return self._result is not None
@@ -207,7 +221,7 @@ class Meeting:
             has_room = len(self._contacts) < MAX_MEMBERS
             is_new = peer not in self._contacts and peer != self._local.id and is_peer_id(peer)
             if is_new and has_room and not self._nursery.cancel_scope.cancel_called:
-                self._contacts[peer] = _Contact()
+                self._contacts[peer] = _Contact(may_know_run=peer in self._entries)
                 self._nursery.start_soon(self._follow, peer, self._contacts[peer])
             if addresses and (contact := self._contacts.get(peer)):
                 known = dict.fromkeys([*self._entries.get(peer, ()), *addresses])
@@ -256,8 +270,10 @@ class Meeting:
     async def _look_at(self, peer: PeerId, contact: _Contact) -> bool:
         """Use what a peer knows, and return whether it is a site to agree with."""
         found = await self._directory.look_at(peer, contact.addresses)
+        contact.may_know_run = found.shows_agreed_run
         if peer in self._entries:
-            self._notices.note(peer, found.problem)
+            wait = f"{peer} {KNOWS_RUN}" if found.shows_agreed_run else ""
+            self._notices.note(peer, found.problem or wait)
             if not found.problem:
                 self._has_reached_entry.set()
         self._add_contacts(found.others)
@@ -301,7 +317,7 @@ class Meeting:
             return Declined()
         if isinstance(request, Ask):
             return self._answer_ask(site, request)
-        if self._result is not None:
+        if self._may_have_agreed():
             return Declined()
         if isinstance(request, messages.Begin) and self._lead in (None, site):
             self._add_contacts({site: ()})  # only a visit releases this site again
@@ -323,14 +339,14 @@ class Meeting:
         return Present(self._status(), others)
 
     async def _answer_lead(self, own: Contribution, request: messages.Request) -> messages.Response:
-        match request:
-            case messages.Collect():
-                return await own.values(request.keys)
-            case messages.Unmask():
-                try:
+        try:
+            match request:
+                case messages.Collect():
+                    return await own.values(request.keys)
+                case messages.Unmask():
                     return own.pads(request.keys)
-                except StoreError as error:
-                    self._fail(error)
-            case messages.Abort():
-                self._fail(SumError(printable(request.reason)))
+                case messages.Abort():
+                    self._fail(SumError(printable(request.reason)))
+        except StoreError as error:
+            self._fail(error)
         return Declined()

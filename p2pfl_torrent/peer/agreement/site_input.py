@@ -16,7 +16,7 @@ import numpy.typing as npt
 from msgspec.structs import replace
 
 from p2pfl_torrent.core.agreement import messages
-from p2pfl_torrent.core.agreement.combining import listed
+from p2pfl_torrent.core.agreement.combining import WHAT_IS_NUMERIC, listed, spelled
 from p2pfl_torrent.core.agreement.messages import Column, Form, Name, Names, encode
 from p2pfl_torrent.core.agreement.names import check_size, in_order
 from p2pfl_torrent.core.agreement.table import describe, summands
@@ -32,6 +32,7 @@ from p2pfl_torrent.wording import counted
 
 FINGERPRINT_DOMAIN = b"p2pfl-torrent agreement fingerprints v1\x00"
 NONCE_BYTES = 16
+MAX_DESCRIBED = 50  # columns, lists or sums: enough to spot one that should not leave
 MAX_TEXT = 10_000  # characters
 
 
@@ -76,23 +77,36 @@ class SiteInput:
         secret = sign(FINGERPRINT_DOMAIN + nonce)  # Ed25519 repeats it, and it is never sent
         return nonce + hmac.digest(secret, encode(self.names) + self._rounded, "sha256")[:16]
 
+    def with_cause(self, error: str) -> str:
+        """Add why this site lacks the columns that an error names. No other site knows that."""
+        names = [name for name in self.left_out if _is_named(name, error)]
+        if not names or WHAT_IS_NUMERIC not in error:
+            return error
+        return (
+            f"{error} This site has texts or dates in {listed(names)}: convert marks such as '?' "
+            "to NaN, or drop such a column at every site."
+        )
+
     def describe(self, *, is_masked: bool) -> str:
         """Say what leaves the site."""
         how = "masked" if is_masked else "not masked"
         parts = []
         if self.names:
             count = counted(sum(map(len, self.names.values())), "name")
-            parts.append(f"{count} under {listed(self.names)}, not masked")
+            parts.append(f"{count} under {listed(self.names, MAX_DESCRIBED)}, not masked")
         if self.form.fields:
-            parts.append(f"the sums {listed(self.sums.arrays)}, {how}")
+            parts.append(f"the sums {listed(self.sums.arrays, MAX_DESCRIBED)}, {how}")
         if self.columns:
             label = "" if self.label is None else f", and correlations with {self.form.label!r}"
-            parts.append(
-                f"counts and sums of the columns {listed(self.column_names)}{label}, {how}"
-            )
+            columns = listed(self.column_names, MAX_DESCRIBED)
+            parts.append(f"counts and sums of the columns {columns}{label}, {how}")
         if self.left_out:
-            parts.append(f"nothing of the non-numeric {listed(self.left_out)}")
+            parts.append(f"nothing of the non-numeric {listed(self.left_out, MAX_DESCRIBED)}")
         return f"agree shares {'; '.join(parts) or 'nothing'}"
+
+
+def _is_named(name: Column, text: str) -> bool:
+    return any(f" {spelled(name)}{end}" in text for end in (",", " and "))
 
 
 def _named(given: object, argument: str, example: str) -> Mapping[str, Any]:

@@ -9,27 +9,34 @@ import numpy as np
 from exceptiongroup import BaseExceptionGroup
 
 from p2pfl_torrent.config import PeerConfig, SiteNames
-from p2pfl_torrent.core.agreement.combining import form_difference, listed
+from p2pfl_torrent.core.agreement.combining import form_difference, listed, spelled
 from p2pfl_torrent.core.agreement.messages import Result
 from p2pfl_torrent.core.agreement.mistakes import table_warnings
 from p2pfl_torrent.core.agreement.table import Statistics
 from p2pfl_torrent.core.errors import ConfigError, SumError, quoted
 from p2pfl_torrent.core.meanings import AGREED, START_AGAIN
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.peer.agreement.collecting import Contribution
 from p2pfl_torrent.peer.agreement.handover import stored_result, study_directories
 from p2pfl_torrent.peer.agreement.meeting import Meeting
 from p2pfl_torrent.peer.agreement.site_input import NONCE_BYTES, SiteInput
 from p2pfl_torrent.peer.event_feed import EventFeed
-from p2pfl_torrent.peer.local_peer import open_local_peer
+from p2pfl_torrent.peer.local_peer import LocalPeer, open_local_peer
 from p2pfl_torrent.peer.peer_runner import only_error
 from p2pfl_torrent.peer.site_key import existing_key
 from p2pfl_torrent.store import has_finished_round, load_genesis
+from p2pfl_torrent.store.stored_agreement import load_fingerprint
 from p2pfl_torrent.wording import counted
 
 CHANGED = (
     "This site's input to agree has changed since the sites agreed. The stored result still holds, "
     f"since a second one would reveal the change. {START_AGAIN}"
+)
+CHANGED_SINCE_SENT = (
+    "This site's input to agree has changed since it was sent, and a second sum would reveal the "
+    "change. So this site only waits for a site that has the result. If none has, start it with "
+    f"the earlier input. {START_AGAIN}"
 )
 
 
@@ -58,16 +65,26 @@ async def obtain_result(
             if on_address is not None:
                 for address in local.addrs:
                     on_address(address)
+            if contributes and _has_sent_other_input(local, own):
+                feed.emit(WarningIssued("changed input", CHANGED_SINCE_SENT))
+                contributes = False
             contribution = Contribution(local, own) if contributes else None
             if contributes:
                 show(own.describe(is_masked=config.federate.secure_sums))
             meeting = Meeting(local, contribution, digest, lambda text: show(names.in_text(text)))
             result = await meeting.run()
-    except BaseExceptionGroup as group:
-        raise only_error(group) from None
+    except (BaseExceptionGroup, SumError) as group:
+        if isinstance(error := only_error(group), SumError):
+            error.args = (own.with_cause(str(error)),)
+        raise error from None
     late = "" if local.id in result.owners else ", which was made without this site's data"
     show(f"has the agreement of {counted(len(result.owners), 'site')}{late}")
     return result
+
+
+def _has_sent_other_input(local: LocalPeer, own: SiteInput) -> bool:
+    sent = load_fingerprint(local.state_dir)
+    return sent is not None and sent != own.fingerprint(local.identity.sign, sent[:NONCE_BYTES])
 
 
 def _required_digest(config: PeerConfig) -> str:
@@ -87,10 +104,8 @@ def _required_digest(config: PeerConfig) -> str:
 def check_fit(own: SiteInput, result: Result) -> None:
     """Raise SumError if a site cannot use a result that was made without its present input."""
     if difference := form_difference(own.form, "this site", result.form, "the agreement"):
-        raise SumError(
-            f"The sites have already agreed, and {difference}: make the same call as then. "
-            f"{START_AGAIN}"
-        )
+        problem = f"The sites have already agreed, and {difference}: make the same call as then."
+        raise SumError(f"{own.with_cause(problem)} {START_AGAIN}")
     for key, names in own.names.items():
         if unknown := set(names).difference(result.names[key]):
             raise SumError(
@@ -111,7 +126,7 @@ def review(config: PeerConfig, own: SiteInput, result: Result) -> Iterator[str]:
             break
     signs = []
     if result.similar:
-        pairs = (f"{quoted(a)} and {quoted(b)} in {quoted(key)}" for key, a, b in result.similar)
+        pairs = (f"{spelled(a)} and {spelled(b)} in {quoted(key)}" for key, a, b in result.similar)
         signs.append(
             "Some names differ only in case, spaces or type, and count as different ones: "
             f"{'; '.join(pairs)}."

@@ -12,6 +12,7 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.wording import duration, printable, some_of
 
 QUIET_SECONDS = 3.0  # in which sites that start together fail to reach each other
+QUIET_ATTEMPTS = 2  # that may fail only because two sites lead at once
 MAX_PROBLEMS = 16  # that are kept and shown, since they come from other peers
 
 
@@ -35,6 +36,8 @@ class WaitNotices:
         self._others = [peer for peer in listed if peer != local]
         self._expected = expected
         self._show = show
+        self._local = local
+        self._failed_attempts = 0
         self._problems: dict[PeerId, str] = {}
         self._shown: set[str] = set()
         self._last_wait = ""
@@ -45,6 +48,12 @@ class WaitNotices:
         self._problems.pop(peer, None)
         if problem and len(self._problems) < MAX_PROBLEMS:
             self._problems[peer] = printable(problem)
+
+    def note_failed_attempt(self, reason: str) -> None:
+        """Keep why an attempt that this site has led gave no result."""
+        self._failed_attempts += 1
+        if self._failed_attempts > QUIET_ATTEMPTS:
+            self.note(self._local, f"The last attempt to agree failed: {reason}.")
 
     def note_refusal(self, peer: PeerId, reason: str) -> None:
         """Print at once that this site has refused a peer."""

@@ -32,7 +32,7 @@ from p2pfl_torrent.core.round.plan import frozen_bits
 from p2pfl_torrent.core.user_events import StorageChanged, WarningIssued
 from p2pfl_torrent.drivers.interfaces import EdgeClosedError
 from p2pfl_torrent.overlay.host import Host
-from p2pfl_torrent.peer.agreement.handover import stored_result, take_over, with_result
+from p2pfl_torrent.peer.agreement.handover import result_for_run, take_over, with_result
 from p2pfl_torrent.peer.joining.early_start import NEWCOMER_WAITS, EarlyStart
 from p2pfl_torrent.peer.joining.lan_search import LanSearch
 from p2pfl_torrent.peer.joining.start_weights import (
@@ -95,7 +95,7 @@ class SwarmSearch:
     def __init__(
         self, config: PeerConfig, setup: SwarmSetup, earlier_model: ModelSpec | None = None
     ) -> None:
-        self._agreement = stored_result(config)
+        self._agreement = result_for_run(config)
         if self._agreement is not None:
             model = with_result(setup.model, self._agreement)
             setup = dataclasses.replace(setup, model=model, terms=config.terms(model, setup.layout))

@@ -12,7 +12,8 @@ import pandas as pd
 import pytest
 import torch
 
-from p2pfl_torrent import ConfigError, P2PFLWarning, SumError, agree, attach
+from p2pfl_torrent import ConfigError, P2PFLWarning, SumError, agree, attach, join
+from p2pfl_torrent.peer.agreement.site_input import SiteInput
 
 ALONE = {"bittorrent__enable": False, "show_progress": False}
 QUIET = {"show_progress": False, "federate__join_timeout": 60}
@@ -124,10 +125,46 @@ def test_wrong_input_is_refused_before_the_site_listens(arguments, message):
         agree(**arguments, on_address=pytest.fail, **QUIET)
 
 
-def test_a_rank_without_its_group_is_no_further_site(monkeypatch):
+def test_every_shared_column_of_a_usual_table_is_named():
+    table = {f"column {number}": [1] for number in range(49)} | {"patient_id": [1]}
+    assert "'patient_id'" in SiteInput(None, None, table, None).describe(is_masked=False)
+
+
+def test_a_state_directory_or_noise_that_only_the_run_gets_is_noticed(tmp_path):
+    common, _ = at_two_sites(lambda _, options: agree(sums={"n": 1}, **options))
+    model = torch.nn.Linear(2, 2)
+    with pytest.raises(ConfigError, match="give that key to agree"):
+        join(model, config=common.config, storage__state_dir=tmp_path, **ALONE)
+    noise = {"privacy__clip_norm": 1, "privacy__noise_multiplier": 1}
+    with (
+        pytest.warns(P2PFLWarning) as caught,
+        join(model, config=common.config, **noise, **ALONE),
+    ):
+        pass
+    assert any("exact names and sums" in str(each.message) for each in caught)
+
+
+def test_a_stored_result_holds_without_a_network_and_at_further_ranks(tmp_path, monkeypatch):
+    names = ["a  b", "a b"]
+
+    def program(number, options):
+        folder = {"storage__state_dir": tmp_path / str(number)}
+        return agree(names={"c": [names[number]]}, **folder | options)
+
+    later = {"storage__previous_dir": tmp_path / "0", "storage__state_dir": tmp_path / "next"}
+    with pytest.warns(P2PFLWarning, match="'a  b' and 'a b'"):
+        at_two_sites(program)
+    with pytest.warns(P2PFLWarning, match="case, spaces or type"):
+        assert program(0, ALONE | later).names == {"c": names}
     monkeypatch.setenv("LOCAL_RANK", "1")
+    assert agree(names=None, **later).names == {"c": names}
+
+
+@pytest.mark.parametrize("variable", ["LOCAL_RANK", "SLURM_PROCID"])
+def test_a_rank_without_its_group_is_no_further_site(monkeypatch, variable):
+    monkeypatch.setenv(variable, "1")
     with pytest.raises(ConfigError, match="init_process_group before agree"):
-        agree(sums={"n": 1}, **QUIET)
+        agree(sums={"n": 1}, on_address=pytest.fail, **QUIET)
 
 
 def test_ctrl_c_ends_the_wait_and_a_restart_has_the_same_address(tmp_path):

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import trio
 
-from p2pfl_torrent import JoinRefused
+from p2pfl_torrent import JoinRefused, WarningIssued
 from p2pfl_torrent.cli import main
 from p2pfl_torrent.core.agreement import messages
 from p2pfl_torrent.core.agreement.table import Statistics
@@ -111,6 +111,78 @@ async def test_more_sites_than_expected_get_one_result(request):
             site.training_seconds = 5
         await study.start()
         await study.check_one_model()
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("kind", ["files", "relay"])
+@pytest.mark.parametrize("has_died", [False, True])
+async def test_two_latecomers_agree_anew_only_if_the_run_has_died(
+    request, monkeypatch, kind, has_died
+):
+    send = requests.send
+
+    async def fetch_slowly(host, site, addresses, message):
+        await trio.sleep(5 * isinstance(message, messages.Fetch))
+        return await send(host, site, addresses, message)
+
+    async with open_study(request, kind, 4) as study:
+        study.keys |= {"federate.client_num": 2, "federate.min_members": 2}
+        a, b, c, d = study.sites
+        a.training_seconds = b.training_seconds = 20
+        c.classes = d.classes = ["common"]
+        await study.start(a, b)
+        await until(lambda: a.reports)
+        if has_died:
+            await a.kill()
+            await b.kill()
+        monkeypatch.setattr(requests, "send", fetch_slowly)
+        await study.start(c, d)
+        with trio.fail_after(120):
+            await until(lambda: c.result and d.result)
+        assert c.result == d.result
+        assert (c.result != a.result) == has_died
+
+
+async def test_a_site_learns_that_a_text_has_cost_it_a_column(request):
+    async with open_study(request, "files", 2) as study:
+        a, b = study.sites
+        a.table["notes"] = [None] * 10
+        b.table["notes"] = [1] * 9 + ["?"]
+        await study.start()
+        await study.ended()
+    assert "an empty column counts as numeric" in a.error
+    assert "This site has texts or dates in 'notes'" in b.error
+
+
+@pytest.mark.thorough
+async def test_changed_input_is_not_masked_again_after_a_failed_attempt(
+    request, monkeypatch, responses
+):
+    monkeypatch.setattr(Contribution, "pads", lambda *_: messages.Declined())
+    async with open_study(request, "secure") as study:
+        study.keys["federate.join_timeout"] = 10
+        await study.start()
+        await study.ended()
+        assert any("attempt to agree failed" in "".join(site.printed) for site in study.sites)
+        responses.clear()
+        study.sites[0].table["age"][0] += 1
+        await study.start()
+        await study.ended()
+    assert not any(isinstance(each, Values) for each in responses)
+
+
+async def test_a_restart_without_the_call_is_warned(request):
+    async with open_study(request, "files", 2) as study:
+        a, b = study.sites
+        a.classes = b.classes
+        await study.start()
+        await study.check_one_model()
+        a.calls_agree = False
+        await study.start()
+        await study.ended()
+    for site in (a, b):
+        warnings = [each for each in site.events.drain() if isinstance(each, WarningIssued)]
+        assert any("has not called agree" in each.message for each in warnings) == (site is a)
 
 
 async def test_all_sites_learn_which_one_lacks_a_column(request, responses):
