@@ -16,7 +16,7 @@ from p2pfl_torrent.store.store_errors import StoreError
 from p2pfl_torrent.store.stored_model import spec_of_file
 from p2pfl_torrent.system.files import read_file
 
-VERSION = 2
+VERSION = 3
 CONSTANTS = "adapter-constants.safetensors"
 
 
@@ -77,6 +77,7 @@ class Unshared(msgspec.Struct, frozen=True):
         transformers: outer models come first. None in version 1.
         adapter_settings: as in the genesis, but also if all frozen tensors are exchanged.
         sent_frozen: checksums of the frozen tensors that are exchanged.
+        sent_buffers: the names of the exchanged buffers. None before version 3.
     """
 
     version: int
@@ -86,6 +87,7 @@ class Unshared(msgspec.Struct, frozen=True):
     transformers: tuple[TransformersModel, ...] | None = None
     adapter_settings: dict[str, str] = {}
     sent_frozen: dict[str, str] = {}
+    sent_buffers: tuple[str, ...] | None = None
 
 
 def save_unshared(state_dir: Path, unshared: Unshared, constants: Arrays) -> None:

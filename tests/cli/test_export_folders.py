@@ -173,6 +173,15 @@ def test_trained_tensors_that_the_loader_ignores_are_named(tmp_path, export):  #
     assert export("folder/other.safetensors")[0] == 0
 
 
+def test_a_buffer_that_the_loader_ignores_gets_a_note(tmp_path, export):  # noqa: F811
+    model = bert()
+    model.loss = nn.CrossEntropyLoss(weight=torch.ones(2))
+    model.config.save_pretrained(tmp_path / "folder")
+    train(model, tmp_path)
+    code, note = export(FILE)
+    assert (code, "ignores loss.weight" in note) == (0, True), note
+
+
 def test_a_learned_prompt_is_not_left_out_in_silence(tmp_path, export):  # noqa: F811
     llama().save_pretrained(tmp_path / "folder")
     config = peft.PromptTuningConfig(task_type="CAUSAL_LM", num_virtual_tokens=2)
@@ -189,6 +198,8 @@ def test_a_class_of_the_programs_own_and_a_directory_without_the_facts(tmp_path,
     model.config.save_pretrained(tmp_path / "folder")
     train(nn.ModuleDict({"net": model}), tmp_path)
     assert "use --prefix net." in export(FILE)[1]
+    code, note = export(FILE, "--prefix", "net")
+    assert (code, "was not checked" in note) == (0, True), note
     facts = tmp_path / "state" / "unshared.json"
     earlier = {k: v for k, v in json.loads(facts.read_text()).items() if k != "transformers"}
     facts.write_text(json.dumps(earlier))

@@ -14,6 +14,10 @@ from p2pfl_torrent.wording import some_of
 
 OWN_CONFIG = "write the trained model's own there, with model.config.save_pretrained"
 OTHER_NAME = "give the file another name, and load it with load_state_dict"
+NOT_CHECKED = (
+    "It was not checked that from_pretrained loads every tensor, since {}. Look for unused or "
+    "newly initialized weights when you load the folder."
+)
 
 
 def check_folder(output: Path, unshared: Unshared, shapes: Shapes, prefix: str) -> list[str]:
@@ -23,7 +27,7 @@ def check_folder(output: Path, unshared: Unshared, shapes: Shapes, prefix: str) 
         shapes: of all tensors of the site's model, also of those that are not exchanged.
 
     Returns:
-        A note if it needs an argument for that.
+        Notes if it needs an argument for that, ignores buffers, or could not be checked.
     """
     config = _read_config(output.parent)
     models = unshared.transformers
@@ -39,10 +43,18 @@ def check_folder(output: Path, unshared: Unshared, shapes: Shapes, prefix: str) 
     plain = [model for model in trained or chosen if not model.has_adapter]
     if not plain:
         raise ExportError(f"{output} cannot hold a model with an adapter. {_merging(unshared)}")
+    buffers = unshared.sent_buffers  # if they are unknown, any tensor may be one
+    parameters = set() if buffers is None else exchanged.difference(buffers)
     problems = []
     for model in plain:
         empty, notes = _as_loaded(output.parent, config, model, _below(model.path, shapes))
-        if not (problem := _find_problem(empty, model, shapes, exchanged, prefix)):
+        if not (problem := _find_problem(empty, model, shapes, parameters, prefix)):
+            sent = _below(model.path, {name: shapes[name] for name in sorted(exchanged)})
+            if empty is not None and (names := empty.ignored(sent)):
+                notes.append(
+                    f"from_pretrained ignores {some_of(names)}. If that changes the model's "
+                    f"outputs, {OTHER_NAME}."
+                )
             return notes
         problems.append(problem)
     raise ExportError(f"{output} was not written, because {problems[0]}.")
@@ -104,14 +116,16 @@ def _merging(unshared: Unshared) -> str:
 def _as_loaded(
     folder: Path, config: dict[str, Any], model: TransformersModel, given: Shapes
 ) -> tuple[EmptyModel | None, list[str]]:
-    """Return what the loader would build, if that is known, and a note if it needs ``num_labels``.
+    """Return what the loader would build, with a note if that is unknown or needs ``num_labels``.
 
     A program that replaces the head itself leaves the old number in its configuration.
     """
     is_quantised = "quantization_config" in config  # the loader then replaces layers
     empty = build_empty(folder, model.class_name) if model.class_name and not is_quantised else None
-    if empty is None or empty.version != model.version:  # versions name some tensors differently
-        return None, []
+    if empty is None:
+        return None, [NOT_CHECKED.format("export cannot build this model")]
+    if empty.version != model.version:  # versions name some tensors differently
+        return None, [NOT_CHECKED.format(f"the run had transformers {model.version}")]
     if (names := empty.resized(given)) and (shape := given[names[0]]):
         for count in (shape[0], shape[0] - 1):  # a detector has a further row, for "no object"
             wider = build_empty(folder, model.class_name, count)
@@ -127,7 +141,7 @@ def _find_problem(
     empty: EmptyModel | None,
     model: TransformersModel,
     shapes: Shapes,
-    exchanged: Set[str],
+    parameters: Set[str],
     prefix: str,
 ) -> str:
     """Return why a model would not be loaded from the tensors below a prefix; "" if it would."""
@@ -137,7 +151,7 @@ def _find_problem(
         if problem := _compare(empty, model, _below(model.path, shapes)):
             return problem
         own = {name: shape for name, shape in shapes.items() if name.startswith(model.path)}
-        trained = _below(model.path, {name: own[name] for name in own if name in exchanged})
+        trained = _below(model.path, {name: own[name] for name in own if name in parameters})
         if names := empty.ignored(trained):
             return (
                 f"from_pretrained would ignore {some_of(names)}, which the swarm has trained. If "

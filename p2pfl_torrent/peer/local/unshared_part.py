@@ -162,6 +162,7 @@ class UnsharedPart:
         adapters = tuple(
             self._store_adapter(file, shared, constants) for file in adapter_files(self._whole)
         )
+        tied_buffers = {alias for alias, name in spec.aliases if name in spec.buffers}
         unshared = Unshared(
             VERSION,
             tensors,
@@ -170,6 +171,7 @@ class UnsharedPart:
             transformers=tuple(TransformersModel(**each) for each in inner_models(self._whole)),
             adapter_settings=self._settings,
             sent_frozen=self._sent_checksums(spec.frozen),
+            sent_buffers=tuple(sorted(spec.buffers | tied_buffers)),
         )
         save_unshared(self._state_dir, unshared, constants)
 
