@@ -86,7 +86,7 @@ class LightningProgress:
         is_manual = not trainer.lightning_module.automatic_optimization
         if is_manual and any(each.interval == "epoch" for each in trainer.lr_scheduler_configs):
             self._warn_once(OWN_SCHEDULE)
-        if trainer.reload_dataloaders_every_n_epochs:
+        if getattr(trainer, "reload_dataloaders_every_n_epochs", 0):
             self._warn_once(RELOADED)
         if trainer.current_epoch > epoch:
             self._warn_once(SKIPPED_EPOCHS)

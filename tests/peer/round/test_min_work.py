@@ -18,7 +18,7 @@ RING = {"topology": {"type": "ring"}}
 
 
 def training(*seconds):
-    """Return a ``train`` in which each site needs so many seconds for all steps."""
+    """Return a ``train`` in which all steps take each site the given seconds."""
 
     async def train(site, round):
         await nudge(site, round)
