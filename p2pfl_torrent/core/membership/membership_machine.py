@@ -230,14 +230,6 @@ class Membership:
         """The seconds for which a neighbour may be silent before it is probed."""
         return self._failure_detector.silence_before_probe(peer)
 
-    def overdue_neighbours(self, now: float) -> list[PeerId]:
-        """The live neighbours that have been silent for longer than they may."""
-        detector = self._failure_detector
-        watched = (member.peer for member in self.roster() if detector.is_watched(member.peer))
-        return [
-            peer for peer in watched if detector.silence(peer, now) > self.allowed_silence(peer)
-        ]
-
     def joining(self) -> frozenset[PeerId]:
         """Peers that have joined but are not ready yet."""
         return self._roster.with_status("joining") - self.stuck()

@@ -20,7 +20,6 @@ class ReconnectSchedule:
         self._machine, self._is_banned = machine, is_banned
         self._due_at: dict[PeerId, float] = {}
         self._underway: set[PeerId] = set()
-        self._dialled_early: set[PeerId] = set()
 
     @property
     def is_paused(self) -> bool:
@@ -43,26 +42,6 @@ class ReconnectSchedule:
             self._due_at[member] = now + RETRY_INTERVAL
             self._underway.add(member)
         return member
-
-    def begin_early_attempts(self, now: float, is_silent: Callable[[PeerId], bool]) -> list[PeerId]:
-        """Return the neighbours to dial before they are suspected; as ``begin_attempt``.
-
-        A firewall may have forgotten a connection. The verdict follows a suspicion so soon that a
-        new connection would come too late then. Each silence gets one such attempt.
-
-        Args:
-            is_silent: whether a member has a connection on which nothing arrives.
-        """
-        overdue = self._machine.overdue_neighbours(now)
-        self._dialled_early.intersection_update(overdue)
-        if self.is_paused:
-            return []
-        excluded = self._underway | self._dialled_early
-        stalled = [peer for peer in overdue if peer not in excluded and is_silent(peer)]
-        members = stalled[: MAX_ATTEMPTS - len(self._underway)]
-        self._underway.update(members)
-        self._dialled_early.update(members)
-        return members
 
     def end_attempt(self, member: PeerId) -> None:
         """Record that an attempt has succeeded or failed."""

@@ -16,7 +16,7 @@ from p2pfl_torrent.overlay.silent_connections import SilentConnections
 
 
 class Reconnection:
-    """Dials silent, suspected and dead members, and lets those that answer refute a suspicion.
+    """Dials suspected and dead members in turn, and lets those that answer refute the suspicion.
 
     Args:
         banned_for: returns the seconds until a peer's ban ends.
@@ -39,10 +39,7 @@ class Reconnection:
                 await trio.sleep(CHECK_INTERVAL)
                 if not self._schedule.is_paused:
                     self.connections.check()
-                now = trio.current_time()
-                for stalled in self._schedule.begin_early_attempts(now, self.connections.is_silent):
-                    nursery.start_soon(self._reconnect, stalled)
-                if member := self._schedule.begin_attempt(now):
+                if member := self._schedule.begin_attempt(trio.current_time()):
                     nursery.start_soon(self._reconnect, member)
 
     async def _reconnect(self, member: PeerId) -> None:

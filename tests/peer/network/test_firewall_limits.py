@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import errno
-
 import pytest
 import trio
 
@@ -49,20 +47,6 @@ async def test_such_a_site_gets_all_its_connections_in_time(request):
     async with distant_swarm(calm_world(request), keys, rounds=2, train=train) as sites:
         pass
     assert set(sites[0].most_connections.values()) == {8}
-
-
-async def test_a_forgotten_main_connection_is_no_dead_site(request):
-    async def train(site, round):
-        await trio.sleep(2)
-        if site is sites[1]:
-            site.machine.host.inbound = errno.ETIMEDOUT
-            for connection in site.machine.host.flows:
-                site.forget(connection)
-
-    world = calm_world(request)
-    async with distant_swarm(world, [SAME] * 2, rounds=1, megabytes=0.1, train=train) as sites:
-        pass
-    check_healthy(sites, 1)
 
 
 async def test_further_connections_leave_room_for_a_missing_member(request):
