@@ -141,7 +141,7 @@ class DeadlineSwarm:
                 yield f"{len(counted)} chunks of {owner.name} have counted, {reported} are reported"
             if entry.status == "dropped":
                 continue
-            if self._case.settings["topology.type"] == "full":  # the seeds of the mode reduce
+            if self._case.settings.get("topology.type") == "full":  # the seeds of the mode reduce
                 self._exemptions[TIMELY_COUNT] = "only a chunk's lead decides what is timely"
             elif lost := _timely_chunks(site, call, owner.id, round) - counted:
                 yield f"{len(lost)} timely chunks of {owner.name} were discarded"

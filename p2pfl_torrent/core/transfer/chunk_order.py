@@ -200,7 +200,7 @@ class ChunkOrder:
         heap = heaps.early if early else heaps.current
         if heap and self._missing.num_begun < self._policy.random_first:
             drawn = self._rng.choice(heap)[1:]
-            if can_begin(drawn) and self._scores[drawn[0]].risk is Risk.NONE:
+            if can_begin(drawn) and self._scores[drawn[0]].stripes is None:
                 yield drawn
         declined: _Heap = []
         try:

@@ -237,7 +237,7 @@ class Picker:
 
     def set_stripes(self, update: UpdateId, stripes: Stripes) -> None:
         """Set how the neighbours of an update's owner divide its chunks while it is at risk."""
-        if self.has_update(update):
+        if self.has_update(update) and len(stripes.fetchers) > 1:
             self._stripes[update] = stripes
             self._assess_risks([update])
 
@@ -249,13 +249,28 @@ class Picker:
             known = self._missing.updates[update]
             if known.done_or_unwanted.complete:
                 continue
+            if update not in self._stripes:
+                self._order.set_risk(update, self._undivided_risk(known.manifest), None)
+                continue
             risk_of = bind(self._risk_of, size=known.manifest.header.payload_bytes, fastest=fastest)
             risk = risk_of(known.manifest.owner)
-            stripes = None if risk is Risk.NONE else self._stripes.get(update)
+            stripes = None if risk is Risk.NONE else self._stripes[update]
             if stripes and risk is Risk.SLOW_OWNER:
                 slow = (peer for peer in stripes.fetchers if risk_of(peer) is Risk.SLOW_OWNER)
                 stripes = stripes._replace(slow=frozenset(slow))
             self._order.set_risk(update, risk, stripes)
+
+    def _undivided_risk(self, manifest: Manifest) -> Risk:
+        """Judge whether a neighbour may be too slow to send each chunk even once in time.
+
+        Without stripes, a stricter limit would make all its neighbours request the same chunks.
+        """
+        owner = self._holders.get(manifest.owner)
+        if owner is None:
+            return Risk.NONE
+        uplink = (owner.pipeline.rate or 0.0) * len(self._holders)  # if it has as many neighbours
+        is_slow = uplink * self._policy.deadline_seconds < manifest.header.payload_bytes
+        return Risk.SLOW_LINK if is_slow else Risk.NONE
 
     def _risk_of(self, owner: PeerId, size: int, fastest: float) -> Risk:
         """Judge whether a peer may be too slow to send ``size`` bytes within the deadline.
