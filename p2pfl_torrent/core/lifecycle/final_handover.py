@@ -46,7 +46,7 @@ class RunEnd:
         last_members, most_members: as in ``Lifecycle``.
         has_common_model: whether all members should leave with one model.
         needs_majority: whether a tie or a mere plurality leaves each peer with its own weights.
-        go_on_file: the file by which the user ends a wait.
+        go_on_file: returns the file by which the user ends a wait.
     """
 
     terms: RoundTerms
@@ -58,7 +58,7 @@ class RunEnd:
     most_members: int
     has_common_model: bool
     needs_majority: bool
-    go_on_file: str
+    go_on_file: Callable[[], str]
 
 
 class FinalHandover:
@@ -166,7 +166,7 @@ class FinalHandover:
         if self._requests_at_report == math.inf:
             self._requests_at_report = self._pace.num_requests
             lacking = sorted(self._lacking(members))
-            file = self._end.go_on_file
+            file = self._end.go_on_file()
             self._runtime.emit(WaitingToLeave(tuple(lacking), round(seconds), file))
 
     def _others(self) -> list[PeerId]:

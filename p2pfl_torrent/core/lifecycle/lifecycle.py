@@ -285,7 +285,7 @@ class Lifecycle:
             most_members=self.most_members,
             has_common_model=self.machine.route.has_common_model,
             needs_majority=needs_majority,
-            go_on_file=self.wait_reports.go_on_file,
+            go_on_file=lambda: self.wait_reports.go_on_file,
         )
         return FinalHandover(
             end,

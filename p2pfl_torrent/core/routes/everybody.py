@@ -143,7 +143,7 @@ class EverybodyRoute(Route):
         If their rosters differ, so do their stripes. That only makes the owner send chunks twice.
         """
         exchange = self.exchange
-        if manifest.priorities:  # an owner with a slow uplink offers fewer layers instead
+        if exchange.layout.compression.is_layered:  # a slow owner offers fewer layers instead
             return
         roster = list(exchange.joined)
         if self._overlay_key != (exchange.round, roster):
