@@ -45,7 +45,7 @@ async def models_taken(during_download):
     terms = genesis("run").terms.rounds
     end = RunEnd(
         terms, ROUND - 1, ROUND, OWN, UPDATES[OWN], last_members=(), most_members=3,
-        has_common_model=True, needs_majority=False, go_on_file="",
+        has_common_model=True, needs_majority=False, go_on_file=lambda: "",
     )  # fmt: skip
     membership = Membership(
         local="local", addrs=[], swarm=bytes(32), seed=1, sign=lambda data: bytes(64),
