@@ -11,6 +11,7 @@ import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
+from typing import TypeVar
 
 import trio
 
@@ -30,7 +31,7 @@ DROP_PAUSE = WINDOW + 1  # seconds after that, since TCP's own repeats have coun
 EARLY_DIAL_INTERVAL = 2 * WINDOW  # seconds; a block can expire between two dials that skip a pause
 MAX_ENDPOINTS = 1024  # other peers supply addresses; the least recently dialled is forgotten
 
-OpenSocket = Callable[[str, int], Awaitable[trio.SocketStream]]
+_Stream = TypeVar("_Stream")
 
 
 @dataclass(slots=True)
@@ -41,6 +42,7 @@ class _History:
         answered_at: the times of the last dials that were accepted or refused.
         refused_since: the first of the present refusals in a row.
         error_number: of the failure that has caused the pause.
+        reason: the text of that failure.
     """
 
     answered_at: deque[float] = field(default_factory=lambda: deque(maxlen=ALLOWED))
@@ -48,6 +50,7 @@ class _History:
     paused_until: float = -math.inf
     skipped_at: float = -math.inf
     error_number: int = errno.ECONNREFUSED
+    reason: str | None = None
 
     def num_recent(self, now: float) -> int:
         return sum(now - time <= WINDOW for time in self.answered_at)
@@ -57,7 +60,8 @@ class _History:
         self.refused_since = None
         self.paused_until = self.skipped_at = -math.inf
 
-    def record_error(self, number: int, now: float) -> None:
+    def record_error(self, error: OSError, now: float) -> None:
+        number = _error_number(error)
         if not self.num_recent(now):
             self.refused_since = None
         # Some firewalls answer that the host is unreachable, but so does a router in an outage.
@@ -70,22 +74,27 @@ class _History:
         pause = max(FIRST_PAUSE, PAUSE_SHARE * (now - self.refused_since))
         self.paused_until = now + min(pause, LONGEST_PAUSE)
         self.error_number = number
+        self.reason = error.strerror
 
     def record_drop(self, now: float) -> None:
         self.paused_until = now + DROP_PAUSE
         self.error_number = errno.ETIMEDOUT
+        self.reason = None
 
 
 class DialBackoff:
     """Opens a host's TCP connections, with one back-off for each IP address and port.
 
     Silence alone causes no pause, since the end of an outage must be noticed within seconds.
+    For a dial through a proxy, the host name can take the place of the IP address.
     """
 
     def __init__(self) -> None:
         self._histories: dict[Endpoint, _History] = {}
 
-    async def connect(self, open_socket: OpenSocket, ip: str, port: int) -> trio.SocketStream:
+    async def connect(
+        self, open_socket: Callable[[str, int], Awaitable[_Stream]], ip: str, port: int
+    ) -> _Stream:
         """Open a connection. During a pause, raise the last ``OSError`` again and send nothing."""
         if is_loopback(tcp_address((ip, port))):
             return await open_socket(ip, port)
@@ -98,13 +107,13 @@ class DialBackoff:
             except trio.TooSlowError:
                 history.record_drop(trio.current_time())
             except OSError as error:
-                history.record_error(_error_number(error), trio.current_time())
+                history.record_error(error, trio.current_time())
                 raise
             else:
                 history.record_success(trio.current_time())
                 return socket
         await trio.lowlevel.checkpoint()
-        raise OSError(history.error_number, "the last dial has failed")
+        raise OSError(history.error_number, history.reason)
 
     def spare_dials(self, endpoint: Endpoint) -> int:
         """Return how many dials are possible now, if one more must pass a firewall afterwards."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import re
 from base64 import b64encode
 from contextlib import suppress
@@ -21,6 +22,7 @@ MAX_RESPONSE = 16 << 10
 """Bytes of the proxy's answer."""
 
 _DEFAULT_PORTS = {"http": 80, "https": 443}
+_TARGET_REFUSED = (500, 502, 503)  # proxies differ in the status by which they report that
 _LOGINS = ("Basic", "Digest", "NTLM", "Negotiate")
 _PROXY = re.compile(r"(?:(?P<scheme>\w+)://)?(?:(?P<login>.*)@)?(?P<place>.*)", re.DOTALL)
 
@@ -92,6 +94,7 @@ async def open_tunnel(stream: trio.abc.Stream, proxy: Proxy, target: str) -> Non
     """Ask a proxy to connect a stream to ``target``, a host and port. The client must send first.
 
     Raises:
+        ConnectionRefusedError: the target may have refused the proxy.
         DialError: the proxy refused, or did not answer in HTTP.
         trio.BrokenResourceError: the stream failed.
     """
@@ -107,7 +110,10 @@ async def open_tunnel(stream: trio.abc.Stream, proxy: Proxy, target: str) -> Non
     except h11.ProtocolError as error:
         raise DialError(f"{proxy} does not answer like an HTTP proxy") from error
     if answer.status_code >= HTTPStatus.MULTIPLE_CHOICES:
-        raise DialError(f"{proxy} {_describe_refusal(answer, target)}")
+        reason = f"{proxy} {_describe_refusal(answer, target)}"
+        if answer.status_code in _TARGET_REFUSED:
+            raise ConnectionRefusedError(errno.ECONNREFUSED, reason)
+        raise DialError(reason)
 
 
 def _describe_refusal(answer: h11.Response, target: str) -> str:

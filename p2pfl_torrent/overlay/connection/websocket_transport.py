@@ -135,7 +135,7 @@ class WebSocketDialer:
             raise DialError("an address with /http-path must be in network.bootstrap")
         proxy = proxy_for(target.host, target.port) if target.uses_tls and is_configured else None
         if proxy is not None:  # it looks the name up, which this network may not allow
-            await self._dial_at(peer_id, target, proxy, proxy.host, proxy.port)
+            await self._dial_at(peer_id, target, proxy, target.host, target.port)
             return
         ips = [str(ip_of(address)) for address in await self._name_lookup.resolve(maddr)]
         dial_ip = partial(self._dial_at, peer_id, target, None, port=target.port)
@@ -145,19 +145,40 @@ class WebSocketDialer:
     async def _dial_at(
         self, peer_id: str, target: WebSocketAddress, proxy: Proxy | None, host: str, port: int
     ) -> None:
-        connect = open_tcp_socket if proxy else partial(self._backoff.connect, open_tcp_socket)
+        stream = await self._open_stream(proxy, host, port)
         try:
-            tcp = await connect(host, port)
-        except (OSError, UnicodeError) as error:
-            reason = plain_reason(error) if isinstance(error, OSError) else "a malformed name"
-            raise DialError(f"{proxy} cannot be reached: {reason}" if proxy else reason) from error
-        try:
-            websocket = await _open_websocket(CountedStream(tcp, self._byte_count), target, proxy)
+            websocket = await _open_websocket(stream, target, proxy)
             await self._connect_over(
                 websocket, peer_id, ConnectionPath(None if proxy else (host, port))
             )
         except BaseException:
-            await trio.aclose_forcefully(tcp)
+            await trio.aclose_forcefully(stream)
+            raise
+
+    async def _open_stream(self, proxy: Proxy | None, host: str, port: int) -> trio.abc.Stream:
+        """Connect to a host within its back-off, directly or through a proxy; else DialError."""
+        try:
+            if proxy is not None:
+                return await self._backoff.connect(partial(self._open_tunnel, proxy), host, port)
+            tcp = await self._backoff.connect(open_tcp_socket, host, port)
+        except UnicodeError as error:
+            raise DialError("a malformed name") from error
+        except OSError as error:
+            reason = plain_reason(error)
+            if proxy is not None:
+                reason = error.strerror or f"through {proxy}, {reason}"
+            raise DialError(reason) from error
+        return CountedStream(tcp, self._byte_count)
+
+    async def _open_tunnel(self, proxy: Proxy, host: str, port: int) -> trio.abc.Stream:
+        try:
+            stream = await self._open_stream(None, proxy.host, proxy.port)
+        except DialError as error:
+            raise DialError(f"{proxy} cannot be reached: {error}") from error
+        try:
+            return await _open_proxy(stream, authority(host, port), proxy)
+        except BaseException:
+            await trio.aclose_forcefully(stream)
             raise
 
 
@@ -168,8 +189,6 @@ def _without_peer(address: str) -> str:
 async def _open_websocket(
     stream: trio.abc.Stream, target: WebSocketAddress, proxy: Proxy | None
 ) -> trio.abc.Stream:
-    if proxy is not None:
-        stream = await _open_proxy(stream, target, proxy)
     try:
         if target.uses_tls:
             stream = _tls_client(stream, client_context(), target.server_name)
@@ -180,13 +199,11 @@ async def _open_websocket(
         raise DialError(through + _failure_reason(error)) from error
 
 
-async def _open_proxy(
-    stream: trio.abc.Stream, target: WebSocketAddress, proxy: Proxy
-) -> trio.abc.Stream:
+async def _open_proxy(stream: trio.abc.Stream, target: str, proxy: Proxy) -> trio.abc.Stream:
     try:
         if proxy.uses_tls:  # verified, since it gets the password
             stream = _tls_client(stream, ssl.create_default_context(), proxy.host)
-        await open_tunnel(stream, proxy, authority(target.host, target.port))
+        await open_tunnel(stream, proxy, target)
     except (trio.BrokenResourceError, ValueError) as error:
         if isinstance(cause := error.__cause__, ssl.SSLCertVerificationError):
             why = (

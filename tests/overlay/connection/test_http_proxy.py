@@ -132,6 +132,22 @@ async def test_a_refusal_names_the_proxy_but_not_the_password(
     assert "secret" not in str(caught.value)
 
 
+@pytest.mark.parametrize(("status", "num_requests"), [(502, 1), (503, 1), (504, 3), (403, 3)])
+async def test_a_target_that_refuses_the_proxy_gets_a_pause(
+    monkeypatch, mock_clock, status, num_requests
+) -> None:
+    async with a_proxy(b"HTTP/1.1 %d No\r\n\r\n" % status) as proxy, a_host() as ours:
+        monkeypatch.setenv("HTTPS_PROXY", proxy.authority)
+        for _ in range(3):
+            with pytest.raises(DialError, match=f"the proxy .*status {status}"):
+                await ours.connector.dial(proxy.host.peer_id, [ADDRESS])
+        assert len(proxy.requests) == num_requests
+        proxy.answer = ESTABLISHED
+        mock_clock.rate = 1
+        mock_clock.jump(1)
+        await ours.connect(proxy.host.peer_id, [ADDRESS], PATIENCE)
+
+
 async def test_an_untrusted_proxy_does_not_get_the_password(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
