@@ -20,6 +20,24 @@ KNOWN = frozenset(
     "Adadelta Adafactor Adam Adamax AdamW ASGD Muon NAdam RAdam RMSprop Rprop SGD".split()
 )
 
+# Entries of the state that only the constructor creates, by the optimizer's class. Other
+# classes of these names, such as timm's Lookahead, create their state in a step.
+MADE_BY_CONSTRUCTOR = {
+    "Lookahead": {"slow_params", "cached_params"},
+    "SaRA": {"mask"},
+    "SPAM": {"total_step"},
+}
+
+
+def fails_after_reset(optimizer: Any) -> bool:
+    """Whether an optimizer is known to need state that none of its steps would create again."""
+    names = (kind.__name__ for kind in type(optimizer).__mro__)
+    needed = {key for name in names for key in MADE_BY_CONSTRUCTOR.get(name, ())}
+    if not needed or not has_state(optimizer):
+        return False
+    states = [optimizer.state, *optimizer.state.values()]
+    return any(isinstance(state, dict) and not needed.isdisjoint(state) for state in states)
+
 
 def reset_optimizers(given: object) -> None:
     """Give all optimizers the state that they had when they were created."""

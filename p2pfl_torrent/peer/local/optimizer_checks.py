@@ -9,6 +9,7 @@ from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.tensors import ModelSpec
 from p2pfl_torrent.core.user_events import WarningIssued
+from p2pfl_torrent.learning.optimizer_reset import fails_after_reset
 from p2pfl_torrent.learning.optimizers import all_optimizers, has_state
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.learning.weight_copies import (
@@ -35,11 +36,18 @@ def optimizer_warnings(
     Raises:
         ConfigError: their state must be reset, and cannot be.
     """
-    optimizers, federate = all_optimizers(given), config.federate
+    optimizers = all_optimizers(given)
+    federate = config.federate
     if federate.on_merge == "reset" and not any(map(has_state, optimizers)):
         raise ConfigError(
             f"federate.on_merge is reset, but a {type(given).__name__} has no state that a peer "
             "can clear: pass optimizers of torch, or reset yours after each exchange."
+        )
+    if federate.on_merge == "reset" and (failing := list(filter(fails_after_reset, optimizers))):
+        raise ConfigError(
+            f"federate.on_merge is reset, but {type(failing[0]).__name__} cannot step without the "
+            "state that its constructor has made: remove that setting and create the optimizer "
+            "anew after each exchange, or use another optimizer."
         )
     if not (names := not_optimized(optimizers, model, spec)):
         return

@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import nn
 
-from p2pfl_torrent import P2PFLWarning, Peer, PeerConfig
+from p2pfl_torrent import ConfigError, P2PFLWarning, Peer, PeerConfig
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.peer.outputs.user_warnings import UserWarnings
 from tests.peer.sites import NOISE, OVERLAP, REDUCE, SECURE, STOP, Sites, merged, nudge
@@ -126,6 +126,22 @@ def test_reset_is_not_advised_for_state_that_a_constructor_has_made():
 
     with pytest.warns(P2PFLWarning, match="poor models. Create it anew after each exchange"):
         Peer(NETWORKED, model, optimizer=optimizer)
+
+
+def test_reset_is_refused_if_no_step_would_restore_the_state():
+    class Lookahead(SimpleNamespace):
+        """Known by its name and its state."""
+
+    resetting = NETWORKED.with_values(federate__on_merge="reset")
+    model = nn.Linear(4, 2)
+    inner = torch.optim.SGD(model.parameters())
+
+    def with_state(key):
+        return Lookahead(optimizer=inner, state={model.weight: {key: torch.zeros(2, 4)}})
+
+    with pytest.raises(ConfigError, match="Lookahead cannot step without"):
+        Peer(resetting, model, optimizer=with_state("slow_params"))
+    Peer(resetting, model, optimizer=with_state("lookahead_slow_buff"))  # timm's steps create it
 
 
 def test_adalora_is_named():
