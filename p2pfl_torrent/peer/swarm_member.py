@@ -50,7 +50,6 @@ from p2pfl_torrent.peer.components import (
     open_store,
     restore_updates,
 )
-from p2pfl_torrent.peer.joining.refusals import Refusals
 from p2pfl_torrent.peer.joining.start_weights import warn_of_start_weights
 from p2pfl_torrent.peer.joining.swarm_discovery import SwarmInfo, read_welcome
 from p2pfl_torrent.peer.joining.swarm_search import SwarmSearch
@@ -148,17 +147,11 @@ class SwarmMember:
             on_member_change=self._note_member_change,
         )
         exchange = self.connection.exchange
-        self.refusals = Refusals(
-            config,
-            genesis,
-            setup.terms,
-            self._present,
-            lambda: self.life.round > self.life.total,
-            local.feed.emit,
-        )
+        self.refusals = search.refusals
+        self.refusals.compare_with(setup.terms, genesis)
+        self.refusals.present = self._present
         self.connection.membership.on_join = self.refusals.join_received
         self.connection.membership.on_proposal = self._accept_later_model
-        local.admission.on_refusal = self.refusals.not_admitted
         nursery.start_soon(self.refusals.run)
         initial = bytes.fromhex(genesis.initial_hash)
         sharing = WeightSharing(local, plan, initial, self.store, self.checkpoints, self.connection)
@@ -195,6 +188,7 @@ class SwarmMember:
             self._reviews.append(secure_sums.review)
             sums = secure_sums.rounds
         self.life = make_lifecycle(local, genesis, self.store, self.connection, self.runtime, sums)
+        self.refusals.is_between_runs = lambda: self.life.round > self.life.total
         start_absences(local, genesis.swarm_id, self.life, nursery)
         self.value_sums = start_value_sums(local, genesis, self.life, self.connection, nursery)
         timeout = transfer_seconds(self.life.round_terms, plan.state.nbytes, FETCH_SHARE)

@@ -3,10 +3,18 @@
 from __future__ import annotations
 
 import hashlib
+import re
 
 from p2pfl_torrent.core.agreement.messages import encode
 from p2pfl_torrent.core.genesis import RoundTerms, Terms, TopologyTerms
 from p2pfl_torrent.core.membership.credentials import AdmissionTerms
+
+_NAME = re.compile("agreement [0-9a-f]{64}")
+
+
+def is_meeting(terms: Terms) -> bool:
+    """Whether these terms are those of a meeting, and not of a run."""
+    return _NAME.fullmatch(terms.name) is not None
 
 
 def meeting_terms(name: str, admission: AdmissionTerms) -> Terms:

@@ -8,8 +8,10 @@ from dataclasses import dataclass, field
 import trio
 
 from p2pfl_torrent.core.agreement import messages
+from p2pfl_torrent.core.agreement.meeting_terms import is_meeting
 from p2pfl_torrent.core.agreement.messages import Ask, Declined, Present, Result, Status
 from p2pfl_torrent.core.errors import JoinError, P2PFLError, SumError
+from p2pfl_torrent.core.genesis import decode_terms
 from p2pfl_torrent.core.membership import member_messages
 from p2pfl_torrent.core.membership.member_table import MAX_MEMBERS
 from p2pfl_torrent.core.peers import PeerId
@@ -19,6 +21,7 @@ from p2pfl_torrent.peer.agreement import requests
 from p2pfl_torrent.peer.agreement.collecting import Attempt, Contribution
 from p2pfl_torrent.peer.agreement.directory import CALL_AGREE, Directory
 from p2pfl_torrent.peer.agreement.wait_notices import WaitNotices
+from p2pfl_torrent.peer.joining.refusals import other_swarm_reason
 from p2pfl_torrent.peer.joining.swarm_discovery import (
     IS_AGREEING,
     load_known_members,
@@ -308,12 +311,19 @@ class Meeting:
             self._notices.note_refusal(peer, "its program must call agree, too")
         elif refusal.reason == IS_AGREEING:
             self._add_contacts({peer: ()})  # it may have the result
+        elif isinstance(request, member_messages.Join):
+            if not is_meeting(theirs := decode_terms(request.terms)):
+                ours = self._local.config.swarm.name
+                self._notices.note_refusal(peer, other_swarm_reason(ours, theirs.name))
         return refusal
 
     async def _answer(self, site: PeerId, request: messages.Request) -> messages.Response:
         if isinstance(request, messages.Fetch):
             return self._result or Declined()
-        if self._own is None or not self._may_contribute(site):
+        if self._own is None:
+            return Declined()
+        if not self._may_contribute(site):
+            self._notices.note_refusal(site, "with secure sums, it must be in security.allow")
             return Declined()
         if isinstance(request, Ask):
             return self._answer_ask(site, request)

@@ -9,11 +9,13 @@ import trio
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.lifecycle.gathering import LATER_REMINDER
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.peer.joining.refusals import MAX_REASON, MAX_REPORTS
+from p2pfl_torrent.peer.joining.swarm_discovery import parse_nodes
 from p2pfl_torrent.wording import duration, printable, some_of
 
 QUIET_SECONDS = 3.0  # in which sites that start together fail to reach each other
 QUIET_ATTEMPTS = 2  # that may fail only because two sites lead at once
-MAX_PROBLEMS = 16  # that are kept and shown, since they come from other peers
+MAX_PROBLEMS = 16  # that are kept and shown of all unlisted peers together
 
 
 class WaitNotices:
@@ -39,14 +41,15 @@ class WaitNotices:
         self._local = local
         self._failed_attempts = 0
         self._problems: dict[PeerId, str] = {}
-        self._shown: set[str] = set()
+        self._known = {local, *listed, *parse_nodes(config.network.bootstrap)}
+        self._shown: dict[PeerId | None, set[str]] = {}  # all strangers share the key None
         self._last_wait = ""
         self._remind_at = self._began
 
     def note(self, peer: PeerId, problem: str) -> None:
         """Keep why a peer does not take part; an empty text withdraws that."""
         self._problems.pop(peer, None)
-        if problem and len(self._problems) < MAX_PROBLEMS:
+        if problem and (peer in self._known or len(self._problems) < MAX_PROBLEMS):
             self._problems[peer] = printable(problem)
 
     def note_failed_attempt(self, reason: str) -> None:
@@ -57,9 +60,9 @@ class WaitNotices:
 
     def note_refusal(self, peer: PeerId, reason: str) -> None:
         """Print at once that this site has refused a peer."""
-        problem = printable(f"{peer} was refused: {reason}")
+        problem = printable(f"{peer} was refused: {reason[:MAX_REASON]}")
         self.note(peer, problem)
-        self._show_once(problem)
+        self._show_once(peer, problem)
 
     def show_news(self, present: Collection[PeerId]) -> None:
         """Print what has changed, given the other sites that are here."""
@@ -70,17 +73,22 @@ class WaitNotices:
             self._remind_at = now + LATER_REMINDER
             self._show(f"waits up to {duration(round(self.deadline - now))} to agree: {wait}")
         if now >= self._began + QUIET_SECONDS:
-            for problem in self._problems.values():
-                self._show_once(problem)
+            for peer, problem in self._known_first():
+                self._show_once(peer, problem)
 
-    def _show_once(self, problem: str) -> None:
-        if problem not in self._shown and len(self._shown) < MAX_PROBLEMS:
-            self._shown.add(problem)
+    def _known_first(self) -> list[tuple[PeerId, str]]:
+        return sorted(self._problems.items(), key=lambda item: item[0] not in self._known)
+
+    def _show_once(self, peer: PeerId, problem: str) -> None:
+        is_known = peer in self._known
+        shown = self._shown.setdefault(peer if is_known else None, set())
+        if problem not in shown and len(shown) < (MAX_REPORTS if is_known else MAX_PROBLEMS):
+            shown.add(problem)
             self._show(problem)
 
     def describe_timeout(self, present: Collection[PeerId]) -> str:
         """Return the error for the end of the wait."""
-        problems = (text for peer, text in self._problems.items() if peer not in present)
+        problems = (text for peer, text in self._known_first() if peer not in present)
         return (
             f"There was no agreement within {self._seconds:g} s (federate.join_timeout): "
             f"{self._describe(present)}. Start all sites, each with the same call of agree. "

@@ -42,6 +42,10 @@ class EarlyStart:
         self._until = trio.current_time() + terms.join_timeout
         self._reported: set[str] = set()
 
+    def has_met_other_run(self) -> bool:
+        """Whether this site has reported that it waits for sites which are in another run."""
+        return any(reason.startswith(OTHER_RUN) for reason in self._reported)
+
     async def pause_after(self, error: BootstrapUnreachableError | OtherRunError) -> None:
         """Pause after a failed search; raise JoinError if a mistake is the more likely cause."""
         config = self._config

@@ -1,8 +1,8 @@
-"""Reports to a member's user which peers could not join through it, and which are still missing."""
+"""Reports to a peer's user which peers could not join through it, and which are still missing."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Awaitable, Callable, Collection
 from dataclasses import replace
 
 import trio
@@ -13,6 +13,7 @@ from p2pfl_torrent.config.term_differences import (
     compare_versions,
     protects_more,
 )
+from p2pfl_torrent.core.agreement.meeting_terms import is_meeting
 from p2pfl_torrent.core.errors import RemoteProtocolError, shorten
 from p2pfl_torrent.core.genesis import Genesis, Terms, decode_genesis, decode_terms
 from p2pfl_torrent.core.meanings import AGREED
@@ -26,33 +27,35 @@ from p2pfl_torrent.wording import some_of
 ADAPTING_SECONDS = 3.0  # a peer that adopts the swarm's terms asks again within this time
 MAX_STRANGERS = 16  # peers without a name or a place on the list whose refusals are reported
 MAX_REPORTS = 8  # for one peer
-MAX_REASON = 600  # characters
+MAX_REASON = 2000  # characters; the samples of a long value in ``same`` take up to 800
 OTHER_NAME = "swarm.name is"  # begins ``other_swarm_reason``
-NO_MODEL = ""  # ``Terms.model`` of ``doctor``, which only asks for the terms
+NO_MODEL = ""  # ``Terms.model`` of ``doctor`` and ``agree``, which only ask for the terms
 
 
 class Refusals:
     """Turns refused requests into the event `JoinRefused`, once for each peer and reason.
 
+    It serves a peer from the search for its swarm on. Call ``compare_with`` before any request.
+
     Args:
-        terms: with the schedule that is configured now.
+        start_soon: starts the task that reports, if a peer is refused before ``run`` is called.
+
+    Attributes:
         present: returns the peers that are in the swarm now, this one included.
-        is_finished: returns whether this peer has done its last round.
+        is_between_runs: returns whether this peer has done its last round, or waits for sites
+            that are in another run. Another swarm's name is then not reported.
     """
 
     def __init__(
         self,
         config: PeerConfig,
-        genesis: Genesis,
-        terms: Terms,
-        present: Callable[[], Collection[str]],
-        is_finished: Callable[[], bool],
         emit: Callable[[PeerEvent], None],
+        start_soon: Callable[[Callable[[], Awaitable[None]]], None],
     ) -> None:
-        self._genesis = genesis
-        self._terms = terms
-        self._present = present
-        self._is_finished = is_finished
+        self.present: Callable[[], Collection[str]] = tuple
+        self.is_between_runs: Callable[[], bool] = lambda: False
+        self._start_soon = start_soon
+        self._is_reporting = False
         self._emit = emit
         self._names = SiteNames(config)
         listed = dict.fromkeys([*config.swarm.sites.values(), *config.security.allow])
@@ -61,11 +64,20 @@ class Refusals:
         self._pending: dict[PeerId, tuple[float, Join | str]] = {}
         self._wake = trio.Event()
 
+    def compare_with(self, terms: Terms, genesis: Genesis) -> None:
+        """Set this peer's terms, with the configured schedule, and the swarm that it offers."""
+        self._terms = terms
+        self._genesis = genesis
+
     def join_received(self, join: Join, peer: PeerId) -> None:
-        """Note a request to join. Only a peer's last one counts, as it may adapt its terms."""
+        """Note a request to join. Only a peer's last one counts, as it may adapt its terms.
+
+        Raises:
+            RemoteProtocolError: the terms in the request are malformed.
+        """
         if join.record:  # a member's
             self._pending.pop(peer, None)
-        else:
+        elif not is_meeting(decode_terms(join.terms)):  # by which ``agree`` finds bootstrap nodes
             self._note(peer, join)
 
     def not_admitted(self, peer: PeerId, reason: str) -> None:
@@ -73,6 +85,9 @@ class Refusals:
         self._note(peer, reason)
 
     def _note(self, peer: PeerId, what: Join | str) -> None:
+        if not self._is_reporting and not self._reason_for(what):
+            self._pending.pop(peer, None)
+            return
         strangers = (self._pending.keys() | self._reported.keys()).difference(self._expected)
         has_room = peer in self._expected or peer in strangers or len(strangers) < MAX_STRANGERS
         if has_room and len(self._reported.get(peer, ())) < MAX_REPORTS:
@@ -81,25 +96,42 @@ class Refusals:
                 due = self._pending[peer][0]  # a peer that waits for another run keeps asking
             self._pending[peer] = due, what
             self._wake.set()
+            if not self._is_reporting:
+                self._is_reporting = True
+                self._start_soon(self._report_forever)
 
     async def run(self) -> None:
-        """Report refusals until cancelled."""
+        """Report refusals until cancelled, unless an earlier refusal has started a task for it."""
+        if not self._is_reporting:
+            self._is_reporting = True
+            try:
+                await self._report_forever()
+            finally:
+                self._is_reporting = False
+
+    async def _report_forever(self) -> None:
         while True:
-            await self._wake.wait()
-            self._wake = trio.Event()
             while self._pending:
                 peer = min(self._pending, key=lambda each: self._pending[each][0])
                 if trio.current_time() < (due := self._pending[peer][0]):
                     await trio.sleep_until(due)
                 else:
                     self._report(peer, self._pending.pop(peer)[1])
+            await self._wake.wait()
+            self._wake = trio.Event()
+
+    def report_now(self) -> None:
+        """Report all refusals without waiting for the peers to adapt, since this peer stops."""
+        while self._pending:
+            peer, (_, what) = self._pending.popitem()
+            self._report(peer, what)
 
     def _report(self, peer: PeerId, what: Join | str) -> None:
         reason = self._names.in_text(self._reason_for(what))[:MAX_REASON]
-        if reason.startswith(OTHER_NAME) and self._is_finished():
-            return  # that peer has gone ahead to the next run
+        if reason.startswith(OTHER_NAME) and self.is_between_runs():
+            return
         # A site in ``agree`` registers as joining, so that a node relays for it.
-        is_absent = peer not in self._present() or AGREED in reason
+        is_absent = peer not in self.present() or AGREED in reason
         if reason and is_absent and reason not in self._reported.get(peer, ()):
             self._reported.setdefault(peer, []).append(reason)
             self._emit(JoinRefused(peer, reason))
@@ -112,11 +144,12 @@ class Refusals:
 
     def _reason(self, join: Join) -> str:
         """Say why a request has failed; empty if it has not."""
-        ours, theirs = self._terms, decode_terms(join.terms)
-        if theirs.model == NO_MODEL:
-            return ""
+        ours = self._terms
+        theirs = decode_terms(join.terms)
         if theirs.name != ours.name:
             return other_swarm_reason(ours.name, theirs.name)
+        if theirs.model == NO_MODEL:
+            return ""
         if theirs in (ours, self._genesis.terms):
             proposed = decode_genesis(join.genesis) if join.genesis else self._genesis
             if ours.start_weights == "same" and proposed.initial_hash != self._genesis.initial_hash:
@@ -148,16 +181,21 @@ class Refusals:
         )
 
     def _absent(self, peers: Collection[PeerId]) -> tuple[PeerId, ...]:
-        present = self._present()
+        present = self.present()
         return tuple(peer for peer in peers if peer not in present)
 
     def describe_absent(self) -> str:
         """Return sentences about the peers that are missing or were refused; empty if none is."""
         missing = [self._names.of(peer) for peer in self._absent(self._expected)]
-        sentences = [f"Missing: {some_of(missing)}."] if missing else []
-        for peer in self._absent(self._reported)[:1]:
-            sentences.append(f"{self._names.of(peer)} was refused: {self._reported[peer][-1]}")
-        return " ".join(sentences)
+        sentence = f"Missing: {some_of(missing)}." if missing else ""
+        return f"{sentence} {self.describe_refused()}".strip()
+
+    def describe_refused(self) -> str:
+        """Return why one absent peer was refused, a listed one if possible; empty if none was."""
+        if not (refused := self._absent(self._reported)):
+            return ""
+        peer = min(refused, key=lambda each: each not in self._expected)
+        return f"{self._names.of(peer)} was refused: {self._reported[peer][-1]}"
 
 
 def other_swarm_reason(ours: str, theirs: str) -> str:

@@ -35,6 +35,7 @@ from p2pfl_torrent.overlay.host import Host
 from p2pfl_torrent.peer.agreement.handover import result_for_run, take_over, with_result
 from p2pfl_torrent.peer.joining.early_start import NEWCOMER_WAITS, EarlyStart
 from p2pfl_torrent.peer.joining.lan_search import LanSearch
+from p2pfl_torrent.peer.joining.refusals import Refusals
 from p2pfl_torrent.peer.joining.start_weights import (
     is_first_listed,
     link_previous_run,
@@ -90,6 +91,7 @@ class SwarmSearch:
         setup: what this peer derives from the swarm's terms.
         uses_earlier_model: whether ``setup`` has that model.
         known_members: the members' addresses from before a restart.
+        refusals: reports the peers that this one refuses, once ``run`` is called.
     """
 
     def __init__(
@@ -104,6 +106,7 @@ class SwarmSearch:
         self.uses_earlier_model = False
         self._earlier_model = earlier_model
         self.known_members: Mapping[PeerId, Sequence[str]] = {}
+        self.refusals: Refusals
         self._config = config
         self._compared = setup.terms.compared  # before any swarm's terms are adopted
         self._stored: Genesis | None = None  # in the state directory
@@ -119,6 +122,17 @@ class SwarmSearch:
             StoreError: the stored genesis is damaged, and no other peer knows the swarm; or this
                 peer has finished rounds with other terms.
         """
+        self.refusals = Refusals(self._config, local.feed.emit, local.host.start_soon)
+        local.admission.on_refusal = self.refusals.not_admitted
+        try:
+            return await self._find(local)
+        except JoinError as error:
+            self.refusals.report_now()
+            if refused := self.refusals.describe_refused():
+                raise JoinError(f"{error} {refused}") from None
+            raise
+
+    async def _find(self, local: LocalPeer) -> SwarmInfo:
         damage: StoreError | None = None
         try:
             self._stored = load_genesis(local.state_dir)
@@ -145,10 +159,12 @@ class SwarmSearch:
                 local.feed.emit,
                 has_agreed=self._agreement is not None,
             )
+            self.refusals.is_between_runs = early.has_met_other_run
             find = partial(
                 find_swarm_and_respond,
                 local.host,
                 addresses,
+                refusals=self.refusals,
                 attempts=attempts,
                 lan=local.lan,
                 early=None if self._has_rounds else early,
@@ -190,7 +206,9 @@ class SwarmSearch:
         self, host: Host, early: EarlyStart, terms: Terms, proposed: Genesis, *, is_restart: bool
     ) -> SwarmInfo:
         """Wait until another peer has begun the swarm, or proposes one to this peer."""
-        responder = JoinResponder(terms, proposed, is_restart=is_restart, can_start=False)
+        responder = JoinResponder(
+            terms, proposed, self.refusals, is_restart=is_restart, can_start=False
+        )
         host.set_handler(PROTOCOL_ID, members_handler(host, responder.answer))
         while True:
             try:
@@ -326,7 +344,8 @@ class JoinResponder:
     Args:
         terms: as configured.
         proposed: the swarm that this peer would start, or was in before a restart.
-        is_restart: whether it is the latter. Then no proposal of another peer replaces it.
+        refusals: gets each request to join.
+        is_restart: whether ``proposed`` is from before a restart. Then no other replaces it.
         can_start: False if this peer only accepts the proposals of others.
 
     Attributes:
@@ -334,13 +353,21 @@ class JoinResponder:
     """
 
     def __init__(
-        self, terms: Terms, proposed: Genesis, *, is_restart: bool, can_start: bool = True
+        self,
+        terms: Terms,
+        proposed: Genesis,
+        refusals: Refusals,
+        *,
+        is_restart: bool,
+        can_start: bool = True,
     ) -> None:
         self._can_start = can_start
         self._terms = terms
         self._proposed = proposed
         self._is_restart = is_restart
         self.announced: Genesis | None = proposed if is_restart else None
+        self._refusals = refusals
+        refusals.compare_with(terms, proposed)
 
     def answer(self, request: MemberRequest, sender: PeerId) -> MemberResponse:
         """Answer a request.
@@ -353,6 +380,13 @@ class JoinResponder:
         """
         if not isinstance(request, Join):
             return Refused("this peer is still looking for its swarm")
+        response = self._answer_join(request, sender)
+        # Only now, since this peer may have adopted the sender's start weights.
+        self._refusals.compare_with(self._terms, self.announced or self._proposed)
+        self._refusals.join_received(request, sender)
+        return response
+
+    def _answer_join(self, request: Join, sender: PeerId) -> MemberResponse:
         refusal = check_terms(request, self._terms, self._proposed)
         if refusal is not None:
             return refusal
@@ -374,6 +408,7 @@ async def find_swarm_and_respond(
     terms: Terms,
     proposed: Genesis,
     *,
+    refusals: Refusals,
     attempts: int,
     is_restart: bool,
     lan: LanSearch | None = None,
@@ -385,7 +420,7 @@ async def find_swarm_and_respond(
     no other addresses and none of them answers, this peer starts the swarm. ``early`` decides
     whether a failed search is repeated.
     """
-    responder = JoinResponder(terms, proposed, is_restart=is_restart)
+    responder = JoinResponder(terms, proposed, refusals, is_restart=is_restart)
     host.set_handler(PROTOCOL_ID, members_handler(host, responder.answer))
     asked = [*addresses, *(await lan.first_addresses() if lan else ())]
     found: SwarmInfo | None = None

@@ -18,6 +18,7 @@ from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.peer import local_peer
 from p2pfl_torrent.peer.joining import lan_search
 from p2pfl_torrent.peer.joining.lan_search import MAX_LAN_CONTACTS, LanSearch
+from tests.peer.agreement.studies import open_study
 from tests.peer.swarms import Member, all_done, at_once, config, identities, until
 
 NETWORK = {"lan": True, "listen": ["/ip4/127.0.0.2/tcp/0"]}  # the default would be all interfaces
@@ -62,6 +63,18 @@ async def test_peers_that_start_together_end_in_one_swarm(
     assert first.reports[-1].model_hash == second.reports[-1].model_hash
     found = {event.peer for member in members for event in member.events_of(PeerDiscovered)}
     assert found & {first.id, second.id}
+
+
+@pytest.mark.thorough
+@pytest.mark.filterwarnings("ignore::p2pfl_torrent.P2PFLWarning")
+async def test_sites_agree_without_an_address(request, network, tmp_path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    async with open_study(request, "address") as study:
+        study.keys |= {"network.lan": True, "network.bootstrap": []}
+        study.sites[0].building_seconds = 12
+        await study.start()
+        await study.check_one_model()
+    assert study.sites[0].result.names == {"classes": ("a", "b", "c", "common")}
 
 
 async def test_strangers_are_contacted_few_at_a_time_and_ever_more_rarely(
