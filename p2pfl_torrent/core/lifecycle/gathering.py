@@ -22,6 +22,7 @@ from p2pfl_torrent.core.user_events import WaitingForMembers
 
 PAUSE = 0.2  # seconds between two checks of the members
 ASK_PAUSE = 1.0  # seconds between two requests for the round that the members are in
+HURRIED_PATIENCE = 2.0  # seconds for their answers while a round's deadline is running
 ANSWER_LIFETIME = 3.0  # seconds; members that began without this peer are soon in a later round
 REMINDER = 30.0  # seconds after which an unchanged number of members is reported again
 LATER_REMINDER = 600.0  # seconds between further reports of a long wait
@@ -182,10 +183,15 @@ class Gatherer:
         """The peers that are online. ``own_round`` is ``Gathering.own``."""
         return Gathering.of(self._membership, own_round)
 
-    async def next_step(self, own_round: int) -> Step:
-        """Decide what to do next. ``own_round`` is ``Gathering.own``."""
+    async def next_step(self, own_round: int, ask_seconds: float = ASK_PATIENCE) -> Step:
+        """Decide what to do next.
+
+        Args:
+            own_round: ``Gathering.own``.
+            ask_seconds: how long to wait for the members' answers.
+        """
         gathering = self.here(own_round)
-        self.furthest = await self._ask(gathering)
+        self.furthest = await self._ask(gathering, ask_seconds)
         self.on_asked(self.furthest)
         # Members may have left during the wait for answers; those that came were not asked.
         gathering = min(gathering, self.here(own_round), key=lambda each: each.here)
@@ -211,11 +217,13 @@ class Gatherer:
 
     async def wait(self, own_round: int, must_resume: Callable[[], bool] = lambda: False) -> Step:
         """Wait until ``next_step`` is something else than to wait, and return it."""
-        while (step := await self.next_step(own_round)) is Step.WAIT:
+        while True:
+            ask_seconds = HURRIED_PATIENCE if must_resume() else ASK_PATIENCE
+            if (step := await self.next_step(own_round, ask_seconds)) is not Step.WAIT:
+                return step
             if must_resume():
                 return Step.RESUME
             await self._runtime.sleep(PAUSE)
-        return step
 
     async def until_ready(self, until: float) -> None:
         """Wait until all that waited with this peer are ready to train, or until a time."""
@@ -243,7 +251,7 @@ class Gatherer:
             self.furthest = await self._ask(self.here(own_round))
         return self.furthest
 
-    async def _ask(self, gathering: Gathering) -> int:
+    async def _ask(self, gathering: Gathering, seconds: float = ASK_PATIENCE) -> int:
         """Ask the members for their round; 0 if they are in none, or are not asked this time.
 
         In a new run they are asked until one answers: it cannot begin without enough members.
@@ -253,7 +261,7 @@ class Gatherer:
         if not others or is_known or now < self._asked_at + ASK_PAUSE:
             return 0
         self._asked_at = now
-        claims = await self._runtime.ask_claims(others, ASK_PATIENCE)
+        claims = await self._runtime.ask_claims(others, seconds)
         self._is_answered = bool(claims)
         furthest = quorum_round(claims, self._terms.quorum)
         self._none_has_begun = not furthest and len(claims) >= min(len(others), MAX_ASKED)

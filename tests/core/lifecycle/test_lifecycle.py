@@ -164,6 +164,18 @@ async def test_members_that_leave_while_they_are_asked_do_not_count() -> None:
     assert await gatherer.next_step(own_round=2) is Step.WAIT
 
 
+async def test_silent_members_do_not_use_up_a_running_deadline() -> None:
+    class Unanswered(FakeRuntime):
+        async def ask_claims(self, members: object, patience: float) -> dict[PeerId, Claim]:
+            await self.sleep(patience)
+            return {}
+
+    runtime = Unanswered()
+    began = runtime.time
+    await lifecycle(runtime).gatherer(60.0).wait(own_round=2, must_resume=lambda: True)
+    assert runtime.time - began <= 2
+
+
 async def test_members_are_asked_ever_more_rarely() -> None:
     runtime = FakeRuntime()
     began = runtime.time
@@ -206,8 +218,9 @@ async def test_a_peer_that_waits_for_min_members_is_joining() -> None:
     life.round, life.total, life._phase = 2, 5, "training"
     life.machine.live = {PeerId("e"): 1, OTHERS[0]: 1}
     life.machine.state = SimpleNamespace(
-        has_too_few_members=True, joined=life.machine.live, draw=None
+        has_too_few_members=True, joined=life.machine.live, draw=None, clock=None
     )
+    life.machine.registry = SimpleNamespace(publishers=lambda round: set())
     runtime.claims = {OTHERS[0]: (2, life.base_hash)}
     seen = []
     runtime.emit = lambda event: seen.append((event.members, life.phase, life.is_waiting))
