@@ -108,6 +108,7 @@ class MembershipDriver:
             quickly.
         on_proposal: called with the genesis that a newcomer proposes, and the newcomer. Returns
             whether this peer moves to that swarm.
+        on_tick: called after each tick of the machine. Must return quickly.
     """
 
     def __init__(
@@ -128,6 +129,7 @@ class MembershipDriver:
         self.on_join: Callable[[Join, PeerId], None] = lambda join, sender: None
         self.on_activity: Callable[[ActivityChanged | DownlinkChanged], None] = lambda change: None
         self.on_proposal: Callable[[Genesis, PeerId], bool] = lambda genesis, sender: False
+        self.on_tick: Callable[[], None] = lambda: None
         self._genesis = genesis
         self._terms = terms or genesis.terms
         self._network = network
@@ -157,6 +159,7 @@ class MembershipDriver:
             try:
                 while True:
                     self._apply(self.machine.tick(self._clock()))
+                    self.on_tick()
                     await trio.sleep(self.machine.policy.tick)
             finally:
                 self._nursery = None
@@ -232,6 +235,10 @@ class MembershipDriver:
     def edge_lost(self, peer: PeerId) -> None:
         """See ``Membership.edge_lost``."""
         self._apply(self.machine.edge_lost(peer))
+
+    def expect_circuit(self, peer: PeerId) -> None:
+        """See ``Membership.expect_circuit``."""
+        self.machine.expect_circuit(peer, self._clock())
 
     def gossip_received(self, data: bytes, via: PeerId) -> None:
         """Handle statements from gossip; ``via`` signed the message that contained them."""

@@ -247,9 +247,25 @@ class FailureDetector:
         """Return how long a neighbour may be silent if its connection has worked so far."""
         return self._allowed_silence(self._policy.probe_after, peer, _Watched(0.0, was_seen=True))
 
+    def silent_peers(self, now: float) -> list[PeerId]:
+        """Return the watched peers that have fallen silent for longer than a fast link allows.
+
+        The measured round trip adds no time here, since the other side may have measured a shorter
+        one, and then suspects this peer first.
+        """
+        allowed = self.scaled_timeout(self._policy.probe_after + self._ping_allowance())
+        return [
+            peer
+            for peer, watched in self._watched.items()
+            if watched.was_seen and now - self._last_seen[peer] >= allowed
+        ]
+
+    def _ping_allowance(self) -> float:
+        """Return the extra seconds for rare pings: a live peer can be silent for two intervals."""
+        return 2 * (ping_interval(len(self._watched)) - PING_INTERVAL)
+
     def _allowed_silence(self, usual: float, peer: PeerId, watched: _Watched) -> float:
         """Return how long a peer may be silent, where ``usual`` seconds are allowed to others."""
-        # A neighbour that is alive can be silent for almost two intervals.
-        usual += 2 * (ping_interval(len(self._watched)) - PING_INTERVAL)
+        usual += self._ping_allowance()
         seconds = usual if watched.was_seen else self._policy.first_contact
         return watched.patience * self.peer_timeout(seconds, peer)

@@ -76,6 +76,7 @@ from p2pfl_torrent.core.user_events import MemberChanged
 
 MAX_FOREIGN_RECORDS = 4  # after a restart, several members may each send an old one
 KEPT_RECORDS = 8  # of this process; a second process with its key names a recent one
+CIRCUIT_GRACE = 1.0  # further seconds before a verdict, since a circuit needs a second handshake
 NUM_DIRECT = 2
 """Members that get important statements directly too, since gossip may run through a dead one."""
 
@@ -148,6 +149,7 @@ class Membership:
         # Members that were asked to confirm a suspicion and have been silent since this time.
         self._silent_confirmers: dict[PeerId, float] = {}
         self._declared_dead_at: dict[PeerId, float] = {}
+        self._circuit_due_at: dict[PeerId, float] = {}
         self._last_tick = now
         self._must_refute = False
         self._foreign_records = 0  # received records of this peer that another process signed
@@ -229,6 +231,10 @@ class Membership:
     def allowed_silence(self, peer: PeerId) -> float:
         """The seconds for which a neighbour may be silent before it is probed."""
         return self._failure_detector.silence_before_probe(peer)
+
+    def silent_neighbours(self, now: float) -> list[PeerId]:
+        """The neighbours whose connections may have stopped working."""
+        return list(filter(self._votes.is_present, self._failure_detector.silent_peers(now)))
 
     def joining(self) -> frozenset[PeerId]:
         """Peers that have joined but are not ready yet."""
@@ -367,6 +373,14 @@ class Membership:
             if must_probe:
                 self._probe(peer)
         return self._take_effects()
+
+    def expect_circuit(self, peer: PeerId, now: float) -> None:
+        """Give a silent neighbour the time to connect through a relay before it is declared dead.
+
+        The connection to a silent relay is closed, which makes a running probe fail early.
+        """
+        usual = self._failure_detector.probe_timeout(peer) + self.policy.confirm_grace
+        self._circuit_due_at[peer] = now + usual + CIRCUIT_GRACE
 
     def request_finished(self, *, in_time: bool) -> None:
         """Record that the request of a ``ProbeMember`` or ``SyncWith`` effect ended.
@@ -589,6 +603,8 @@ class Membership:
         is_quiet = self._failure_detector.silence(subject, now) >= self.policy.suspect_after
         if self._seen_since(subject, state.confirmed_at) and not is_quiet:
             self._probe(subject)  # it is alive, and the probe has the suspicions to refute
+            return
+        if state.is_ours and now < self._circuit_due_at.get(subject, now):
             return
         self._votes.declare_dead(subject)
         self._declared_dead_at[subject] = now

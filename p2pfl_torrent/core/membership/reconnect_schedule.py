@@ -12,14 +12,19 @@ CHECK_INTERVAL = 1.0  # seconds between two calls of ``begin_attempt``
 RETRY_INTERVAL = 2.0  # seconds from the start of one attempt for a member to that of the next
 MAX_ATTEMPTS = 4  # at a time; a member that returns also dials, and one connection is enough
 
+EARLY_INTERVAL = 15.0
+"""Seconds between two early attempts for a member. A full link falls silent again and again, and
+its dials must stay well below a firewall's usual limit of five in 30 s."""
+
 
 class ReconnectSchedule:
-    """Takes the suspected and dead members in turn."""
+    """Takes the suspected and dead members in turn, and silent neighbours at once."""
 
     def __init__(self, machine: Membership, is_banned: Callable[[PeerId], bool]) -> None:
         self._machine, self._is_banned = machine, is_banned
         self._due_at: dict[PeerId, float] = {}
         self._underway: set[PeerId] = set()
+        self._early_due_at: dict[PeerId, float] = {}
 
     @property
     def is_paused(self) -> bool:
@@ -42,6 +47,20 @@ class ReconnectSchedule:
             self._due_at[member] = now + RETRY_INTERVAL
             self._underway.add(member)
         return member
+
+    def begin_early_attempt(self, neighbour: PeerId, now: float) -> bool:
+        """Begin an attempt for a silent neighbour, if one is allowed; then call ``end_attempt``.
+
+        A firewall may have forgotten its connection. The verdict follows a suspicion so soon that a
+        new connection would come too late then.
+        """
+        if self.is_paused or len(self._underway) >= MAX_ATTEMPTS or neighbour in self._underway:
+            return False
+        if now < self._early_due_at.get(neighbour, now) or self._is_banned(neighbour):
+            return False
+        self._early_due_at[neighbour] = now + EARLY_INTERVAL
+        self._underway.add(neighbour)
+        return True
 
     def end_attempt(self, member: PeerId) -> None:
         """Record that an attempt has succeeded or failed."""

@@ -47,6 +47,10 @@ RELAY_SILENCE = 3.0
 circuits move to another relay before the members behind them are suspected. It doubles each time,
 up to MAX_RELAY_SILENCE, since the relay may only be slow."""
 
+PROVEN_SECONDS = 60.0
+"""Seconds of use after which a connection's silence does not double RELAY_SILENCE. Its relay has
+been fast enough, so a firewall has probably forgotten the connection."""
+
 MAX_RELAY_SILENCE = 24.0  # seconds up to which RELAY_SILENCE doubles
 
 _REFUSALS: Mapping[int, str] = {
@@ -263,7 +267,9 @@ class Circuits:
         Counts checks instead of time, so that a pause of this process is not taken for silence.
         """
         patience = min(MAX_RELAY_SILENCE, RELAY_SILENCE * 2 ** self._silences[relay])
-        received, silence = conn.num_received, 0.0
+        proven_at = trio.current_time() + PROVEN_SECONDS
+        received = conn.num_received
+        silence = 0.0
         while not conn.is_closed and relay in self._host.relays_in_use():
             await trio.sleep(CHECK_INTERVAL)
             silence = silence + CHECK_INTERVAL if conn.num_received == received else 0.0
@@ -272,7 +278,8 @@ class Circuits:
                 conn.ping()
             elif silence >= patience:
                 conn.close_now()
-                if relay in self._relays and patience < MAX_RELAY_SILENCE:
+                may_be_slow = trio.current_time() < proven_at
+                if may_be_slow and relay in self._relays and patience < MAX_RELAY_SILENCE:
                     self._silences[relay] += 1
         self._watched.remove(conn)
 

@@ -138,7 +138,9 @@ class SwarmConnection:
         self._nursery.start_soon(self.neighbourhood.run)
         self._nursery.start_soon(self.connectivity.run)
         self._nursery.start_soon(self.connectivity.close_unused)
-        reconnection = Reconnection(self._local.host, self.membership, self.exchange.banned_for)
+        reconnection = Reconnection(
+            self._local.host, self._local.traversal, self.membership, self.exchange.banned_for
+        )
         self._nursery.start_soon(reconnection.run)
         paths = BlockedPaths(self._local, self.exchange, self.membership, reconnection.connections)
         self._nursery.start_soon(paths.run)

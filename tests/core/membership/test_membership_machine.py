@@ -21,6 +21,7 @@ from p2pfl_torrent.core.membership.membership_effects import (
     SyncWith,
 )
 from p2pfl_torrent.core.membership.membership_machine import Membership
+from p2pfl_torrent.core.membership.reconnect_schedule import ReconnectSchedule
 from p2pfl_torrent.core.membership.statements import (
     ACTIVE,
     JOINING,
@@ -522,3 +523,32 @@ def test_new_addresses_are_sent_to_members_and_bootstrap_nodes_once() -> None:
     syncs = [(each.peer, each.news) for each in effects if isinstance(each, SyncWith)]
     assert syncs == [(B, m.record()), ("z", m.record())]
     assert m.moved(addrs) == []
+
+
+def test_a_long_round_trip_does_not_delay_the_dial_to_a_silent_neighbour() -> None:
+    m = new_machine()
+    receive(m, record("b"), record("c"))
+    m.watch([B, C], 0.0)
+    m.mark_seen(B, 0.0, round_trip=2.0)
+    assert (m.silent_neighbours(2.0), m.silent_neighbours(2.5)) == ([], [B])
+
+
+def test_a_neighbour_that_often_falls_silent_is_dialled_twice_in_30_seconds() -> None:
+    schedule = ReconnectSchedule(new_machine(), is_banned=lambda peer: False)
+    dialled_at = []
+    for now in range(30):
+        if schedule.begin_early_attempt(B, now):
+            dialled_at.append(now)
+            schedule.end_attempt(B)
+    assert dialled_at == [0, 15]
+
+
+def test_the_verdict_waits_four_seconds_for_a_circuit() -> None:
+    m = new_machine()
+    receive(m, record("b"))
+    m.watch([B], 0.0)
+    m.mark_seen(B, 0.0)
+    m.expect_circuit(B, 0.0)
+    m.edge_lost(B)
+    m.probe_finished(B, False, 0.0)
+    assert [tick / 4 for tick in range(40) if "b dead" in describe(m.tick(tick / 4))] == [4.0]

@@ -170,7 +170,8 @@ async def distant_swarm(world, keys_by_site, *, rounds, megabytes=6, train=brief
             first = {"network.bootstrap": list(sites[0].peer.addrs)} if sites else {}
             sites.append(Site(world, number, megabytes, shared | first | keys, **link))
             nursery.start_soon(sites[-1].run, train)
-            await until(lambda: bool(sites[0].peer.addrs))
+            if "network.bootstrap" not in keys:
+                await until(lambda: bool(sites[0].peer.addrs))
         yield sites
 
 
