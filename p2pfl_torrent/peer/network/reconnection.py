@@ -25,6 +25,8 @@ class Reconnection:
 
     Args:
         banned_for: returns the seconds until a peer's ban ends.
+        dials_early: whether to dial silent neighbours before they are suspected. Rounds with a
+            countdown keep very slow links full, and these cannot afford the handshakes.
 
     Attributes:
         connections: knows which connections are silent, while ``run`` runs.
@@ -36,17 +38,21 @@ class Reconnection:
         traversal: NatTraversal,
         membership: MembershipDriver,
         banned_for: Callable[[PeerId], float],
+        *,
+        dials_early: bool,
     ) -> None:
         self._host = host
         self._traversal = traversal
         self._membership = membership
+        self._dials_early = dials_early
         self.connections = SilentConnections(host)
         self._schedule = ReconnectSchedule(membership.machine, lambda peer: banned_for(peer) > 0)
 
     async def run(self) -> None:
         """Watch the members and their connections until cancelled."""
         async with trio.open_nursery() as nursery:
-            self._membership.on_tick = partial(self._begin_early_attempts, nursery)
+            if self._dials_early:
+                self._membership.on_tick = partial(self._begin_early_attempts, nursery)
             try:
                 while True:
                     await trio.sleep(CHECK_INTERVAL)

@@ -139,7 +139,11 @@ class SwarmConnection:
         self._nursery.start_soon(self.connectivity.run)
         self._nursery.start_soon(self.connectivity.close_unused)
         reconnection = Reconnection(
-            self._local.host, self._local.traversal, self.membership, self.exchange.banned_for
+            self._local.host,
+            self._local.traversal,
+            self.membership,
+            self.exchange.banned_for,
+            dials_early=not self.exchange.machine.round_terms.has_countdown,
         )
         self._nursery.start_soon(reconnection.run)
         paths = BlockedPaths(self._local, self.exchange, self.membership, reconnection.connections)
