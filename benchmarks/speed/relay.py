@@ -61,6 +61,7 @@ async def run_relay(rate: float) -> None:
     """Relay for everybody, and print the state after each line on standard input."""
     async with open_host(Identity.ephemeral(), ["/ip4/127.0.0.1/tcp/0"]) as host:
         server = serve_relay(host, lambda *peers: True, RelayLimits(rate=rate))
+        host.set_members(server.has_circuit)  # as a bootstrap node does, so that windows may grow
         idle = anonymous_bytes()
         print_json(peer=host.peer_id, addrs=host.addrs())
         with peak_memory() as peak:

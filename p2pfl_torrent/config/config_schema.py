@@ -860,9 +860,10 @@ class NetworkSection:
     )
     connections_per_peer: int = local_key(
         0,
-        "the most connections that carry weights to and from a distant member; 1: only one; "
-        "0: 16 divided by the number of neighbours, and at most 8",
-        "further connections stay open only if they are faster; set 1 to spare a shared link",
+        "the most connections that carry weights to and from a distant member or relay; "
+        "1: only one; 0: 8 for a relay, and otherwise 16 divided by the number of neighbours, but "
+        "at most 8",
+        "a peer opens further connections only on long paths; set 1 to spare a shared link",
         Bounds(0, 16),
     )
 

@@ -29,6 +29,7 @@ from p2pfl_torrent.overlay.connection.muxer import FURTHER_ID, YamuxNegotiator
 from p2pfl_torrent.overlay.connection.negotiation import BoundedSelector, select_protocol
 from p2pfl_torrent.overlay.connection.noise import NoiseSession
 from p2pfl_torrent.overlay.connection.receive_budget import ReceiveBudget
+from p2pfl_torrent.overlay.connection.socket_bridge import bridge, closed_on_error, socket_pair
 from p2pfl_torrent.overlay.connection.tcp_transport import BoundedTcp, ExactTcpStream
 from p2pfl_torrent.overlay.connection.traffic_meter import TrafficMeter
 from p2pfl_torrent.overlay.connection.websocket_transport import unwrap_websocket
@@ -149,9 +150,7 @@ class BoundedSwarm(Swarm):
 
     async def dial_further(self, main: YamuxConn) -> NoiseSession:
         """Dial the address of a main connection again, and do a further connection's handshake."""
-        remote = main.secured_conn.path.remote
-        assert remote is not None
-        stream = self._tcp.adopt(await self.backoff.connect(trio.open_tcp_stream, *remote))
+        stream = await self._redial(main.secured_conn.path)
         try:
             raw = RawConnection(stream, True)
             session = await self.upgrader.upgrade_security(raw, True, main.peer_id)
@@ -161,6 +160,16 @@ class BoundedSwarm(Swarm):
             stream.close_now()
             raise
         return cast(NoiseSession, session)
+
+    async def _redial(self, path: ConnectionPath) -> ExactTcpStream:
+        assert path.redial is not None
+        opened = await path.redial.open()
+        if isinstance(opened, trio.SocketStream):
+            return self._tcp.adopt(opened)
+        async with closed_on_error(opened):
+            near, far = socket_pair()
+            self.manager.run_task(bridge, opened, near)
+        return self._tcp.adopt(far, path)
 
     async def handle_socket(
         self, socket: trio.SocketStream, path: ConnectionPath | None = None

@@ -2,10 +2,26 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+
+import trio
 
 Endpoint = tuple[str, int]
 """An IP address and a TCP port."""
+
+
+@dataclass(frozen=True, slots=True)
+class Redial:
+    """How to open another connection on the same path.
+
+    Attributes:
+        endpoint: the key of its back-off. Behind a proxy, that may have a host name.
+        open: returns a new TCP connection or WebSocket.
+    """
+
+    endpoint: Endpoint
+    open: Callable[[], Awaitable[trio.abc.Stream]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,7 +34,7 @@ class ConnectionPath:
         relay: the peer that carries the connection as a circuit; empty if it is direct.
         source: for an inbound circuit, the peer that requested it according to the relay.
         is_limited: whether the relay ends the circuit too soon for chunks.
-        is_dialled: whether this side has dialled ``remote`` in the usual way, and could again.
+        redial: None unless this side has dialled in the usual way, and could again.
     """
 
     remote: Endpoint | None = None
@@ -26,7 +42,7 @@ class ConnectionPath:
     relay: str = ""
     source: str = ""
     is_limited: bool = False
-    is_dialled: bool = False
+    redial: Redial | None = field(default=None, compare=False)
 
     @property
     def origin(self) -> str:

@@ -40,6 +40,7 @@ from p2pfl_torrent.overlay.connection.negotiation import (
 )
 from p2pfl_torrent.overlay.connection.socket_bridge import bridge, socket_pair
 from p2pfl_torrent.overlay.connection.traffic_meter import TrafficMeter
+from p2pfl_torrent.overlay.connection.yamux import YamuxConn
 from p2pfl_torrent.overlay.connection_listener import ConnectionListener, PeerCallback
 from p2pfl_torrent.overlay.connection_path import ConnectionPath
 from p2pfl_torrent.overlay.identify import answer_identify
@@ -70,6 +71,7 @@ class Host:
         network: py-libp2p's network, for the other modules of this package.
         libp2p: py-libp2p's host, likewise.
         connector: dials addresses, likewise.
+        on_circuit: called with a connection when one of its streams begins to carry a circuit.
     """
 
     def __init__(
@@ -83,6 +85,7 @@ class Host:
         self.limits = limits
         self.access_policy = access_policy
         self.traffic = traffic
+        self.on_circuit: Callable[[YamuxConn], None] = lambda conn: None
         self._public_protocols = Multiselect()
         self.network = BoundedSwarm(identity, limits, traffic)
         self.libp2p = _Libp2pHost(self.network, disable_identify_address_discovery=True)
@@ -135,7 +138,11 @@ class Host:
         self._connection_listener.disconnect_callbacks.append(callback)
 
     def set_members(self, is_member: Callable[[str], bool]) -> None:
-        """Set which peers are members. They may use more of this host on long paths."""
+        """Set which peers count as members. They may use more of this host on long paths.
+
+        A site also counts the relays that connect it to members. A bootstrap node counts the peers
+        that have circuits.
+        """
         self.network.receive_budget.is_member = is_member
 
     # Connections

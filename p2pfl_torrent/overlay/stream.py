@@ -95,9 +95,9 @@ class Stream:
         """The way that the stream's connection takes."""
         return self._muxed.conn.secured_conn.path
 
-    def fix_window(self, size: int) -> None:
-        """Let the other side send ``size`` bytes ahead, however much the stream carries."""
-        self._muxed.fix_window(size)
+    def use_for_circuit(self) -> None:
+        """As ``YamuxStream.use_for_circuit``."""
+        self._muxed.use_for_circuit()
 
     def set_spreader(self, spreader: Spreader) -> None:
         """Let what is written from now on take further connections."""

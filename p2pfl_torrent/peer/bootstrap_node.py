@@ -21,6 +21,7 @@ from p2pfl_torrent.overlay.connection.dialing import is_dialable
 from p2pfl_torrent.overlay.connection.websocket_transport import with_tls
 from p2pfl_torrent.overlay.host import Host, HostError, open_host
 from p2pfl_torrent.overlay.identity import Identity, verify
+from p2pfl_torrent.overlay.parallel.parallel_connections import ParallelConnections
 from p2pfl_torrent.overlay.reach.autonat import serve_autonat
 from p2pfl_torrent.overlay.reach.relay_server import RelayLimits, serve_relay
 from p2pfl_torrent.overlay.swarm_registry import SwarmRegistry
@@ -93,9 +94,10 @@ async def serve_bootstrap(
             host.set_handler(ADMISSION, admission_handler(host, admission))
             serve_autonat(host)
             if relay_rate:
-                serve_relay(
-                    host, registry.are_in_one_swarm, RelayLimits(rate=relay_rate), announced
-                )
+                limits = RelayLimits(rate=relay_rate)
+                relay = serve_relay(host, registry.are_in_one_swarm, limits, announced)
+                host.set_members(relay.has_circuit)
+                ParallelConnections(host).start()
             on_ready(announced or host.addrs())
             await trio.sleep_forever()
 

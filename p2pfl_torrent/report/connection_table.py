@@ -9,7 +9,7 @@ TITLE = "Parallel connections"
 HEADS = ("peer", "other peer", "connections")
 CAPTION = (
     "The most connections that a distant pair has had at once, also in a trial that it has given "
-    "up. All other pairs have used one."
+    "up. For a relayed pair, these lead to the relay. All other pairs have used one."
 )
 
 

@@ -6,7 +6,13 @@ import argparse
 import sys
 
 from tests.simulation.exemptions import describe_exemptions
-from tests.virtual.cases import draw_case, with_holds, with_new_key, with_slow_machines
+from tests.virtual.cases import (
+    draw_case,
+    with_distant_relay,
+    with_holds,
+    with_new_key,
+    with_slow_machines,
+)
 from tests.virtual.checks import INVARIANTS
 from tests.virtual.deadline_cases import DEADLINE_INVARIANTS, draw_deadline_case
 from tests.virtual.healthy_cases import draw_healthy_case
@@ -23,6 +29,7 @@ def main() -> int:
     parser.add_argument("--log", action="store_true", help="print each case and all its events")
     kinds = parser.add_mutually_exclusive_group()
     kinds.add_argument("--deadlines", action="store_true", help="draw slow links and a deadline")
+    kinds.add_argument("--relayed", action="store_true", help="let a distant node relay for all")
     kinds.add_argument("--healthy", action="store_true", help="draw swarms in which nothing fails")
     kinds.add_argument(
         "--unused-deadline",
@@ -49,6 +56,7 @@ def main() -> int:
             else:
                 case = draw(seed) if options.no_holds else with_holds(draw(seed))
                 case = with_new_key(case)
+                case = with_distant_relay(case) if options.relayed else case
                 case = with_slow_machines(case) if options.unequal or options.min_work < 1 else case
                 case = with_min_work(case, options.min_work)
                 summary = f"{len(case.trainings)} sites, {case.program}"
@@ -77,6 +85,7 @@ def main() -> int:
     print(f"Failed seeds: {failed or 'none'}")
     if failed and not options.log:
         kind = " --deadlines" if options.deadlines else ""
+        kind += " --relayed" if options.relayed else ""
         kind += " --healthy" if options.healthy else ""
         kind += " --unused-deadline" if options.unused_deadline else ""
         kind += " --no-holds" if options.no_holds else ""

@@ -27,6 +27,7 @@ MOMENTUM = 0.5  # the default of nesterov
 RETURN_SECONDS = 60.0  # after a fault, within which the others have met the site again
 PATIENCE = "federate.absence_timeout"
 SHORT_PATIENCE = {PATIENCE: 30, "federate.wait_timeout": 30}
+NODE_DELAY = 0.005  # seconds, unless a case has another
 LONG_ROUND = 60.0  # seconds; after a longer round, peers wait for each other with nothing set
 
 
@@ -84,6 +85,7 @@ class Case:
         calls_sum: whether the program calls ``sum`` before each training.
         values: in each of the model's tensors.
         rate: the bytes per second of the slowest possible link.
+        node_delay: the seconds from the bootstrap node to the middle of the network.
         slow_links: if there are any, ``DeadlineSwarm`` runs the case.
         longest_job: the most seconds that a call in a worker thread takes.
         program: a loop over "rounds", a loop with "attach", or a "trainer" with the callbacks'
@@ -110,6 +112,7 @@ class Case:
     program: Literal["rounds", "attach", "own count", "trainer"] = "rounds"
     go_on_after: float | None = None
     held_share: float = 0.0
+    node_delay: float = NODE_DELAY
 
     @property
     def momentum(self) -> float:
@@ -238,6 +241,13 @@ def with_slow_machines(case: Case) -> Case:
     # A loop with its own count does not learn of the steps that it has skipped.
     program = "attach" if case.program == "own count" else case.program
     return replace(case, trainings=trainings, settings=settings, program=program)
+
+
+def with_distant_relay(case: Case) -> Case:
+    """Hide all sites, move their relay far away, and give them a model for further connections."""
+    delay = random.Random(f"relay {case.seed}").uniform(0.02, 0.07)
+    hidden = tuple(range(len(case.trainings)))
+    return replace(case, hidden=hidden, node_delay=delay, values=1 << 18, rate=4e5)
 
 
 def with_holds(case: Case) -> Case:

@@ -16,7 +16,7 @@ from p2pfl_torrent.config import combine_sources
 from p2pfl_torrent.peer.bootstrap_node import serve_bootstrap
 from p2pfl_torrent.simulation.wait_watch import WaitWatch
 from tests.virtual.array_program import ArrayProgram
-from tests.virtual.cases import Case, Fault, Outcome
+from tests.virtual.cases import NODE_DELAY, Case, Fault, Outcome
 from tests.virtual.checks import exemptions_of, problems_of
 from tests.virtual.ledger import Ledger
 from tests.virtual.network import Machine
@@ -50,7 +50,8 @@ class Swarm:
 
     async def run(self) -> Outcome:
         """Run until every site has a final model, or a wait is wrong."""
-        self._configure(await self._nursery.start(serve_node) if self._case.hidden else None)
+        delay = self._case.node_delay
+        self._configure(await self._nursery.start(serve_node, delay) if self._case.hidden else None)
         for fault in self._due:
             self._nursery.start_soon(self._inject, fault)
         for site in self._sites:
@@ -165,8 +166,8 @@ def write_files(*options: str) -> None:
         assert cli.main(["init", "--yes", *options]) == 0, output.getvalue()
 
 
-async def serve_node(task_status: trio.TaskStatus[str]) -> None:
-    network.add(Machine(NODE_IP, rate=1e8, delay=0.005))
+async def serve_node(delay: float = NODE_DELAY, *, task_status: trio.TaskStatus[str]) -> None:
+    network.add(Machine(NODE_IP, rate=1e8, delay=delay))
     PROCESS.set(Process(NODE_IP))
     listen = [f"/ip4/{NODE_IP}/tcp/{PORT}"]
     await serve_bootstrap(listen, None, lambda addresses: task_status.started(addresses[0]))

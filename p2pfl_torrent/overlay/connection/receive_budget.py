@@ -16,8 +16,8 @@ MAX_UNREAD = 256 << 20
 """Bytes. If all peers read normally, each edge holds a few pieces of at most 2 MiB."""
 
 MAX_WINDOW_GROWTH = 32 << 20
-"""Bytes by which the windows of all streams together may exceed LARGE_WINDOW. A link of 1 Gbit/s
-carries that much in 270 ms, however many peers share it."""
+"""Bytes by which the windows of all streams together may exceed their first sizes. A link of
+1 Gbit/s carries that much in 270 ms, however many peers share it."""
 
 
 class Connection(Protocol):
@@ -34,8 +34,8 @@ class ReceiveBudget:
     """Counts the unread bytes of each connection, and closes connections if there are too many.
 
     Attributes:
-        is_member: returns whether a peer is a member of this host's swarm. Only the windows of
-            members grow, and no flood of strangers closes their connections.
+        is_member: returns whether a peer counts as a member, see ``Host.set_members``. Only the
+            windows of members grow, and no flood of strangers closes their connections.
     """
 
     def __init__(self, limit: int = MAX_UNREAD) -> None:
@@ -66,7 +66,7 @@ class ReceiveBudget:
             max(strangers if is_flood else held, key=held.__getitem__).close_now()
 
     def allot_growth(self, window: Hashable, wanted: int, least: int) -> int:
-        """Return by how many bytes a window may exceed LARGE_WINDOW from now on.
+        """Return by how many bytes a window may exceed its first size from now on.
 
         The windows that want to grow have equal shares of MAX_WINDOW_GROWTH.
 
@@ -81,6 +81,11 @@ class ReceiveBudget:
         self._growth_by_window[window] = growth
         return growth
 
+    def growth_left_for(self, window: Hashable) -> int:
+        """Return the part of MAX_WINDOW_GROWTH that no other window has."""
+        growths = self._growth_by_window
+        return MAX_WINDOW_GROWTH - sum(growths.values()) + growths.get(window, 0)
+
     def release_growth(self, window: Hashable) -> None:
-        """Forget the window of a closed stream."""
+        """Forget a window that no longer needs any growth."""
         self._growth_by_window.pop(window, None)

@@ -19,6 +19,10 @@ MAX_EARLY_SEGMENTS = 32_768
 """Segments of one stream that wait for an earlier one. The largest window holds 19,200 of the
 shortest ones into which a sender cuts its data."""
 
+WINDOW_PER_EARLY_SEGMENT = 512
+"""A circuit may have only one early segment for so many bytes of its window. Tiny ones would
+otherwise take far more of a relay's memory than the window allows."""
+
 
 class IncomingSegment:
     """Collects the body of one SEGMENT frame. It is a ``Sink``.
@@ -70,9 +74,11 @@ class EarlySegments:
         self._num_added = 0
         self._data_bytes = 0
 
-    def add(self, offset: int, data: memoryview, max_bytes: int) -> None:
+    def add(
+        self, offset: int, data: memoryview, max_bytes: int, max_count: int = MAX_EARLY_SEGMENTS
+    ) -> None:
         """Keep a segment; ProtocolError if there are too many, or more than ``max_bytes``."""
-        if len(self._heap) >= MAX_EARLY_SEGMENTS or self._data_bytes + len(data) > max_bytes:
+        if len(self._heap) >= max_count or self._data_bytes + len(data) > max_bytes:
             raise ProtocolError("too many segments wait for an earlier one")
         self._num_added += 1
         heapq.heappush(self._heap, (offset, self._num_added, data))

@@ -7,7 +7,8 @@ over whatever is copied to and from the other one: a circuit through a relay, or
 from __future__ import annotations
 
 import socket
-from contextlib import suppress
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
 
 import trio
 
@@ -21,6 +22,16 @@ def socket_pair() -> tuple[trio.SocketStream, trio.SocketStream]:
     """Return two sockets that are connected to each other."""
     near, far = trio.socket.socketpair()
     return trio.SocketStream(near), trio.SocketStream(far)
+
+
+@asynccontextmanager
+async def closed_on_error(stream: trio.abc.Stream) -> AsyncIterator[None]:
+    """Close a stream at once if the block raises an error or is cancelled."""
+    try:
+        yield
+    except BaseException:
+        await trio.aclose_forcefully(stream)
+        raise
 
 
 async def bridge(stream: trio.abc.Stream, near: trio.SocketStream) -> None:

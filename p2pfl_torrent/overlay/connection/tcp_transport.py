@@ -6,6 +6,7 @@ import os
 import socket as stdlib_socket
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from functools import partial
 from weakref import WeakSet
 
 import trio
@@ -19,7 +20,7 @@ from multiaddr import Multiaddr
 
 from p2pfl_torrent.overlay.connection.dial_backoff import DialBackoff
 from p2pfl_torrent.overlay.connection.traffic_meter import ByteCount
-from p2pfl_torrent.overlay.connection_path import ConnectionPath, Endpoint
+from p2pfl_torrent.overlay.connection_path import ConnectionPath, Endpoint, Redial
 from p2pfl_torrent.system.processes import after_fork_in_child
 from p2pfl_torrent.system.sockets import error_text, set_keep_alive
 
@@ -186,7 +187,9 @@ class BoundedTcp(TCP):
             stream = await self.backoff.connect(open_tcp_socket, host, int(port))
         except OSError as error:
             raise OpenConnectionError(plain_reason(error)) from error
-        return RawConnection(self.adopt(stream, replace(_tcp_path(stream), is_dialled=True)), True)
+        endpoint = (host, int(port))
+        redial = Redial(endpoint, partial(self.backoff.connect, trio.open_tcp_stream, *endpoint))
+        return RawConnection(self.adopt(stream, replace(_tcp_path(stream), redial=redial)), True)
 
 
 async def open_tcp_socket(host: str, port: int) -> trio.SocketStream:

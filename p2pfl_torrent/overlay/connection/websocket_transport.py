@@ -23,7 +23,12 @@ from p2pfl_torrent.overlay.connection.dial_backoff import DialBackoff
 from p2pfl_torrent.overlay.connection.dialing import DialError, happy_eyeballs, with_port
 from p2pfl_torrent.overlay.connection.http_proxy import Proxy, authority, open_tunnel, proxy_for
 from p2pfl_torrent.overlay.connection.name_lookup import NameLookup
-from p2pfl_torrent.overlay.connection.socket_bridge import CLOSE_TIMEOUT, bridge, socket_pair
+from p2pfl_torrent.overlay.connection.socket_bridge import (
+    CLOSE_TIMEOUT,
+    bridge,
+    closed_on_error,
+    socket_pair,
+)
 from p2pfl_torrent.overlay.connection.tcp_transport import (
     RESET,
     ExactTcpStream,
@@ -37,7 +42,7 @@ from p2pfl_torrent.overlay.connection.websocket import (
     accept_websocket,
     connect_websocket,
 )
-from p2pfl_torrent.overlay.connection_path import ConnectionPath
+from p2pfl_torrent.overlay.connection_path import ConnectionPath, Redial
 
 # The first byte of a connection. That of libp2p is 0x13, the length of its first message.
 TLS_HANDSHAKE = b"\x16"
@@ -145,15 +150,16 @@ class WebSocketDialer:
     async def _dial_at(
         self, peer_id: str, target: WebSocketAddress, proxy: Proxy | None, host: str, port: int
     ) -> None:
-        stream = await self._open_stream(proxy, host, port)
-        try:
-            websocket = await _open_websocket(stream, target, proxy)
-            await self._connect_over(
-                websocket, peer_id, ConnectionPath(None if proxy else (host, port))
-            )
-        except BaseException:
-            await trio.aclose_forcefully(stream)
-            raise
+        async def open_websocket() -> trio.abc.Stream:
+            stream = await self._open_stream(proxy, host, port)
+            async with closed_on_error(stream):
+                return await _open_websocket(stream, target, proxy)
+
+        redial = Redial((host, port), open_websocket)
+        path = ConnectionPath(None if proxy else (host, port), redial=redial)
+        websocket = await open_websocket()
+        async with closed_on_error(websocket):
+            await self._connect_over(websocket, peer_id, path)
 
     async def _open_stream(self, proxy: Proxy | None, host: str, port: int) -> trio.abc.Stream:
         """Connect to a host within its back-off, directly or through a proxy; else DialError."""
@@ -175,11 +181,8 @@ class WebSocketDialer:
             stream = await self._open_stream(None, proxy.host, proxy.port)
         except DialError as error:
             raise DialError(f"{proxy} cannot be reached: {error}") from error
-        try:
+        async with closed_on_error(stream):
             return await _open_proxy(stream, authority(host, port), proxy)
-        except BaseException:
-            await trio.aclose_forcefully(stream)
-            raise
 
 
 def _without_peer(address: str) -> str:

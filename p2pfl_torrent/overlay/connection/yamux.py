@@ -21,7 +21,7 @@ from libp2p.stream_muxer.exceptions import (
 from p2pfl_torrent.drivers.buffer_pool import BufferPool
 from p2pfl_torrent.overlay.connection.encryptor import ProtocolError, SessionBroken
 from p2pfl_torrent.overlay.connection.frame_reader import FrameReader
-from p2pfl_torrent.overlay.connection.large_window import LargeWindow
+from p2pfl_torrent.overlay.connection.large_window import CircuitWindow, LargeWindow
 from p2pfl_torrent.overlay.connection.noise import NoiseSession
 from p2pfl_torrent.overlay.connection.receive_budget import ReceiveBudget
 from p2pfl_torrent.overlay.connection.reservations import Reservations
@@ -150,6 +150,7 @@ class YamuxConn(FrameReader, StreamCarrier):
         self._empty_frames = _EmptyFrameLimiter()
         self._ending_stream: YamuxStream | None = None  # it ends after the current body
         self._pinged_at: float | None = None  # by ``ping_once``, until the answer
+        self._latest_round_trip = 0.0
 
     # Start and end
 
@@ -248,8 +249,14 @@ class YamuxConn(FrameReader, StreamCarrier):
             self._pinged_at = trio.current_time()
             self.send_queue.send_control(PING, SYN, 0, TIMED_PING)
 
+    def latest_round_trip(self) -> float:
+        """Return the latest measured seconds, or the age of an unanswered ping if that is more."""
+        waited = 0.0 if self._pinged_at is None else trio.current_time() - self._pinged_at
+        return max(self._latest_round_trip, waited)
+
     def _record_round_trip(self, began_at: float) -> None:
         seconds = trio.current_time() - began_at
+        self._latest_round_trip = seconds
         self.round_trip = min(seconds, self.round_trip or seconds)
 
     # Streams
@@ -307,6 +314,8 @@ class YamuxConn(FrameReader, StreamCarrier):
             SessionBroken: the segment exceeds a limit, or this connection is closed.
         """
         if (stream := self.streams.get(stream_id)) is not None:
+            if stream.is_circuit:  # its relay is not silent, although a full link delays its pings
+                self.num_received += 1
             stream.on_segment(offset, data)
             self._enforce_budget()
 
@@ -446,14 +455,26 @@ class YamuxConn(FrameReader, StreamCarrier):
         self._num_large_windows += 1
         return LargeWindow(self._budget, trio.current_time())
 
+    def new_circuit_window(self, stream: YamuxStream) -> CircuitWindow:
+        """Return the window of a circuit. The number of circuits has limits of its own."""
+        if not self.round_trip:  # this side has opened no stream on the connection
+            self.ping_once()
+        buffer = stream.receive_buffer
+        return CircuitWindow(self._budget, trio.current_time(), lambda: buffer.held_bytes)
+
     def _release_large_window(self, stream: YamuxStream) -> None:
         if stream.large_window is not None:
-            self._num_large_windows -= 1
             stream.large_window.release()
+            if not stream.is_circuit:
+                self._num_large_windows -= 1
+
+    def leads_to_member(self) -> bool:
+        """As ``ReceiveBudget.is_member``, for the other side."""
+        return self._budget.is_member(str(self.peer_id))
 
     def has_long_path_to_member(self) -> bool:
         """Whether the other side is a member, and further away than LONG_ROUND_TRIP."""
-        return self.round_trip > LONG_ROUND_TRIP and self._budget.is_member(str(self.peer_id))
+        return self.round_trip > LONG_ROUND_TRIP and self.leads_to_member()
 
     def discard_stream(self, stream: YamuxStream) -> None:
         """Remove a closed stream, on which data from the other side may still arrive."""

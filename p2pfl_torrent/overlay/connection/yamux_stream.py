@@ -12,14 +12,23 @@ from libp2p.stream_muxer.exceptions import MuxedStreamEOF, MuxedStreamError, Mux
 
 from p2pfl_torrent.drivers.buffer_pool import BufferPool
 from p2pfl_torrent.overlay.connection.encryptor import ProtocolError
-from p2pfl_torrent.overlay.connection.large_window import LargeWindow
+from p2pfl_torrent.overlay.connection.large_window import CircuitWindow, LargeWindow
 from p2pfl_torrent.overlay.connection.noise import NoiseSession
 from p2pfl_torrent.overlay.connection.receive_buffer import ReceiveBuffer
 from p2pfl_torrent.overlay.connection.reservations import Reservations
-from p2pfl_torrent.overlay.connection.segments import EarlySegments
+from p2pfl_torrent.overlay.connection.segments import (
+    MAX_EARLY_SEGMENTS,
+    WINDOW_PER_EARLY_SEGMENT,
+    EarlySegments,
+)
 from p2pfl_torrent.overlay.connection.send_queue import RST, WINDOW_UPDATE, Bytes, SendQueue
 from p2pfl_torrent.overlay.connection.traffic_meter import ByteCount
-from p2pfl_torrent.overlay.limits import INITIAL_WINDOW, MIN_PROGRESS, STALL_TIMEOUT
+from p2pfl_torrent.overlay.limits import (
+    INITIAL_WINDOW,
+    LONG_ROUND_TRIP,
+    MIN_PROGRESS,
+    STALL_TIMEOUT,
+)
 
 MAX_SEND_WINDOW = 1 << 32  # larger values have no use
 DEFAULT_READ = 64 << 10  # bytes that ``read`` returns at most if the caller names no number
@@ -70,6 +79,12 @@ class StreamCarrier(IMuxedConn):
     def reserve_large_window(self) -> LargeWindow | None: ...
 
     @abstractmethod
+    def new_circuit_window(self, stream: YamuxStream) -> CircuitWindow: ...
+
+    @abstractmethod
+    def leads_to_member(self) -> bool: ...
+
+    @abstractmethod
     def has_long_path_to_member(self) -> bool: ...
 
     @abstractmethod
@@ -113,7 +128,6 @@ class YamuxStream(IMuxedStream):
         self._bytes_received = 0  # without a gap
         self._bytes_allowed = INITIAL_WINDOW  # all credit that the other side has got
         self._undelivered_bytes = 0  # of segments that may have to be sent again
-        self._is_window_fixed = False
         self._credit_to_return = 0
         self._changed = trio.Event()
 
@@ -155,10 +169,16 @@ class YamuxStream(IMuxedStream):
             return
         if offset > self._bytes_received:
             window = self._bytes_allowed - self._bytes_received
-            self.early_segments.add(offset, data, 2 * window)  # each may have come twice
+            max_bytes = 2 * window  # each may have come twice
+            self.early_segments.add(offset, data, max_bytes, self._max_early_segments())
         elif new := data[self._bytes_received - offset :]:
             self.recv_window -= len(new)
             self.data_received(new)
+
+    def _max_early_segments(self) -> int:
+        if isinstance(self.large_window, CircuitWindow):
+            return self.large_window.size // WINDOW_PER_EARLY_SEGMENT
+        return MAX_EARLY_SEGMENTS
 
     def _advance(self, count: int) -> None:
         """Record that the reader has got ``count`` more bytes, and add the segments that follow."""
@@ -198,9 +218,9 @@ class YamuxStream(IMuxedStream):
         granted = self._credit_to_return
         self._credit_to_return = 0
         if self.large_window is not None:
-            round_trip = self.conn.round_trip if self.conn.has_long_path_to_member() else 0.0
+            round_trip = self._round_trip_for_window()
             granted = self.large_window.credit_for(granted, round_trip, trio.current_time())
-        elif not self._is_window_fixed:
+        else:
             # So much was received that the stream carries more than small requests.
             self.large_window = self.conn.reserve_large_window()
             if self.large_window is not None:
@@ -210,10 +230,20 @@ class YamuxStream(IMuxedStream):
             self._bytes_allowed += granted
             self.conn.send_queue.send_window_update(self.stream_id, granted)
 
-    def fix_window(self, size: int) -> None:
-        """Set the receive window once and for all, before much was read."""
-        self._is_window_fixed = True
-        self._return_credit(size - INITIAL_WINDOW)
+    def _round_trip_for_window(self) -> float:
+        """As ``round_trip`` in ``LargeWindow.credit_for``."""
+        if self.is_circuit and self.conn.leads_to_member():
+            return max(self.conn.round_trip, LONG_ROUND_TRIP)
+        return self.conn.round_trip if self.conn.has_long_path_to_member() else 0.0
+
+    def use_for_circuit(self) -> None:
+        """Give the stream the window of a circuit. Call it before much was read."""
+        self.large_window = self.conn.new_circuit_window(self)
+
+    @property
+    def is_circuit(self) -> bool:
+        """Whether the stream carries a connection between two peers through a relay."""
+        return isinstance(self.large_window, CircuitWindow)
 
     # Reading and writing
 

@@ -6,6 +6,7 @@ import logging
 import os
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, suppress
+from dataclasses import replace
 from typing import Protocol
 
 import trio
@@ -18,6 +19,7 @@ from p2pfl_torrent.overlay.connection.yamux_stream import YamuxStream
 from p2pfl_torrent.overlay.host import Host
 from p2pfl_torrent.overlay.parallel.connection_group import ConnectionGroup
 from p2pfl_torrent.overlay.parallel.further_connection import FurtherConnection, Segment
+from p2pfl_torrent.overlay.parallel.hop_limit import HopLimit
 from p2pfl_torrent.overlay.parallel.messages import (
     JOIN,
     JOINED,
@@ -41,7 +43,7 @@ class Owner(Protocol):
 
     host: Host
     bytes_on_long_paths: int
-    can_be_dialled_by: Callable[[str], Awaitable[bool]]
+    can_be_dialled_by: Callable[[str], Awaitable[bool]] | None
 
     def allowed(self, main: YamuxConn) -> int: ...
 
@@ -49,7 +51,7 @@ class Owner(Protocol):
 
     def pairs(self) -> list[Pair]: ...
 
-    def max_unacknowledged(self) -> int: ...
+    def max_unacknowledged(self, group: ConnectionGroup) -> int: ...
 
     def record_use(self, main: YamuxConn) -> None: ...
 
@@ -72,6 +74,7 @@ class Pair:
         self._sampler = Sampler()
         self._was_drained = True  # whether the last acknowledgement has covered all segments
         self._rule = TrialRule()
+        self._hop_limit = HopLimit()
         self._requesting = trio.StrictFIFOLock()
         self._wish_to_serve: Wish | None = None  # the other side's latest, if a dial is due
         self._is_dialling = False
@@ -82,6 +85,11 @@ class Pair:
     def has_kept_further(self) -> bool:
         """Whether further connections are open, and have passed this side's trial."""
         return self._rule.is_kept and bool(self.group.further)
+
+    @property
+    def _is_relay(self) -> bool:
+        """Whether this side relays for the other. Then the other's link is the likely limit."""
+        return self.group.carries_circuits and not self._main.is_initiator
 
     # The streams' writes
 
@@ -95,7 +103,11 @@ class Pair:
         await self.group.send(Segment(stream, offset, memoryview(data)))
 
     def _max_unacknowledged(self) -> int:
-        return self._owner.max_unacknowledged() if self._rule.is_wanted else 0
+        if not self._rule.is_wanted:
+            return 0
+        share = self._owner.max_unacknowledged(self.group)
+        # A trial must show what the connections can carry.
+        return int(min(share, self._hop_limit.max_bytes)) if self._rule.is_kept else share
 
     def begin_frame(self) -> None:
         """As ``Spreader.begin_frame``."""
@@ -127,18 +139,30 @@ class Pair:
         host_bytes = self._owner.bytes_on_long_paths
         now = trio.current_time()
         if sample := self._sampler.add(size, host_bytes, self._main.round_trip, now):
+            if self.group.carries_circuits:
+                sample = self._as_sample_of_hop(sample)
+                ping = self._main.latest_round_trip()
+                self._hop_limit.record(sample.own_rate, ping, self._main.round_trip)
+                self._main.ping_once()
             self.group.fit_segments_to(sample.rate)
             self._record(sample, now)
+
+    def _as_sample_of_hop(self, sample: Sample) -> Sample:
+        """Count all bytes so far as one transfer, since a hop often pauses for the other one."""
+        rate = sample.own_rate if self._is_relay else sample.rate
+        return replace(sample, rate=rate, transfer_bytes=self._main.send_queue.bytes_sent)
 
     def _record(self, sample: Sample, now: float) -> None:
         if self._owner.allowed(self._main) == 1 and not self._rule.is_wanted:
             return
-        others = [pair for pair in self._owner.pairs() if pair is not self]
+        related = [] if self._is_relay else self._owner.pairs()
+        others = [pair for pair in related if pair is not self and not pair._is_relay]
         situation = Situation(
             has_further=bool(self.group.further),
             has_lost=bool(self.group.lost_slots),
             others_have_kept=any(pair.has_kept_further for pair in others),
             failed_rates=tuple(filter(None, (pair._rule.failed_rate(now) for pair in others))),
+            is_hop=self.group.carries_circuits,
         )
         if not self._rule.record(sample, situation, now):
             return
@@ -225,8 +249,9 @@ class Pair:
         A firewall that limits new connections must still let a lost main connection be replaced.
         So the dials stay below the usual limit, unless the other side can dial this one instead.
         """
-        remote = self._main.secured_conn.path.remote
-        assert remote is not None
+        redial = self._main.secured_conn.path.redial
+        if redial is None:
+            return
         backoff = self._owner.host.network.backoff
         allowed = min(wish.allowed, self._owner.allowed(self._main))
         slots = [slot for slot in range(1, allowed) if self._is_empty(slot)]
@@ -238,7 +263,7 @@ class Pair:
 
         async with trio.open_nursery() as nursery:
             while slots and self._wish_to_serve is wish and not self._main.is_closed:
-                spare = max(0, backoff.spare_dials(remote) - len(nursery.child_tasks))
+                spare = max(0, backoff.spare_dials(redial.endpoint) - len(nursery.child_tasks))
                 count = len(slots) if self._way_back_found.is_set() else spare
                 if self._owner.has_room(self._main):
                     for slot in slots[:count]:
@@ -253,9 +278,11 @@ class Pair:
 
     async def _wait_for_way_back(self) -> None:
         """Wait up to DIAL_PAUSE for proof that the other side can dial this one."""
+        # A bootstrap node dials nobody.
+        can_be_dialled_by = None if self.group.carries_circuits else self._owner.can_be_dialled_by
 
         async def test() -> None:
-            if await self._owner.can_be_dialled_by(str(self._main.peer_id)):
+            if can_be_dialled_by and await can_be_dialled_by(str(self._main.peer_id)):
                 self._way_back_found.set()
 
         if not self._is_way_back_tested:

@@ -4,6 +4,10 @@ They pay if TCP limits a connection, and not if a link does. Only a trial tells 
 compares the rates of the whole host, since on a full uplink one peer gains what the others lose.
 The peer's own gain suffices only if the host has kept further connections to others, which then
 crowd out a single one.
+
+A circuit has two hops, and is only as fast as the slower one. So the trial of one hop may show no
+gain until the other has further connections too. A hop therefore needs a gain only on a very slow
+link. On other links, ``hop_limit`` keeps useless connections from costing much time.
 """
 
 from __future__ import annotations
@@ -24,6 +28,8 @@ MIN_RATE = 100_000  # bytes per second; on a slower link, a trial would hold up 
 GAIN = 1.3  # factor by which the rate must rise
 SLOW_RATE = 2_000_000  # bytes per second; samples below this scatter widely
 SLOW_GAIN = 2.5  # the factor for those
+
+FAST_HOP = 500_000  # bytes per second; one such sample shows that a hop's link is not very slow
 
 SAME_RATE = 1.5  # factor within which two rates are taken to have the same limit
 
@@ -108,12 +114,14 @@ class Situation:
         has_lost: whether one has closed since the last request.
         others_have_kept: whether the host has kept some to another peer.
         failed_rates: the host's rates in the trials that have lately failed with other peers.
+        is_hop: whether the connections lie between a peer and its relay, and carry circuits.
     """
 
     has_further: bool
     has_lost: bool
     others_have_kept: bool
     failed_rates: tuple[float, ...] = ()
+    is_hop: bool = False
 
 
 def _mean_rate(samples: Iterable[Sample]) -> float:
@@ -226,7 +234,9 @@ class TrialRule:
         counted = self._trial[STARTING_SAMPLES:]
         host_gains = pays(_mean_rate(self._single), _mean_rate(counted))
         peer_gains = pays(_mean_own_rate(self._single), _mean_own_rate(counted))
-        self.is_wanted = self.is_kept = host_gains or (peer_gains and situation.others_have_kept)
+        is_fast_hop = situation.is_hop and any(each.own_rate >= FAST_HOP for each in self._trial)
+        self.is_kept = host_gains or (peer_gains and situation.others_have_kept) or is_fast_hop
+        self.is_wanted = self.is_kept
         if not self.is_kept:
             self._fail(_mean_rate(counted), now)
 

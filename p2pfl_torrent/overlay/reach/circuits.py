@@ -20,7 +20,7 @@ from p2pfl_torrent.overlay.connection_path import ConnectionPath
 from p2pfl_torrent.overlay.host import Host
 from p2pfl_torrent.overlay.identity import peer_id_from_bytes
 from p2pfl_torrent.overlay.libp2p_messages import MESSAGE_TIMEOUT, read_message, write_message
-from p2pfl_torrent.overlay.reach.relay_server import CIRCUIT_WINDOW, HOP, STOP
+from p2pfl_torrent.overlay.reach.relay_server import HOP, STOP, begin_circuit
 from p2pfl_torrent.overlay.stream import EndOfStream, Stream, StreamBroken
 from p2pfl_torrent.overlay.unused_connections import is_in_use
 
@@ -152,6 +152,12 @@ class Circuits:
         self._host.network.connection_callbacks.remove(self._on_connection)
         self._host.remove_handler(STOP)
 
+    def peers_behind(self, relay: str) -> Iterator[str]:
+        """Yield the peers that are connected to this host through a relay."""
+        for conn in self._unused_for:
+            if path_of(conn).relay == relay:
+                yield str(conn.muxed_conn.peer_id)
+
     async def _dial(self, peer: str, addresses: Sequence[str]) -> None:
         """Connect to a peer at circuit addresses that all name the same relay."""
         parsed = [parse_circuit_address(peer, address) for address in addresses]
@@ -185,6 +191,7 @@ class Circuits:
         with _listed(peer, self._outbound):
             stream, answer = await self._request_circuit(relay, peer)
             path = ConnectionPath(relay=relay, is_limited=is_too_limited(answer.limit))
+            begin_circuit(self._host, stream)
             conn = await self._host.connect_over(_CircuitStream(stream, self.bytes), peer, path)
         if path.is_limited:
             with trio.move_on_after(UPGRADE_TIMEOUT):
@@ -226,6 +233,7 @@ class Circuits:
         )
         with _listed(source, self._inbound):
             await write_message(stream, answer)
+            begin_circuit(self._host, stream)
             await self._host.accept_over(_CircuitStream(stream, self.bytes), path)
 
     def _on_connection(self, conn: SwarmConn) -> None:
@@ -299,7 +307,6 @@ class _CircuitStream(trio.abc.Stream):
     def __init__(self, stream: Stream, counter: ByteCount) -> None:
         self._stream = stream
         self._counter = counter
-        stream.fix_window(CIRCUIT_WINDOW)
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
         try:

@@ -6,8 +6,11 @@ from weakref import WeakValueDictionary
 
 import trio
 
+from p2pfl_torrent.overlay.connection.yamux_stream import LARGE_WRITE
+
 MIN_QUANTUM, MAX_QUANTUM = 1 << 10, 64 << 10  # bytes
 TURN_SECONDS = 0.005  # a turn is short, since a ping waits for one turn of every other sender
+SPREADING_RATE = 1_000_000  # bytes per second from which a turn is long enough to be spread
 BURST_SECONDS = 0.05  # unused time that is made up for, because sleeping tasks wake late
 
 
@@ -23,6 +26,8 @@ class FairRate:
 
     def __init__(self, rate: float) -> None:
         self.quantum = int(min(MAX_QUANTUM, max(MIN_QUANTUM, rate * TURN_SECONDS)))
+        if rate >= SPREADING_RATE:
+            self.quantum = max(self.quantum, LARGE_WRITE)
         self._rate = rate
         self._free_at = float("-inf")
         self._queues: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()

@@ -18,6 +18,7 @@ from libp2p.relay.circuit_v2.pb import circuit_pb2 as pb
 
 from p2pfl_torrent.overlay.addresses import without_loopback
 from p2pfl_torrent.overlay.connection.dialing import is_dialable
+from p2pfl_torrent.overlay.connection.large_window import CircuitWindow
 from p2pfl_torrent.overlay.host import Host
 from p2pfl_torrent.overlay.identity import peer_id_from_bytes
 from p2pfl_torrent.overlay.libp2p_messages import (
@@ -33,9 +34,10 @@ from p2pfl_torrent.overlay.stream import EndOfStream, Stream, StreamBroken
 HOP = "/libp2p/circuit/relay/0.2.0/hop"
 STOP = "/libp2p/circuit/relay/0.2.0/stop"
 
-CIRCUIT_WINDOW = 512 << 10
-"""Bytes that may be sent ahead in each direction of a circuit: 5 MB/s at a round trip of 100 ms.
-A buffer that is read at one end and filled at the other takes up to twice as much memory."""
+CIRCUIT_WINDOW = CircuitWindow.FIRST_SIZE
+"""Bytes that may be sent ahead in each direction of a circuit, until its window grows. All windows,
+MAX_WINDOW_GROWTH and MAX_UNACKNOWLEDGED add up to 120 MiB. A buffer that is read at one end and
+filled at the other takes up to twice as much memory."""
 
 MAX_RELAY_ADDRESSES = 4  # of the relay, in a reservation
 MEMBER_CHECK_INTERVAL = 5.0  # seconds between two checks that the peers of a circuit are members
@@ -84,11 +86,16 @@ class RelayServer:
         self._rate = FairRate(limits.rate)
         self._reserved_until: dict[str, float] = {}
         self._circuits: Counter[str] = Counter()  # by the peer that requested them
+        self._ends: Counter[str] = Counter()  # the peers at both ends of the open circuits
 
     @property
     def num_circuits(self) -> int:
         """The number of circuits, including those that are being opened."""
         return self._circuits.total()
+
+    def has_circuit(self, peer: str) -> bool:
+        """Whether a peer is at one end of an open circuit."""
+        return peer in self._ends
 
     async def handle(self, stream: Stream) -> None:
         """Answer the request on a stream. If it is for a circuit, return when that ends."""
@@ -185,7 +192,8 @@ class RelayServer:
         circuit.cancel()
 
     async def _forward(self, source: Stream, sink: Stream, circuit: trio.CancelScope) -> None:
-        source.fix_window(CIRCUIT_WINDOW)
+        begin_circuit(self._host, source)
+        self._ends[sink.remote] += 1
         try:
             while True:
                 circuit.deadline = trio.current_time() + self._limits.idle_seconds
@@ -197,6 +205,14 @@ class RelayServer:
             await sink.close()
         except StreamBroken:
             circuit.cancel()
+        finally:
+            self._ends -= Counter([sink.remote])
+
+
+def begin_circuit(host: Host, stream: Stream) -> None:
+    """Prepare a stream between a peer and a relay for the bytes of a circuit, on either side."""
+    stream.use_for_circuit()
+    host.on_circuit(stream.connection)
 
 
 async def _send_status(stream: Stream, status: pb.Status.ValueType) -> None:

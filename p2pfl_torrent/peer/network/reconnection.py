@@ -19,14 +19,18 @@ from p2pfl_torrent.overlay.silent_connections import SilentConnections
 
 POLL_INTERVAL = 0.1  # seconds between two checks whether a silent neighbour is back
 
+PROVEN_BYTES = 1 << 20
+"""Rounds with a countdown keep very slow links full, and these cannot afford further handshakes. So
+in such a swarm, a neighbour is dialled before a suspicion only if its edge has carried this much."""
+
 
 class Reconnection:
     """Dials silent, suspected and dead members, and lets those that answer refute a suspicion.
 
     Args:
         banned_for: returns the seconds until a peer's ban ends.
-        dials_early: whether to dial silent neighbours before they are suspected. Rounds with a
-            countdown keep very slow links full, and these cannot afford the handshakes.
+        has_countdown: whether the swarm's rounds have one, see PROVEN_BYTES.
+        bytes_exchanged: returns the bytes of weights on the edge to a neighbour, in both ways.
 
     Attributes:
         connections: knows which connections are silent, while ``run`` runs.
@@ -39,20 +43,21 @@ class Reconnection:
         membership: MembershipDriver,
         banned_for: Callable[[PeerId], float],
         *,
-        dials_early: bool,
+        has_countdown: bool,
+        bytes_exchanged: Callable[[PeerId], int],
     ) -> None:
         self._host = host
         self._traversal = traversal
         self._membership = membership
-        self._dials_early = dials_early
+        self._has_countdown = has_countdown
+        self._bytes_exchanged = bytes_exchanged
         self.connections = SilentConnections(host)
         self._schedule = ReconnectSchedule(membership.machine, lambda peer: banned_for(peer) > 0)
 
     async def run(self) -> None:
         """Watch the members and their connections until cancelled."""
         async with trio.open_nursery() as nursery:
-            if self._dials_early:
-                self._membership.on_tick = partial(self._begin_early_attempts, nursery)
+            self._membership.on_tick = partial(self._begin_early_attempts, nursery)
             try:
                 while True:
                     await trio.sleep(CHECK_INTERVAL)
@@ -66,9 +71,13 @@ class Reconnection:
     def _begin_early_attempts(self, nursery: trio.Nursery) -> None:
         now = trio.current_time()
         for peer in self._membership.machine.silent_neighbours(now):
-            # A neighbour without a connection is being dialled already.
-            if self._host.path_to(peer) and self._schedule.begin_early_attempt(peer, now):
+            if self._may_dial_early(peer) and self._schedule.begin_early_attempt(peer, now):
                 nursery.start_soon(self._replace_connection, peer)
+
+    def _may_dial_early(self, neighbour: PeerId) -> bool:
+        if self._host.path_to(neighbour) is None:  # it is being dialled already
+            return False
+        return not self._has_countdown or self._bytes_exchanged(neighbour) >= PROVEN_BYTES
 
     async def _replace_connection(self, neighbour: PeerId) -> None:
         """Open a new connection to a silent neighbour, unless it answers or is declared dead first.

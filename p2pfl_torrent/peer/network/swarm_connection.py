@@ -110,7 +110,10 @@ class SwarmConnection:
         )
         self.uplink_meter = UplinkMeter(self.exchange, self.open_stream)
         self.parallel = ParallelConnections(
-            local.host, self._connections_per_peer, local.traversal.can_be_dialled_by
+            local.host,
+            self._connections_per_peer,
+            local.traversal.can_be_dialled_by,
+            per_hop=local.config.network.connections_per_peer,
         )
         self.parallel.lacks_member = self._lacks_member
         self._server: ProtocolServer | None = None
@@ -129,7 +132,7 @@ class SwarmConnection:
             pieces,
         )
         self._server.start()
-        self._local.host.set_members(self._is_trusted_member)
+        self._local.host.set_members(self._leads_to_member)
         self._local.gossip.set_peer_filters(
             is_member=lambda peer: peer in self.neighbourhood.members,
             is_banned=lambda peer: self.exchange.banned_for(PeerId(peer)) > 0,
@@ -143,7 +146,8 @@ class SwarmConnection:
             self._local.traversal,
             self.membership,
             self.exchange.banned_for,
-            dials_early=not self.exchange.machine.round_terms.has_countdown,
+            has_countdown=self.exchange.machine.round_terms.has_countdown,
+            bytes_exchanged=self._bytes_exchanged,
         )
         self._nursery.start_soon(reconnection.run)
         paths = BlockedPaths(self._local, self.exchange, self.membership, reconnection.connections)
@@ -171,6 +175,10 @@ class SwarmConnection:
         configured = self._local.config.network.connections_per_peer
         return configured or usual_connections(len(self.exchange.neighbours))
 
+    def _bytes_exchanged(self, neighbour: PeerId) -> int:
+        edge = self.exchange.edges.get(neighbour)
+        return 0 if edge is None else edge.up.payload + edge.down.payload
+
     def _lacks_member(self) -> bool:
         """Whether a member has yet to join or to return, or a neighbour is not connected."""
         machine = self.membership.machine
@@ -180,6 +188,11 @@ class SwarmConnection:
         return len(self.neighbourhood.members) < expected or bool(
             unconnected or machine.dead() - gone
         )
+
+    def _leads_to_member(self, peer: str) -> bool:
+        """Whether a peer is a trusted member, or a relay through which one is connected."""
+        behind = self._local.traversal.circuits.peers_behind(peer)
+        return self._is_trusted_member(peer) or any(map(self._is_trusted_member, behind))
 
     def _is_trusted_member(self, peer: str) -> bool:
         """Whether a peer has joined or is joining, and is neither banned nor refused admission."""

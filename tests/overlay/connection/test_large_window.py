@@ -102,3 +102,37 @@ async def test_a_member_that_fills_the_budget_is_closed_itself():
     with pytest.raises(SessionBroken):
         feed(member, *(data(number, bytes(MIB // 4), SYN) for number in range(2, 20, 2)))
     assert (member.is_closed, stranger.is_closed) == (True, False)
+
+
+async def a_circuit(budget, round_trip, peer=MEMBER):
+    stream = await a_stream(budget, round_trip, peer)
+    stream.use_for_circuit()
+    return stream
+
+
+@pytest.mark.parametrize("round_trip", [0.001, 0.1])
+async def test_the_window_of_a_circuit_grows_only_for_a_member(round_trip, autojump_clock):
+    streams = [await a_circuit(a_budget(), round_trip, peer) for peer in (MEMBER, STRANGER)]
+    await transfer(streams, round_trip, round_trips=5)
+    assert streams[0].large_window.size >= 4 * MIB
+    assert streams[1].large_window.size == MIB // 4
+
+
+async def test_it_shrinks_when_the_next_hop_becomes_slower(autojump_clock):
+    stream = await a_circuit(a_budget(), 0.1)
+    await transfer([stream], 0.1, round_trips=3)
+    assert stream.large_window.size >= 2 * MIB
+    for _ in range(256):
+        feed(stream.conn, data(stream.stream_id, bytes(stream.recv_window)))
+        await stream.receive_buffer.read_some(MIB // 16)
+        await trio.sleep(0.01)
+    assert stream.large_window.size == MIB // 4
+
+
+async def test_idle_circuits_leave_growth_for_later_ones(autojump_clock):
+    budget = a_budget()
+    streams = [await a_circuit(budget, 0.1) for _ in range(7)]
+    for stream in streams:
+        await transfer([stream], 0.1, round_trips=5)
+    assert streams[-1].large_window.size > MIB
+    assert sum(stream.recv_window - MIB // 4 for stream in streams) <= 32 * MIB

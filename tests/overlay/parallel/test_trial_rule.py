@@ -167,3 +167,12 @@ def test_a_sample_has_the_rate_of_the_host_and_no_pause():
 @pytest.mark.parametrize(("neighbours", "count"), [(0, 8), (2, 8), (3, 5), (8, 2), (9, 1), (99, 1)])
 def test_a_peer_has_about_sixteen_connections(neighbours, count):
     assert usual_connections(neighbours) == count
+
+
+@pytest.mark.parametrize(("rate", "is_kept"), [(0.2, False), (1, True)])
+def test_a_hop_of_circuits_needs_a_gain_only_on_a_slow_link(rate, is_kept):
+    rule = TrialRule()
+    for second in range(10):
+        situation = Situation(rule.is_wanted, has_lost=False, others_have_kept=False, is_hop=True)
+        rule.record(Sample(rate * MB, rate * MB, 10 * MB), situation, second)
+    assert rule.is_wanted == rule.is_kept == is_kept

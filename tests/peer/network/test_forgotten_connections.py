@@ -87,7 +87,8 @@ async def test_while_the_sites_train(world, num_sites, dialler, round_trip):
     check_healthy(sites, 1)
 
 
-async def test_during_a_transfer(world):
+@pytest.mark.parametrize("keys", [{}, {"bittorrent.timeout": 60}], ids=["usual", "deadline"])
+async def test_during_a_transfer(world, keys):
     exchanging = trio.Event()
 
     async def train(site, round):
@@ -95,7 +96,7 @@ async def test_during_a_transfer(world):
         if round == 2:
             exchanging.set()
 
-    async with distant_swarm(world, [SAME] * 2, rounds=2, megabytes=3, train=train) as sites:
+    async with distant_swarm(world, [SAME | keys] * 2, rounds=2, megabytes=3, train=train) as sites:
         await exchanging.wait()
         await trio.sleep(0.3)
         assert len(sites[1].reports) == 1
