@@ -137,6 +137,8 @@ class DeadlineSwarm:
             reported = entry.chunks if entry.merged else 0
             # An older training may also have come with the weights that the merge began from.
             is_new = trained[-1] == call.report.round
+            if owner is site and call.report.untouched == entry.total:
+                is_new = False  # without any average, the call returns the site's own weights
             if len(counted) < reported or (is_new and len(counted) > reported):
                 yield f"{len(counted)} chunks of {owner.name} have counted, {reported} are reported"
             if entry.status == "dropped":

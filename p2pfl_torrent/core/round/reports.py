@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping
+from collections.abc import Container, Mapping, Set
+
+from msgspec.structs import replace
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
@@ -59,8 +61,10 @@ class RoundReporter:
         self, close: ev.CloseRound, merged: MergedRound, metrics: Mapping[str, float]
     ) -> RoundReport:
         """Return the report of a round that this peer has merged."""
-        machine, refused = self._machine, {chunk.owner for chunk in merged.result.refused}
-        owners = owner_reports(close, self._plan.layout, refused, merged.baseless, merged.rebased)
+        machine = self._machine
+        refused = {chunk.owner for chunk in merged.result.refused}
+        used = _without_refused_averages(close, {each.chunk for each in merged.result.refused})
+        owners = owner_reports(used, self._plan.layout, refused, merged.baseless, merged.rebased)
         now = self._life.runtime.now()
         closed_at = self._life.closed_at - close.overtime
         download_seconds = close.overtime + merged.download_seconds + self._life.catch_up_seconds
@@ -125,6 +129,23 @@ class RoundReporter:
             if known.manifest.round == self._round and known.manifest.owner != self._context.local
         ]
         return bases.count(self._life.base_hash) / len(bases) if bases else None
+
+
+def _without_refused_averages(close: ev.CloseRound, refused: Set[int]) -> ev.CloseRound:
+    """Remove the chunks whose averages were refused, since no update has counted in them."""
+    if close.averages is None or not refused:
+        return close
+
+    def remainder(contribution: ev.Contribution) -> ev.Contribution:
+        chunks = tuple(chunk for chunk in contribution.chunks if chunk not in refused)
+        if chunks == contribution.chunks:
+            return contribution
+        if not chunks:
+            return replace(contribution, chunks=(), depths={}, weight=0.0, status="missing")
+        status = "partial" if contribution.status == "complete" else contribution.status
+        return replace(contribution, chunks=chunks, status=status)
+
+    return replace(close, contributions=tuple(map(remainder, close.contributions)))
 
 
 def owner_reports(
