@@ -21,7 +21,8 @@ POLL_INTERVAL = 0.1  # seconds between two checks whether a silent neighbour is 
 
 PROVEN_BYTES = 1 << 20
 """Rounds with a countdown keep very slow links full, and these cannot afford further handshakes. So
-in such a swarm, a neighbour is dialled before a suspicion only if its edge has carried this much."""
+in such a swarm, a neighbour is dialled before a suspicion only if its edge has carried this many
+bytes."""
 
 
 class Reconnection:
@@ -30,7 +31,7 @@ class Reconnection:
     Args:
         banned_for: returns the seconds until a peer's ban ends.
         has_countdown: whether the swarm's rounds have one, see PROVEN_BYTES.
-        bytes_exchanged: returns the bytes of weights on the edge to a neighbour, in both ways.
+        bytes_exchanged: returns the bytes of weights on the edge to a neighbour, in total.
 
     Attributes:
         connections: knows which connections are silent, while ``run`` runs.
