@@ -130,6 +130,7 @@ class MembershipDriver:
         self.on_activity: Callable[[ActivityChanged | DownlinkChanged], None] = lambda change: None
         self.on_proposal: Callable[[Genesis, PeerId], bool] = lambda genesis, sender: False
         self.on_tick: Callable[[], None] = lambda: None
+        self._has_stopped = False
         self._genesis = genesis
         self._terms = terms or genesis.terms
         self._network = network
@@ -163,6 +164,7 @@ class MembershipDriver:
                     await trio.sleep(self.machine.policy.tick)
             finally:
                 self._nursery = None
+                self._has_stopped = True
 
     async def leave(self) -> None:
         """Announce that this peer leaves. Returns when some peers know, or after two seconds."""
@@ -393,4 +395,5 @@ class MembershipDriver:
         late = scope.cancelled_caught or trio.current_time() >= scope.deadline
         self.machine.request_finished(in_time=not late)
         self._limit_concurrency()
-        return response
+        # A dial that calls ``introduce`` can outlive the swarm, whose store is closed by then.
+        return None if self._has_stopped else response

@@ -157,20 +157,35 @@ async def test_only_members_of_another_swarm_with_the_same_terms_are_reported(
         assert world.peers[PeerId("a")].other_swarms == [(other.encode(), "x")]
 
 
+def register_another_swarm(world):
+    other = min((genesis(str(n)) for n in range(8)), key=lambda of: of.swarm_id)
+    assert other.swarm_id < world.genesis.swarm_id
+    world.registry = SwarmRegistry(verify, trio.current_time)
+    record = sign_record(PeerId("x"), other.swarm_id, 1, 0, 0, ["/memory/x"], sign_as("x"))
+    join = Join(encode_terms(other.terms), other.encode(), b"")
+    world.registry.answer(join, PeerId("x"))
+    for _ in range(2):
+        join = Join(encode_terms(other.terms), other.encode(), encode_batch([record]))
+        world.registry.answer(join, PeerId("x"))
+    return other
+
+
 async def test_another_swarm_at_the_bootstrap_node_is_reported(
     autojump_clock: MockClock,
 ) -> None:
     async with running_world("abc") as world:
-        other = min((genesis(str(n)) for n in range(8)), key=lambda of: of.swarm_id)
-        assert other.swarm_id < world.genesis.swarm_id
-        world.registry = SwarmRegistry(verify, trio.current_time)
-        record = sign_record(PeerId("x"), other.swarm_id, 1, 0, 0, ["/memory/x"], sign_as("x"))
-        join = Join(encode_terms(other.terms), other.encode(), b"")
-        world.registry.answer(join, PeerId("x"))
-        for _ in range(2):
-            join = Join(encode_terms(other.terms), other.encode(), encode_batch([record]))
-            world.registry.answer(join, PeerId("x"))
+        other = register_another_swarm(world)
         await trio.sleep(30)
         for peer in world.peers.values():
             assert (other.encode(), "bootstrap") in peer.other_swarms
             assert peer.faults == []
+
+
+async def test_a_stopped_driver_reports_no_other_swarm(autojump_clock: MockClock) -> None:
+    """A dial through a relay can outlive its swarm, whose store is closed by then."""
+    async with running_world("a") as world:
+        register_another_swarm(world)
+        peer = world.peers[PeerId("a")]
+        peer.kill()
+        await peer.driver.introduce(PeerId("bootstrap"), ["/memory/bootstrap"])
+        assert peer.other_swarms == []
