@@ -147,13 +147,15 @@ def test_all_peers_end_with_the_mean_of_all_updates() -> None:
 
 @pytest.mark.thorough
 def test_the_same_seed_gives_the_same_run_and_another_seed_another() -> None:
-    def trace(seed: int) -> str:
-        run = federation("abcd", rounds=3, window=8.0, down=BYTES / 8.0, seed=seed)
+    def trace(seed: int, mode: str = "swarm") -> str:
+        run = federation("abcd", rounds=3, window=8.0, down=BYTES / 8.0, seed=seed, mode=mode)
         run.run()
         return hashlib.sha256(repr(run.outcomes).encode()).hexdigest()
 
     assert trace(1) == trace(1)
-    assert trace(1) != trace(2)
+    # In the mode swarm, stripes fix the order of chunks on such slow links, and chance has no part.
+    assert trace(1, "neighbour") == trace(1, "neighbour")
+    assert trace(1, "neighbour") != trace(2, "neighbour")
 
 
 @pytest.mark.thorough
