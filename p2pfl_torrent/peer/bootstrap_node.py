@@ -97,7 +97,9 @@ async def serve_bootstrap(
                 limits = RelayLimits(rate=relay_rate)
                 relay = serve_relay(host, registry.are_in_one_swarm, limits, announced)
                 host.set_members(relay.has_circuit)
-                ParallelConnections(host).start()
+                # Until its first circuit, the node need not offer this protocol to anybody.
+                parallel = ParallelConnections(host)
+                host.on_circuit = lambda conn: parallel.start()
             on_ready(announced or host.addrs())
             await trio.sleep_forever()
 
