@@ -89,6 +89,7 @@ class PieceDownload:
         self._disk_error: OSError | StoreError | None = None
         self._active: set[PeerId] = set()
         self._incomplete: set[PeerId] = set()  # peers that are downloading the file themselves
+        self._failed: set[PeerId] = set()  # peers whose last try has shown no usable file
         self._retries: dict[PeerId, tuple[float, float]] = {}  # the time, and the delay before it
         self._changed = trio.Event()
         self._milestone = wanted.size, trio.current_time()  # bytes that were missing, and when
@@ -110,6 +111,9 @@ class PieceDownload:
         async with trio.open_nursery() as nursery:
             while self._missing and self._disk_error is None and not self.has_stalled:
                 holders, now = self._wanted.holders(), trio.current_time()
+                # Holders that fail slowly would otherwise take turns for ever.
+                if self._failed.issuperset(holders):
+                    break
                 self._start(nursery, holders, MAX_ASKED)
                 if not self._active.intersection(holders) - self._incomplete:
                     break
@@ -155,14 +159,18 @@ class PieceDownload:
     async def _download_from(self, peer: PeerId, nursery: trio.Nursery) -> None:
         """Download from a peer until it fails."""
         self.unreached.add(peer)
+        requests = None
         with suppress(EdgeClosedError, RemoteProtocolError):  # other peers are asked
             stream = await self._open_stream(peer, protocol.PROTOCOL_ID)
             self.unreached.discard(peer)
             try:
                 if (requests := await self._agree_on_list(peer, stream, nursery)) is not None:
+                    self._failed.discard(peer)
                     await self._receive(peer, stream, requests)
             finally:
                 await stream.reset()
+        if requests is None or peer in self.corrupt:
+            self._failed.add(peer)
         delay = min(MAX_RETRY_DELAY, 2 * self._retries.get(peer, (0, POLL_INTERVAL / 2))[1])
         self._retries[peer] = trio.current_time() + delay, delay
         self._active.remove(peer)

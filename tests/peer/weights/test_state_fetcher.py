@@ -59,6 +59,19 @@ async def test_a_random_sample_of_eight_members_is_asked(sites, autojump_clock):
     assert set(sites.dialled) == set(members[:3])
 
 
+@pytest.mark.parametrize("holders", ["ab", "abc"], ids=["gone", "gone or without the file"])
+async def test_a_download_ends_when_each_holder_has_failed_slowly(holders, sites, autojump_clock):
+    sites.dial_timeout = 10.0
+    sites.start("c").finish(5)
+    fetcher = sites.start("z").fetcher
+    began_at = trio.current_time()
+    found = await fetcher.fetch_from_all(
+        lambda: list(holders), hash_after(1), began_at + 600, is_final=True
+    )
+    assert found is None
+    assert trio.current_time() < began_at + 45
+
+
 # --- only what is missing, from all that have it -------------------------------------------------
 
 

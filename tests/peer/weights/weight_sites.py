@@ -97,6 +97,8 @@ class Site:
         other = self._sites.by_name.get(peer)
         self._sites.dialled.append(peer)
         await trio.sleep(0.02 + ord(peer[0]) / 1e4)  # sites answer in the order of their names
+        if other is None:
+            await trio.sleep(self._sites.dial_timeout)
         if other is None or (protocol == piece_protocol.PROTOCOL_ID and not other.knows_pieces):
             raise EdgeClosedError("no stream")
         client, server = pair(self.name)
@@ -130,7 +132,11 @@ class Site:
 
 class Sites:
     def __init__(self, folder, nursery):
-        self.folder, self.nursery, self.by_name, self.dialled = folder, nursery, {}, []
+        self.folder = folder
+        self.nursery = nursery
+        self.by_name = {}
+        self.dialled = []
+        self.dial_timeout = 0.0  # seconds until a dial fails at a site that does not run
 
     def start(self, name, rate=RATE):
         """Start a site, or start it again with its files."""
