@@ -206,7 +206,9 @@ class Absences:
         self._give_up_members(now, ahead)
         return True
 
-    def choose_predecessor(self, now: float, published: Set[PeerId], *, is_settled: bool) -> bool:
+    def choose_predecessor(
+        self, now: float, published: Set[PeerId], *, is_settled: bool, joined_at: float = -math.inf
+    ) -> bool:
         """Take the place of the member that was lost last; return whether this call has done so.
 
         Args:
@@ -214,10 +216,14 @@ class Absences:
                 after a wrong guess the round still waits for the update that it lacks.
             is_settled: whether this peer has begun the run or has finished an exchange, and so
                 replaces no member that it has met.
+            joined_at: when this peer has joined, if the run was in progress. It has not met the
+                members that were lost by then, although their old records made them seem live.
         """
         absences = self._absences
         vacant = self.awaited(now) or [m for m in self._facts.away if absences[m].is_given_up]
-        vacant = [m for m in vacant if not (is_settled and absences[m].first_round)]
+        met = {m for m in vacant if absences[m].first_round and absences[m].lost_at > joined_at}
+        if is_settled:
+            vacant = [member for member in vacant if member not in met]
         if self.predecessor is not None or not vacant or not self._is_open:
             return False
         self._chosen_at = now

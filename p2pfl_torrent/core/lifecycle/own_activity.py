@@ -174,6 +174,7 @@ class OwnActivity:
         runtime = self._runtime
         now = self._returned_at = self._worked_at = self._exchanged_at = runtime.now()
         self._joined_at = now
+        is_latecomer = self._state.joined.get(self._state.local) != 1
         try:
             while not self._has_ended:
                 before, now = now, runtime.now()
@@ -181,7 +182,7 @@ class OwnActivity:
                     self.note_work()
                 is_new = now < self._joined_at + LONG_ROUND / 2
                 if is_new or not self._recent:  # the others begin to wait once the round is long
-                    self._take_vacant_place(now, is_new=is_new)
+                    self._take_vacant_place(now, is_new=is_new, is_latecomer=is_latecomer)
                 self._pace.absences.correct_predecessor(now)
                 if is_new:
                     self._check_if_failing()
@@ -320,7 +321,7 @@ class OwnActivity:
         )
         self._runtime.emit(WarningIssued(topic, message.rstrip()))
 
-    def _take_vacant_place(self, now: float, *, is_new: bool) -> None:
+    def _take_vacant_place(self, now: float, *, is_new: bool, is_latecomer: bool) -> None:
         """As a newcomer, stand in for a member that is away: it may have been this site."""
         state = self._state
         absences = self._pace.absences
@@ -332,7 +333,10 @@ class OwnActivity:
         # A quick first exchange, as with overlap, can be over before the others name the member.
         is_settled = state.joined.get(state.local) == 1 or bool(self._recent) or not is_new
         published = state.registry.publishers(state.round)
-        is_chosen = absences.choose_predecessor(now, published, is_settled=is_settled)
+        joined_at = self._joined_at if is_latecomer else -math.inf
+        is_chosen = absences.choose_predecessor(
+            now, published, is_settled=is_settled, joined_at=joined_at
+        )
         self._has_taken_place |= is_chosen
         has_update = state.phase == "training" or state.registry.find(state.local, state.round)
         if is_chosen and awaited and has_update:

@@ -153,6 +153,17 @@ def test_a_newcomer_does_not_replace_a_member_that_ran_beside_it():
     assert ("b", Stance.AWAITED) in pace.absences.stances(100)
 
 
+@pytest.mark.parametrize(("joined_at", "predecessor"), [(5, None), (15, "c")])
+def test_a_settled_newcomer_replaces_only_a_member_lost_before_it_joined(joined_at, predecessor):
+    pace = Pace("n", TERMS)
+    pace.set_patience(replace(UNSET, away=600))
+    set_roster(pace, "abcn")
+    pace.begin_round(2, 0, is_caught_up=True)
+    set_roster(pace, "abn", 10, away=LOST)
+    pace.absences.choose_predecessor(20, set(), is_settled=True, joined_at=joined_at)
+    assert pace.absences.predecessor == predecessor
+
+
 def test_a_peer_follows_an_earlier_version_that_has_gone_on():
     pace = after_loss()
     pace.set_activity("b", Activity(3, Task.TRAINING), 1)
