@@ -93,12 +93,15 @@ class WaitingForAbsent:
         in_seconds: until this peer stops waiting.
         go_on_file: the path of a file that ends the wait when it is created; empty if too few
             members would remain.
+        end_file: if too few would remain, the path of a file that ends this peer's rounds when it
+            is created.
     """
 
     round: int
     causes: dict[PeerId, str]
     in_seconds: float
     go_on_file: str = ""
+    end_file: str = ""
 
 
 @dataclass(frozen=True, slots=True)

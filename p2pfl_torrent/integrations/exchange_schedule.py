@@ -581,7 +581,10 @@ class ExchangeSchedule(ABC):
         if self._is_solo(report) and report.next_round == report.round:
             self.ending = self._link.give_up_round()
         if self.ending is not None:
-            self._warn_of_result(describe_open_round(self.ending, report.round, self._plan.rounds))
+            warning = describe_open_round(self.ending, report.round, self._plan.rounds)
+            if not self.config.storage.state_dir:  # nothing records that the round is still open
+                warning += " This site has no state directory, so start it without a checkpoint."
+            self._warn_of_result(warning)
         return report
 
     def _is_solo(self, report: RoundReport) -> bool:

@@ -209,9 +209,10 @@ def describe_absence(event: events.WaitingForAbsent, name_of: NameOf) -> str:
 
 def _advise_on_absence(event: events.WaitingForAbsent) -> str:
     if not event.go_on_file:
+        file = event.end_file or "go-on in the state directory"  # older logs lack the path
         return (
             "Too few sites remain for an average, so start the others again. To end with the last "
-            "average, create a file named go-on in the state directory. To leave a site out "
+            f"average, create the file {file} here. To leave a site out "
             "for good, begin a new run with `p2pfl-torrent next --drop`."
         )
     return (

@@ -184,7 +184,7 @@ BUGS = (
     Bug("waiting: a run begins without waiting for members", "partition", 0,
         (Lifecycle, "gatherer"),
         lambda right: lambda self, seconds: Gatherer(
-            self.runtime, self.membership, self.pace, needed=1, seconds=seconds)),
+            self.runtime, self.membership, self.pace, needed=1, seconds=seconds, go_on_file="")),
     Bug("waiting: a peer that is alone does not wait for others", "farewell", 34,
         (Lifecycle, "_needs_members"), lambda right: property(lambda self: False)),
     Bug("waiting: a round goes on without a member that is away", "absence", 1,

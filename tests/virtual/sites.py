@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 import traceback
 from collections.abc import Callable, Collection, Set
@@ -165,6 +166,8 @@ class Site:
     def start(self, nursery: trio.Nursery) -> None:
         """Start the program in a new process."""
         self.is_gone = False
+        if self.has_printed("start it without a checkpoint"):
+            self.checkpoint = None
         self.printed = []
         dealt = self.state_dir / "secure-sums.json"
         if dealt.exists() and json.loads(dealt.read_text())["round"] == self.round:
@@ -185,7 +188,9 @@ class Site:
     def _go_on(self, members: Set[str] | None) -> None:
         self.note("USER: creates go-on")
         self.has_gone_on = True
-        (self.state_dir / "go-on").write_text("\n".join(sorted(members or ())))
+        paths = re.findall(r"the file (\S+go-on)", "\n".join(self.printed))
+        file = Path(paths[-1]) if paths else self.state_dir / "go-on"
+        file.write_text("\n".join(sorted(members or ())))
 
     async def suffer(self, fault: Fault, nursery: trio.Nursery) -> None:
         """Inject a fault when earlier ones are over, unless the program has ended by then."""

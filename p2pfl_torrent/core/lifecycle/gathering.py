@@ -28,10 +28,8 @@ REMINDER = 30.0  # seconds after which an unchanged number of members is reporte
 LATER_REMINDER = 600.0  # seconds between further reports of a long wait
 RECENT_ROUNDS = 3  # finished rounds that show how many members a run had before it stopped
 
-GO_ON = "To go on without them, create a file named go-on in each site's state directory."
-END_ROUNDS = (
-    "To end with the last average instead, create a file named go-on in the state directory."
-)
+GO_ON = "To go on without them, create the file {file} here. Each waiting site must do so."
+END_ROUNDS = "To end with the last average instead, create the file {file} here."
 
 
 class Step(Enum):
@@ -136,6 +134,7 @@ class Gatherer:
     Args:
         needed: number of members to wait for, including this peer.
         seconds: time after which fewer members are enough.
+        go_on_file: the path of the file by which the user can end the wait.
 
     Attributes:
         until: when those seconds are over.
@@ -154,6 +153,7 @@ class Gatherer:
         *,
         needed: int,
         seconds: float,
+        go_on_file: str,
     ) -> None:
         self._runtime = runtime
         self._membership = membership
@@ -161,6 +161,7 @@ class Gatherer:
         self._terms = pace.terms
         self._needed = needed
         self._seconds = seconds
+        self._go_on_file = go_on_file
         self.until = runtime.now() + seconds
         self.furthest = 0
         self.is_restart = False
@@ -283,10 +284,10 @@ class Gatherer:
         advice = MISSED_THE_END if is_stuck or (may_be_late and is_unanswered) else ""
         has_enough = members >= self._terms.min_members
         if self._pace.is_in_run and not has_enough and not self._terms.has_deadline:
-            advice = f"{advice} {END_ROUNDS}".lstrip()
+            advice = f"{advice} {END_ROUNDS.format(file=self._go_on_file)}".lstrip()
         elif has_enough and not self._terms.has_deadline:
             if is_stuck and (gathering.is_restart or self._pace.absences.is_restored):
-                advice = f"{advice} {GO_ON}"
+                advice = f"{advice} {GO_ON.format(file=self._go_on_file)}"
             until = self._pace.absences.timeout_at(self._membership.joining())
             seconds_left = min(seconds_left, max(0.0, until - now))
         self._runtime.emit(WaitingForMembers(members, self.needed, round(seconds_left, 1), advice))

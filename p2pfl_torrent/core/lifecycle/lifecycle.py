@@ -308,7 +308,14 @@ class Lifecycle:
         recent = self._recent_members()
         self.most_members = max([self.most_members, *recent])
         needed = members_needed(self.round_terms, recent)
-        return Gatherer(self.runtime, self.membership, self.pace, needed=needed, seconds=seconds)
+        return Gatherer(
+            self.runtime,
+            self.membership,
+            self.pace,
+            needed=needed,
+            seconds=seconds,
+            go_on_file=self.wait_reports.go_on_file,
+        )
 
     async def prepare_exchange(self, *, has_data: bool) -> None:
         """If too few members are left, wait for others before this peer publishes its update.
@@ -450,7 +457,7 @@ class Lifecycle:
     def _report_too_few(self, until: float) -> None:
         terms = self.round_terms
         left = round(until - self.runtime.now(), 1)
-        advice = "" if terms.has_deadline else END_ROUNDS
+        advice = "" if terms.has_deadline else END_ROUNDS.format(file=self.wait_reports.go_on_file)
         self.runtime.emit(
             WaitingForMembers(len(self.machine.live), terms.min_members, left, advice)
         )

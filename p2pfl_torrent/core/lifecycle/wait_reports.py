@@ -144,9 +144,11 @@ class WaitReports:
         causes = {wait.member: self._cause(wait.member) for wait in waits}
         before, self._reported_absent = self._reported_absent, (state.round, causes, is_needed)
         if causes and (before != self._reported_absent or now >= self._remind_at):
-            self._remind_at, seconds = now + REMINDER, max(wait.until for wait in waits) - now
-            file = "" if is_needed else self.go_on_file
-            self._runtime.emit(WaitingForAbsent(self._round, causes, round(seconds), file))
+            self._remind_at = now + REMINDER
+            seconds = round(max(wait.until for wait in waits) - now)
+            go_on_file = "" if is_needed else self.go_on_file
+            end_file = self.go_on_file if is_needed else ""
+            self._runtime.emit(WaitingForAbsent(self._round, causes, seconds, go_on_file, end_file))
         return bool(causes)
 
     def _report_standstill(self, find: Callable[[], Pending], waits: Sequence[Wait]) -> None:

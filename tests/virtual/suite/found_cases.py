@@ -50,6 +50,11 @@ FOUND = {
         faults=(Fault("kill", 0, 2, "training", 0.919, 11.5),), held_share=0.015,
         settings={"federate.overlap": True, "federate.drift_correction": "auto"},
     ),
+    "a site without a state directory is left alone": Case(
+        (2, 2), 3, uses_init=False, program="attach", settings={PATIENCE: 600}, go_on_after=20,
+        faults=(Fault("interrupt", 1, 1, "training", 1, 1, has_new_key=True),
+                Fault("gone", 0, 3, "training", 1, 0)),
+    ),
     **{
         f"with overlap, the partner stays away while a site {activity}": Case(
             (2.2, training), 3, hidden=(0,), program="own count", calls_sum=calls_sum, seed=91020,
