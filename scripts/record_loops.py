@@ -18,12 +18,14 @@ import tempfile
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 import torch
 from safetensors.torch import load_file, save_file
 
-from p2pfl_torrent import ManifestSeen, Peer, Site, attach
+from p2pfl_torrent import ManifestSeen, Peer, Site, agree, attach
 from scripts.record_studies import SITES, site_settings
 from scripts.record_swarms import PATIENCE, Sections, command, merged, pack, small_model, train
 
@@ -42,8 +44,31 @@ def has_open_round() -> bool:
     return any(Path().glob("state-*/open-round/*/*"))
 
 
+def agreed_config(
+    number: int, config: Sections, on_address: Callable[[str], None]
+) -> dict[str, Any]:
+    """Call ``agree`` at a site, check the result, and return the configuration for ``attach``."""
+    common = agree(
+        names={"classes": ["common", f"Größe {number}"]},
+        sums={"records": number},
+        table={"age": [48 + number, 52 + number], "ill": [0, 1]},
+        label="ill",
+        config=config,
+        on_address=on_address,
+        show_progress=False,
+    )
+    assert common.names == {"classes": ["Größe 1", "Größe 2", "Größe 3", "common"]}
+    assert common.sums == {"records": 6}
+    assert (common.columns, list(common.count), list(common.mean)) == (["age"], [6], [52])
+    assert sorted(common.members) == ["a", "b", "c"]
+    return common.config
+
+
 def run_loops(
-    stops: Callable[[int, Site], bool] = lambda number, site: False, keys: Sections | None = None
+    stops: Callable[[int, Site], bool] = lambda number, site: False,
+    keys: Sections | None = None,
+    *,
+    agrees: bool = False,
 ) -> list[Site]:
     """Run the sites of the working directory from their checkpoints, on free ports.
 
@@ -52,6 +77,7 @@ def run_loops(
     Args:
         stops: called after each checkpoint; whether the site with this number leaves its loop.
         keys: replace those of the sites' files.
+        agrees: whether the programs call ``agree`` first.
     """
     addresses: list[str] = []
     listens = threading.Event()
@@ -71,9 +97,12 @@ def run_loops(
             model.load_state_dict(saved)
             del saved  # Windows cannot replace a file that is mapped
         network = {"listen": ["/ip4/127.0.0.1/tcp/0"], "announce": [], "bootstrap": addresses[:1]}
+        config = merged(site_settings()[number - 1], {"network": network}, keys or {})
+        if agrees:
+            config = agreed_config(number, config, on_address)
         site = attach(
             model,
-            config=merged(site_settings()[number - 1], {"network": network}, keys or {}),
+            config=config,
             num_samples=number,
             total_steps=TOTAL_STEPS,
             steps_done=done,
@@ -110,7 +139,7 @@ def run_until_closed() -> None:
     run_loops(stops)
 
 
-def run_until_killed() -> None:
+def run_until_killed(*, agrees: bool = False) -> None:
     """Kill this process when site 1 has published in round 2, while the others are halfway."""
     halfway = threading.Barrier(len(SITES))
 
@@ -124,7 +153,7 @@ def run_until_killed() -> None:
                 os.kill(os.getpid(), signal.SIGKILL)
         return False
 
-    run_loops(stops)
+    run_loops(stops, agrees=agrees)
 
 
 def run_until_stranded() -> None:
@@ -141,7 +170,8 @@ def run_until_stranded() -> None:
     assert has_open_round()
 
 
-LOOPS = {
+LOOPS: dict[str, Callable[[], None]] = {
+    "loop-agreed": partial(run_until_killed, agrees=True),
     "loop-closed": run_until_closed,
     "loop-killed": run_until_killed,
     "loop-stranded": run_until_stranded,

@@ -111,6 +111,12 @@ SAME = {
 }
 """All values but the first are so long that the genesis has only their hashes."""
 
+BFLOAT16: Sections = {"swarm": {"name": "bfloat16"}, "federate": {"mode": "auto", "client_num": 3}}
+"""A swarm of this name has weights in bfloat16, and its archive has the file ``CONTINUED``."""
+
+CONTINUED = "continued.safetensors"
+"""The last round's checkpoint, if the version that has recorded a swarm also continues it."""
+
 SWARMS: Mapping[str, Sections] = {
     "plain": {"federate": {"client_num": 3}},
     "invited": {"security": {"admission": "invitation"}},
@@ -161,6 +167,11 @@ SWARMS: Mapping[str, Sections] = {
         **SECURE,
         "federate": {**CORRECTED["federate"], **SECURE["federate"]},
     },
+    "killed-bfloat16": BFLOAT16,
+    "bfloat16-layers": merged(BFLOAT16, LAYERS),
+    "bfloat16-nesterov": merged(BFLOAT16, {"federate": {"aggregator": "nesterov"}}),
+    "bfloat16-uncompressed": merged(BFLOAT16, {"chunk": {"compression": "none"}}),
+    "bfloat16-secure": merged(BFLOAT16, SECURE),
 }
 
 
@@ -220,6 +231,14 @@ def train(model: nn.Sequential, optimizer: torch.optim.Optimizer, step: int) -> 
     optimizer.step()
 
 
+def train_unevenly(model: nn.Sequential, step: int) -> None:
+    """Change the weights by differing amounts, so that their averages must be rounded."""
+    for weights in model.parameters():
+        places = torch.arange(weights.numel()).reshape(weights.shape)
+        change = ((places * step) % 97 - 40) * 37 / 4096
+        weights.data.copy_(weights.data.float() + change)
+
+
 async def run_swarm(
     folder: Path, until: int, before_exchange: BeforeExchange | None = None, *, trains: bool = True
 ) -> list[list[RoundReport]]:
@@ -250,7 +269,10 @@ async def run_swarm(
         is_plain = (config.chunk.compression, config.federate.aggregator) == ("none", "fedavg")
         is_corrected = config.chunk.norm_policy == "auto"
         is_large = config.swarm.name == LARGE["swarm"]["name"]
+        is_bfloat16 = config.swarm.name == BFLOAT16["swarm"]["name"]
         model = small_model(has_buffers=is_corrected or not is_plain, is_large=is_large)
+        if is_bfloat16:
+            model.bfloat16()
         optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
         options: dict[str, Any] = {"optimizer": optimizer} if is_corrected else {}
         if config.swarm.name == COMPARED["swarm"]["name"]:
@@ -268,7 +290,10 @@ async def run_swarm(
                     has_begun[number - 1].set()
                     for other in has_begun:
                         await other.wait()
-                    train(model, optimizer, number + round if trains else 0)
+                    if is_bfloat16:
+                        train_unevenly(model, number + round)
+                    else:
+                        train(model, optimizer, number + round if trains else 0)
                     if number == 1 and before_exchange is not None:
                         await before_exchange(peer, round)
                     reports[number - 1].append(await peer.exchange(num_samples=number))
@@ -293,7 +318,18 @@ def record(name: str, archive: Path) -> None:
             run_with_slow_link(folder)
         else:
             run_and_stop(name, folder)
+        if "bfloat16" in name:
+            continue_copy(folder)
         pack(folder, archive)
+
+
+def continue_copy(folder: Path) -> None:
+    """Run a copy of a stopped swarm to its end, and keep its last checkpoint as ``CONTINUED``."""
+    with tempfile.TemporaryDirectory() as temporary:
+        copy = shutil.copytree(folder, Path(temporary, "copy"))
+        trio.run(run_swarm, copy, TOTAL_ROUNDS)
+        last = copy / "1" / "state" / "checkpoints" / f"round-{TOTAL_ROUNDS}.safetensors"
+        shutil.copy(last, folder / CONTINUED)
 
 
 def pack(folder: Path, archive: Path) -> None:

@@ -29,7 +29,7 @@ def undisturbed_weight(sites):
 @pytest.mark.parametrize("archive", ARCHIVES, ids=lambda path: f"{path.parent.name}-{path.name}")
 def test_a_recorded_loop_ends_with_the_model_of_an_undisturbed_run(archive, tmp_path, monkeypatch):
     monkeypatch.chdir(unpack(archive, tmp_path))
-    for site in run_loops():
+    for site in run_loops(agrees="agreed" in archive.name):
         assert [(each.round, len(each.counted)) for each in site.reports] == [(2, 3), (3, 3)]
     for number in SITES:
         saved = load_file(checkpoint_of(number))["0.weight"]

@@ -6,13 +6,14 @@ import json
 from pathlib import Path
 
 import pytest
+from safetensors import deserialize
 from safetensors.numpy import load_file
 
 from p2pfl_torrent import P2PFLError, RoundFinished
 from p2pfl_torrent.peer.export.model_export import export_model
 from p2pfl_torrent.peer.export.model_record import verify_files
 from p2pfl_torrent.runlog import read_events
-from scripts.record_swarms import RECORDED_ROUNDS, SAME, SWARMS, TOTAL_ROUNDS, run_swarm
+from scripts.record_swarms import CONTINUED, RECORDED_ROUNDS, SAME, SWARMS, TOTAL_ROUNDS, run_swarm
 from tests.compatibility.archives import FORMATS, each_recorded, unpack
 
 # Protected swarms get advice on their settings, such as that two of three sites can read the third.
@@ -38,6 +39,11 @@ def logged_rounds(folder: Path) -> dict[Path, list[int]]:
     }
 
 
+def stored_bits(path: Path) -> dict[str, object]:
+    """Return the type, shape and bytes of each tensor in a file."""
+    return dict(deserialize(path.read_bytes()))
+
+
 def first_state_dir(folder: Path) -> Path:
     return min(folder.glob("*/state"))
 
@@ -60,6 +66,9 @@ async def test_a_recorded_swarm_continues_to_its_last_round(archive: Path, tmp_p
         assert final["0.weight"] == pytest.approx(-31)
         assert final["0.weight:c"] == pytest.approx(23 / 3)
         assert final["1.running_mean"] == pytest.approx(-4573.9536)
+    if "bfloat16" in archive.name:
+        last = first_state_dir(tmp_path) / "checkpoints" / "round-6.safetensors"
+        assert stored_bits(last) == stored_bits(tmp_path / CONTINUED)
     for path, after in logged_rounds(tmp_path).items():
         assert after[-len(rounds) :] == rounds
         assert set(after).issuperset(logged.get(path, []))  # a killed peer may have logged fewer
