@@ -165,10 +165,15 @@ class HealthySwarm:
         )
 
     def _figures(self) -> dict[str, float]:
-        """Return the costs of each phase, over the sites that have had it."""
+        """Return the costs of the whole "run", and of each phase at the sites that have had it."""
+        by_phase = {
+            "run": [sum(each.costs.values(), np.zeros(3)).tolist() for each in self._programs]
+        }
+        for program in self._programs:
+            for phase, cost in program.costs.items():
+                by_phase.setdefault(phase, []).append(cost.tolist())
         figures = {}
-        for phase in dict.fromkeys(phase for each in self._programs for phase in each.costs):
-            costs = (each.costs[phase].tolist() for each in self._programs if phase in each.costs)
+        for phase, costs in by_phase.items():
             sizes, writes, seconds = zip(*costs, strict=True)
             figures[f"{phase} mean_bytes"] = fmean(sizes)
             figures[f"{phase} mean_writes"] = fmean(writes)

@@ -83,15 +83,18 @@ def pytest_collectstart(collector: pytest.Collector) -> None:
 
 
 @pytest.fixture
-def _seed() -> None:
-    """Makes a case for each seed. A case draws its keys and its run from its name."""
+def _seed(request: pytest.FixtureRequest) -> int:
+    """Makes a case for each seed. An async test draws its keys and its run from its name."""
+    return getattr(request, "param", 0)
 
 
 @pytest.hookimpl(trylast=True)
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    if _is_virtual(metafunc.definition, metafunc.fixturenames):
+    takes_seed = "_seed" in metafunc.fixturenames
+    if takes_seed or _is_virtual(metafunc.definition, metafunc.fixturenames):
         if seeds := _seeds_of(metafunc.definition):
-            metafunc.fixturenames.append("_seed")
+            if not takes_seed:
+                metafunc.fixturenames.append("_seed")
             metafunc.parametrize("_seed", seeds, indirect=True, ids="seed{}".format)
 
 

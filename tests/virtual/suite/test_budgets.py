@@ -1,11 +1,14 @@
-"""What a healthy swarm with a model of 150 kB may cost in each phase.
+"""What the whole run of a healthy swarm with a model of 150 kB may cost.
 
-Each limit is about a fifth above today's count. If a change exceeds one, find the message or the
-wait that it has added. If a change saves much, lower the limit.
+Each limit is about a tenth above the mean of five seeds; that for the time is a fifth above. If a
+change exceeds one, the printed phases show where. A limit may rise if the commit states what users
+gain for it. If a change saves much, lower the limit.
 """
 
 from __future__ import annotations
 
+from dataclasses import replace
+from statistics import fmean
 from typing import NamedTuple
 
 import pytest
@@ -14,7 +17,10 @@ from tests.virtual.healthy_cases import HealthyCase, HealthySite
 
 
 class Budget(NamedTuple):
-    """What the mean peer and the busiest write to their sockets, and the slowest peer's time."""
+    """What the mean peer and the busiest write to their sockets, and the slowest peer's time.
+
+    A write is a message or a batch of messages. The time is without training.
+    """
 
     mean_bytes: int
     mean_writes: int
@@ -22,7 +28,9 @@ class Budget(NamedTuple):
     seconds: float
 
 
-pytestmark = [pytest.mark.slow, pytest.mark.first_level]
+pytestmark = pytest.mark.slow
+SEEDS = range(5)
+ONE_SEED_SLACK = 1.25  # times the budget, since a single run varies more than the mean
 SITE = HealthySite(training=10, rates=(40_000,) * 3)
 DEVICE = HealthySite(training=2, rates=(62_500,) * 3)
 FLEETS = {
@@ -31,39 +39,34 @@ FLEETS = {
     "neighbour": HealthyCase((SITE,) * 10, {"federate.mode": "neighbour", "topology.type": "ring"}),
     "sixteen": HealthyCase((DEVICE,) * 16),
 }
-BUDGETS = {  # round 3 is the last, which is exact unless a deadline prevents that
-    "reduce": {
-        "joining": Budget(136_000, 619, 153_000, 7.9),
-        "round 2": Budget(83_000, 233, 114_000, 3.7),
-        "round 3": Budget(370_000, 449, 534_000, 19.2),
-        "leaving": Budget(52_000, 395, 59_000, 3.6),
-    },
-    "mesh": {
-        "joining": Budget(30_500, 225, 42_000, 3.6),
-        "round 2": Budget(110_000, 173, 130_000, 4.0),
-        "round 3": Budget(111_000, 175, 133_000, 4.7),
-        "leaving": Budget(42_000, 245, 63_000, 3.5),
-    },
-    "neighbour": {
-        "joining": Budget(56_500, 328, 87_000, 5.2),
-        "round 2": Budget(388_000, 289, 416_000, 12.1),
-        "round 3": Budget(387_000, 303, 432_000, 12.5),
-        "leaving": Budget(53_000, 222, 94_000, 6.1),
-    },
-    "sixteen": {
-        "joining": Budget(193_000, 835, 232_000, 8.2),
-        "round 2": Budget(231_000, 298, 269_000, 9.1),
-        "round 3": Budget(408_000, 395, 595_000, 14.2),
-        "leaving": Budget(95_000, 540, 119_000, 3.8),
-    },
+BUDGETS = {
+    "reduce": Budget(875_000, 1900, 1_050_000, 49),
+    "mesh": Budget(337_000, 940, 365_000, 17),
+    "neighbour": Budget(1_190_000, 1335, 1_213_000, 42),
+    "sixteen": Budget(1_140_000, 2200, 1_410_000, 46),
 }
 
 
+def exceeded(budget, outcomes, slack=1.0):
+    """Return those mean costs of some runs that are above a budget, by name."""
+    for outcome in outcomes:
+        print({name: round(figure, 1) for name, figure in outcome.figures.items()})
+        assert not outcome.problems
+    means = {
+        name: fmean(each.figures[f"run {name}"] for each in outcomes) for name in budget._fields
+    }
+    print("means:", means)
+    return {name: mean for name, mean in means.items() if mean > slack * getattr(budget, name)}
+
+
+@pytest.mark.first_level
+@pytest.mark.parametrize("fleet", FLEETS)
+def test_one_run_of_a_fleet_is_near_its_budget(fleet, run):
+    assert not exceeded(BUDGETS[fleet], [run(FLEETS[fleet])], ONE_SEED_SLACK)
+
+
+@pytest.mark.timeout(1800)
 @pytest.mark.parametrize("fleet", FLEETS)
 def test_a_fleet_keeps_its_budget(fleet, run):
-    outcome = run(FLEETS[fleet])
-    print(outcome.figures)
-    assert not outcome.problems
-    for phase, budget in BUDGETS[fleet].items():
-        for cost, limit in budget._asdict().items():
-            assert outcome.figures[f"{phase} {cost}"] <= limit, f"{phase}, {cost}"
+    outcomes = [run(replace(FLEETS[fleet], seed=seed)) for seed in SEEDS]
+    assert not exceeded(BUDGETS[fleet], outcomes)

@@ -57,11 +57,13 @@ def test_a_wait_after_a_restart_is_explained(seed, run):
 # --- the tool -----------------------------------------------------------------------------------
 
 
-def test_a_case_repeats_in_another_process(run):
+def test_a_case_repeats_in_another_process(case_runner):
     faults = (Fault("kill", 0, 1, "transfer", 0.1, 3), Fault("outage", 2, 2, "training", 1, 9))
     case = Case((1, 2, 3), faults=faults, hidden=(1, 2), uses_init=False)
     with open_runner() as run_again:
-        other, second, first = run_again(replace(case, seed=1)), run_again(case), run(case)
+        other = run_again(replace(case, seed=1))
+        second = run_again(case)
+    first = case_runner(case)
     assert first.trace == second.trace != other.trace
 
 
