@@ -16,10 +16,10 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import xml.etree.ElementTree as ET
 from collections import defaultdict
 from collections.abc import Sequence
 from pathlib import Path
-from xml.etree import ElementTree
 
 ROOT = Path(__file__).resolve().parents[2]
 LIBRARY = "p2pfl_torrent"
@@ -51,7 +51,7 @@ def run_tests(tree: Path, arguments: Sequence[str], seeds: range) -> Results:
         report = Path(folder, "report.xml")
         command = ["pytest", "-q", f"--junitxml={report}", *relative]
         output = _run_module(tree, command, TEST_SEEDS=f"{seeds[0]}-{seeds[-1]}")
-        tests = ElementTree.parse(report).iter("testcase") if report.exists() else ()
+        tests = ET.parse(report).iter("testcase") if report.exists() else ()
     for test in tests:
         tags = {child.tag for child in test}
         found = re.fullmatch(r"(.*?)-?seed(\d+)\]", test.attrib["name"])
