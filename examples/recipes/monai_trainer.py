@@ -45,6 +45,14 @@ site = p2pfl_torrent.attach(
     rounds=EPOCHS,
     optimizer=trainer.optimizer,
 )
-# A handler of EPOCH_COMPLETED would run after those that validate and save.
-trainer.add_event_handler(Events.ITERATION_COMPLETED, lambda: site.step())
+
+
+@trainer.on(Events.ITERATION_COMPLETED)
+def exchange():
+    """Count a step. A handler of EPOCH_COMPLETED would run after those that validate and save."""
+    site.step()
+    if site.is_between_rounds:  # with federate.min_work, a round can end before the loader does
+        trainer.terminate_epoch()
+
+
 trainer.run()

@@ -514,8 +514,14 @@ class ExchangeSchedule(ABC):
         if self.is_last_step or not self.peer.is_due:
             return 0
         skipped = self._round_end - self.step_count - 1
+        if not self._may_skip(skipped):
+            return 0
         self.step_count += skipped
         return skipped
+
+    def _may_skip(self, steps: int) -> bool:
+        """Whether the trainer can skip so many steps now. All ranks must get the same answer."""
+        return True
 
     def add_loss(self, loss: Any) -> None:
         """Take the loss of the step that ``step`` is about to count: a number or a tensor."""

@@ -194,6 +194,8 @@ class LightningCallback(Callback):
             partial(self._loss.take_mean, trainer.strategy.root_device, sum_ranks)
         ):
             _stop(trainer)
+        if self._progress is not None:
+            self._progress.save_skipped_checkpoints()
 
     def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Note where the trainer stops, if rounds are left."""

@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any
 
 from lightning.pytorch import Trainer
+from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.utilities.types import LRSchedulerConfig
 
 from p2pfl_torrent.learning.lr_schedules import advance_scheduler
@@ -44,6 +45,7 @@ class LightningProgress:
         self._trainer = trainer
         self._taken_over: dict[int, int] = {}  # each scheduler's frequency, by its id
         self._open_epoch: dict[str, Any] | None = None  # the counters of epochs at a stop
+        self._cut_at: int | None = None  # the global step at which the round was ended early
         self._warnings: set[str] = set()
         self._take_over_schedulers()
 
@@ -69,6 +71,7 @@ class LightningProgress:
         """
         trainer = self._trainer
         loop = trainer.fit_loop.epoch_loop
+        self._cut_at = trainer.global_step
         start = loop.batch_progress.current.ready
         end = int(min(start + batches, trainer.num_training_batches))
         within = end - start
@@ -83,6 +86,8 @@ class LightningProgress:
             _continue_loader(trainer.fit_loop._data_fetcher, within)
         epoch = trainer.current_epoch
         self.skip(done + within, batches - within)
+        if any(map(self._plans_validation, range(done, done + batches + 1))):
+            _validate_after_batch(loop)
         is_manual = not trainer.lightning_module.automatic_optimization
         if is_manual and any(each.interval == "epoch" for each in trainer.lr_scheduler_configs):
             self._warn_once(OWN_SCHEDULE)
@@ -90,6 +95,33 @@ class LightningProgress:
             self._warn_once(RELOADED)
         if trainer.current_epoch > epoch:
             self._warn_once(SKIPPED_EPOCHS)
+
+    def _plans_validation(self, done: int) -> bool:
+        """Whether a trainer that skips nothing validates after so many batches."""
+        trainer = self._trainer
+        interval = getattr(trainer, "val_check_batch", None)  # no number if it validates by time
+        if not trainer.enable_validation or not isinstance(interval, int):
+            return False
+        if trainer.check_val_every_n_epoch is None:
+            return done % interval == 0
+        epoch, batch = divmod(done - 1, trainer.num_training_batches)
+        return (epoch + 1) % trainer.check_val_every_n_epoch == 0 and (batch + 1) % interval == 0
+
+    def save_skipped_checkpoints(self) -> None:
+        """Save the checkpoints by steps that a short round has skipped, after its exchange."""
+        if self._cut_at is None:
+            return
+        trainer = self._trainer
+        skipped = trainer.global_step - self._cut_at
+        self._cut_at = None
+        for saver in trainer.checkpoint_callbacks:
+            if not isinstance(saver, ModelCheckpoint) or not saver._every_n_train_steps:
+                continue
+            if 0 < trainer.global_step % saver._every_n_train_steps <= skipped:
+                metrics = saver._monitor_candidates(trainer)
+                if saver.monitor is None or saver.monitor in metrics:
+                    saver._save_topk_checkpoint(trainer, metrics)
+                saver._save_last_checkpoint(trainer, metrics)
 
     def _warn_once(self, message: str) -> None:
         if message not in self._warnings:
@@ -172,6 +204,14 @@ class LightningProgress:
 def _add(tracker: object, count: int) -> None:
     for counter in ("ready", "started", "processed", "completed"):
         setattr(tracker, counter, getattr(tracker, counter) + count)
+
+
+def _validate_after_batch(loop: Any) -> None:
+    def answer_once(*arguments: object) -> bool:
+        del loop._should_check_val_fx
+        return True
+
+    loop._should_check_val_fx = answer_once
 
 
 def _continue_loader(fetcher: Any, skipped: int) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Any
 
 from p2pfl_torrent.core.advice import Advice
 from p2pfl_torrent.core.errors import ConfigError, PeerStoppedError
@@ -11,9 +12,9 @@ from p2pfl_torrent.core.step_plan import StepPlan
 from p2pfl_torrent.core.value_sums.origins import TrainerPhase
 from p2pfl_torrent.integrations.caller_advice import advice_for_loop
 from p2pfl_torrent.integrations.exchange_schedule import ExchangeSchedule, Training
-from p2pfl_torrent.integrations.loop_schedulers import LoopSchedulers
+from p2pfl_torrent.integrations.loop_schedulers import LoopScheduler
 from p2pfl_torrent.integrations.round_counts import check_plan
-from p2pfl_torrent.integrations.validation_check import ValidationCheck
+from p2pfl_torrent.integrations.validation_check import ShortRoundCheck, ValidationCheck
 from p2pfl_torrent.peer import DistributedPeer, Peer
 from p2pfl_torrent.peer.entry_point import PeerPlan
 from p2pfl_torrent.peer.outputs.departures import STOP_TOGETHER, LoopEnded
@@ -28,6 +29,11 @@ TOO_MANY_STEPS = (
     "The swarm's last round is over after {} calls of site.step(), but the loop goes on, and each "
     "call undoes further training. Set total_steps to the number of calls: the batches of all "
     "epochs, if a call follows each batch. To tune the model at this site, call site.close() first."
+)
+SCHEDULER_LAGS = (
+    "This site has missed rounds, and cannot tell how the loop would have stepped its scheduler in "
+    "them, so its learning rate may lag behind the other sites'. Step it with each site.step(), or "
+    "compute the rate from site.steps_done and do not pass the scheduler to attach."
 )
 
 
@@ -56,7 +62,7 @@ class LoopSchedule(ExchangeSchedule):
         *,
         knows_rounds: bool,
         has_checkpoints: bool,
-        schedulers: LoopSchedulers,
+        schedulers: list[Any],
     ) -> None:
         rounds = peer.config.federate.total_round_num
         total = total_steps or rounds * (steps_per_round or 1)
@@ -68,13 +74,17 @@ class LoopSchedule(ExchangeSchedule):
         self._has_left = self._has_undone = False
         self._can_resume = has_checkpoints and bool(self.config.storage.state_dir)
         self._calls = 0  # of `step`
-        self._schedulers = schedulers
+        self._schedulers = [LoopScheduler(each, self._plan) for each in schedulers]
+        self._has_shortened = False
+        self._has_warned_of_lag = False
+        self.short_round_check = ShortRoundCheck()
         self._is_unaware = not knows_rounds and total > rounds
         self._validation: ValidationCheck | None = None
 
     def advance_schedulers(self, steps: int) -> None:
-        """Advance the loop's schedulers past skipped steps."""
-        self._schedulers.skip(steps, trained=self._calls)
+        """Advance the loop's schedulers past the steps of missed rounds."""
+        for scheduler in self._schedulers:
+            scheduler.miss(max(0, steps))
 
     def trust_validation(self) -> None:
         """Record that the program knows where its rounds end."""
@@ -183,8 +193,9 @@ class LoopSchedule(ExchangeSchedule):
                     cause = "The swarm's last round is over"
                 warn_user(UNDONE.format(cause))
             return True
-        if self.may_shorten and (skipped := self.shorten_if_due()):
-            self.advance_schedulers(skipped)
+        self._watch_schedulers()
+        if self.may_shorten:
+            self._shorten()
         check = self._validation
         if check is not None and (warning := check.check_step(ends_round=self.is_last_step)):
             self._validation = None
@@ -192,6 +203,29 @@ class LoopSchedule(ExchangeSchedule):
         super().step(loss)
         self._leave_if_over()
         return self.is_over
+
+    def _watch_schedulers(self) -> None:
+        for scheduler in self._schedulers:
+            scheduler.record_step(begins_round=self.is_between_rounds)
+            if self.may_shorten and (reason := scheduler.obstacle):
+                self.may_shorten = False
+                if self._has_shortened:
+                    reason += ". After the short rounds so far, its learning rate may lag"
+                self._link.warn_of_whole_rounds(reason)
+            if scheduler.lags and not self._has_warned_of_lag:
+                self._has_warned_of_lag = True
+                warn_user(SCHEDULER_LAGS)
+
+    def _may_skip(self, steps: int) -> bool:
+        return all(each.may_skip(self.step_count + 1, steps) for each in self._schedulers)
+
+    def _shorten(self) -> None:
+        if warning := self.short_round_check.check_step(has_shortened=self._has_shortened):
+            self._warn_of_result(warning)
+        if skipped := self.shorten_if_due():
+            self._has_shortened = True
+            for scheduler in self._schedulers:
+                scheduler.skip(skipped)
 
     def _describe_stop(self) -> str:
         round = self.reports[-1].round
@@ -209,7 +243,10 @@ class LoopSchedule(ExchangeSchedule):
 
     def _release_optimizer(self) -> None:
         super()._release_optimizer()
-        self._schedulers.release(is_finished=self.ending is Ending.FINISHED)
+        if self.ending is Ending.FINISHED:
+            for scheduler in self._schedulers:
+                scheduler.finish()
+        self._schedulers = []
 
     def _leave_if_over(self) -> None:
         if self.is_over:

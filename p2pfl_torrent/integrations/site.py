@@ -12,7 +12,7 @@ from p2pfl_torrent.core.errors import ConfigError, PeerStoppedError, UpdateError
 from p2pfl_torrent.core.number_conversion import as_int
 from p2pfl_torrent.integrations.exchange_schedule import Training
 from p2pfl_torrent.integrations.loop_schedule import LoopSchedule
-from p2pfl_torrent.integrations.loop_schedulers import LoopSchedulers
+from p2pfl_torrent.integrations.loop_schedulers import list_schedulers
 from p2pfl_torrent.integrations.round_counts import default_rounds
 from p2pfl_torrent.learning.ranks.rank_group import count_ranks
 from p2pfl_torrent.learning.running_loss import RunningLoss
@@ -69,8 +69,8 @@ def attach(
             ``total_steps``, each step is a round.
         steps_done: the steps that the loaded checkpoint has done. A loop that can resume passes it
             at every start, also as 0: see ``Site.step``.
-        scheduler: a learning rate scheduler, or a list of them, that the loop steps once for each
-            ``Site.step``. It is advanced past the steps that this site skips.
+        scheduler: a learning rate scheduler, or a list of them. It is advanced past the steps that
+            this site skips, as often as the loop would have stepped it.
         options: further arguments of `join`, such as ``peers``, ``rounds`` and ``config``.
 
     Raises:
@@ -84,7 +84,7 @@ def attach(
     steps_done = _count("steps_done", steps_done, least=0)
     if steps_per_round is not None:
         steps_per_round = _count("steps_per_round", steps_per_round, least=1)
-    schedulers = LoopSchedulers(scheduler)
+    schedulers = list_schedulers(scheduler)
     defaults = {}
     if total_steps is not None:
         total_steps = _count("total_steps", total_steps, least=1)
@@ -168,11 +168,13 @@ class Site:
     @property
     def steps_done(self) -> int:
         """The steps so far, with those of the rounds that this site has skipped."""
+        self._schedule.short_round_check.record_position_read()
         return self._steps_done
 
     @property
     def is_finished(self) -> bool:
         """Whether the loop can end: the last round is over, or too few sites are left."""
+        self._schedule.short_round_check.record_end_read()
         return self._schedule.is_over
 
     @property
@@ -186,6 +188,7 @@ class Site:
         then keeps that change for the next round. ``evaluate`` scores the average without it.
         """
         self._schedule.trust_validation()
+        self._schedule.short_round_check.record_position_read()
         return self._schedule.has_aggregate
 
     @property
@@ -273,6 +276,10 @@ class SavedSite(Site):
         self._is_finished = is_finished
         self._is_closed = True
         self.reports = []
+
+    @property
+    def steps_done(self) -> int:
+        return self._steps_done
 
     @property
     def is_finished(self) -> bool:

@@ -18,6 +18,12 @@ BEFORE_STEP = (
     "those scores and checkpoints come from this site's own training, not from the swarm's model. "
     "Call site.step() right after the training, and validate if site.is_between_rounds."
 )
+OVERLOOKED = (
+    "This site has ended a round early, but its loop does not ask where rounds end. If it "
+    "validates, saves or lowers its learning rate after each pass over its data, it now uses this "
+    "site's own training, and its rate lags. After each site.step(), end the epoch if "
+    "site.is_between_rounds: see docs/how-to/deadline.md."
+)
 
 
 class ValidationCheck:
@@ -50,3 +56,30 @@ class ValidationCheck:
     def _is_training(self) -> bool:
         """Whether a trainable layer is in training mode. Others may be frozen, or an average."""
         return any(layer.training for layer in self._layers)
+
+
+class ShortRoundCheck:
+    """Notices a loop that goes on after its first short round as if it had skipped nothing."""
+
+    def __init__(self) -> None:
+        self._has_read_position = False  # since the last step
+        self._has_read_end = False  # likewise
+        self._runs_until_finished = True  # whether it has read the end before each step
+        self._is_over = False
+
+    def record_position_read(self) -> None:
+        """Record that the loop reads ``is_between_rounds`` or ``steps_done``."""
+        self._has_read_position = True
+
+    def record_end_read(self) -> None:
+        """Record that the loop reads ``is_finished``."""
+        self._has_read_end = True
+
+    def check_step(self, *, has_shortened: bool) -> str | None:
+        """Record a step, and return a warning if the loop has overlooked a short round."""
+        self._runs_until_finished &= self._has_read_end
+        is_first = has_shortened and not self._is_over
+        is_aware = self._has_read_position or self._runs_until_finished
+        self._is_over = has_shortened
+        self._has_read_position = self._has_read_end = False
+        return OVERLOOKED if is_first and not is_aware else None

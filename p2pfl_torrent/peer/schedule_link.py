@@ -90,6 +90,12 @@ class ScheduleLink:
             self._parts.inner.work.check_length(steps)
             self._parts.inner.feed.warnings.issue()
 
+    def warn_of_whole_rounds(self, reason: str) -> None:
+        """As ``RoundWork.warn``, and issue the warning."""
+        if self._parts is not None:
+            self._parts.inner.work.warn(reason)
+            self._parts.inner.feed.warnings.issue()
+
     def compare_classes(self, classes: Mapping[Any, Any] | None) -> None:
         """As ``PeerParts.compare_classes``, if there are any."""
         if self._parts is not None and classes:

@@ -1,16 +1,22 @@
 """After a short round, a loop or a trainer goes on at the step at which the other sites are."""
 
+from functools import partial
+
 import pytest
 import torch
+from torch.optim import lr_scheduler as lr
 
 import p2pfl_torrent
 from p2pfl_torrent import ConfigError, P2PFLWarning, attach
 from p2pfl_torrent.core.round.short_rounds import SwarmProgress
+from p2pfl_torrent.core.step_plan import StepPlan
+from p2pfl_torrent.integrations.loop_schedulers import LoopScheduler
 from p2pfl_torrent.peer.local import round_work
 from tests.integrations.test_site import Counter, alone, together
 
 EPOCH = 12
 ROUNDS = 6
+TOTAL = ROUNDS * EPOCH
 KEYS = {"federate.min_work": 0.3}
 
 
@@ -71,7 +77,7 @@ def test_a_loop_and_its_scheduler_skip_the_other_steps():
     assert rates == [step for step in range(ROUNDS * EPOCH) if step % EPOCH < 4]
 
 
-def test_a_scheduler_that_counts_epochs_is_left_alone():
+def test_a_scheduler_that_is_never_stepped_is_left_alone():
     model = Counter()
     scheduler = counting_scheduler(model)
 
@@ -80,7 +86,7 @@ def test_a_scheduler_that_counts_epochs_is_left_alone():
         while not site.is_finished:
             site.step()
 
-    with pytest.warns(P2PFLWarning, match="stepped its scheduler 0 times in 4 calls"):
+    with pytest.warns(P2PFLWarning, match="cannot predict when the loop steps its scheduler"):
         beside_a_fast_site(program)
     assert scheduler.last_epoch == 0
     with pytest.raises(ConfigError, match="pass a learning rate scheduler"):
@@ -101,7 +107,196 @@ def test_a_loop_of_fixed_length_does_not_overrun_one_cycle():
             scheduler.step()
             site.step()
 
-    assert beside_a_fast_site(program) == model.value
+    with pytest.warns(P2PFLWarning, match="does not ask where rounds end"):
+        assert beside_a_fast_site(program) == model.value
+
+
+@pytest.mark.parametrize("question", ["is_between_rounds", "is_finished", "reports"])
+def test_a_loop_over_epochs_is_warned_unless_it_ends_them_with_the_rounds(question, recwarn):
+    validated = []
+
+    def program(options):
+        site = attach(Counter(), num_samples=10, steps_per_round=EPOCH, **options)
+        for _ in range(ROUNDS):
+            for _ in range(EPOCH):
+                done = site.step()
+                if getattr(site, question) is True:
+                    break
+            validated.append(done)
+
+    beside_a_fast_site(program)
+
+    is_right = question == "is_between_rounds"
+    assert (validated == list(range(EPOCH, TOTAL + 1, EPOCH))) == is_right
+    assert sum("site.is_between_rounds" in str(each.message) for each in recwarn) == (not is_right)
+
+
+class Noam:
+    """A scheduler that has nothing of torch's."""
+
+    def __init__(self, optimizer):
+        self.optimizer = optimizer
+        self.count = 0
+
+    def step(self):
+        self.count += 1
+        self.optimizer.param_groups[0]["lr"] = self.count**-0.5
+
+
+class ByCount(Noam):
+    """Takes the count, as the schedulers of timm do."""
+
+    def step(self, count):
+        self.optimizer.param_groups[0]["lr"] = count**-0.5
+
+
+def two_schedulers(optimizer):
+    return [lr.LinearLR(optimizer, total_iters=3), lr.ExponentialLR(optimizer, 0.9)]
+
+
+SCHEDULERS = [
+    partial(lr.StepLR, step_size=2, gamma=0.9),
+    partial(lr.ConstantLR, total_iters=5),
+    partial(lr.CosineAnnealingLR, T_max=TOTAL),
+    partial(lr.CosineAnnealingWarmRestarts, T_0=5, T_mult=2),
+    partial(lr.CyclicLR, base_lr=0.1, max_lr=1, step_size_up=7),
+    partial(lr.ExponentialLR, gamma=0.9),
+    partial(lr.LambdaLR, lr_lambda=lambda step: step),
+    partial(lr.LinearLR, total_iters=TOTAL),
+    partial(lr.MultiplicativeLR, lr_lambda=lambda step: 0.9),
+    partial(lr.MultiStepLR, milestones=[2, 30]),
+    partial(lr.OneCycleLR, max_lr=1, total_steps=TOTAL),
+    partial(lr.PolynomialLR, total_iters=TOTAL),
+    partial(torch.optim.swa_utils.SWALR, swa_lr=0.1, anneal_epochs=TOTAL),
+    lambda optimizer: lr.ChainedScheduler(two_schedulers(optimizer)),
+    lambda optimizer: lr.SequentialLR(optimizer, two_schedulers(optimizer), [3]),
+    Noam,
+]
+PLATEAU = partial(lr.ReduceLROnPlateau, factor=0.9, patience=0)
+
+
+class Rates:
+    """Schedulers with an optimizer each, which a loop steps together."""
+
+    def __init__(self, makers, *, is_prepared=False):
+        self.optimizers = [torch.optim.SGD(Counter().parameters(), 1.0) for _ in makers]
+        self.bare = [make(each) for make, each in zip(makers, self.optimizers, strict=True)]
+        self.schedulers = self.bare
+        if is_prepared:
+            accelerator = pytest.importorskip("accelerate").Accelerator(cpu=True)
+            self.optimizers = list(map(accelerator.prepare_optimizer, self.optimizers))
+            self.schedulers = list(map(accelerator.prepare_scheduler, self.bare))
+
+    def step(self, count):
+        for optimizer, scheduler, bare in zip(
+            self.optimizers, self.schedulers, self.bare, strict=True
+        ):
+            optimizer.step()
+            scheduler.step(*[count] * isinstance(bare, (ByCount, lr.ReduceLROnPlateau)))
+
+    def read(self):
+        return [each.param_groups[0]["lr"] for each in self.optimizers]
+
+
+def planned_rates(makers, period):
+    """Return the rates after each number of steps, at a site that skips nothing."""
+    rates = Rates(makers)
+    planned = [rates.read()]
+    for count in range(1, TOTAL + 1):
+        if count % period == 0:
+            rates.step(count)
+        planned.append(rates.read())
+    return planned
+
+
+def run_schedulers(makers, period, counter, *, is_prepared=False):
+    """Return whether a slow site has had the planned rate in each step, and its short rounds.
+
+    Args:
+        counter: by whose count the loop steps its schedulers: the "site"'s, its "own", or its own
+            "before" ``site.step``.
+    """
+    rates = Rates(makers, is_prepared=is_prepared)
+    planned = planned_rates(makers, period)
+    are_right = []
+    reports = []
+
+    def program(options):
+        site = attach(
+            Counter(), num_samples=10, total_steps=TOTAL, scheduler=rates.schedulers, **options
+        )
+        while not site.is_finished:
+            are_right.append(rates.read() == planned[site.steps_done])
+            own = len(are_right)
+            if counter == "before" and own % period == 0:
+                rates.step(own)
+            done = site.step()
+            count = done if counter == "site" else own
+            if counter != "before" and count % period == 0:
+                rates.step(count)
+        reports.extend(site.reports)
+
+    beside_a_fast_site(program)
+    return all(are_right), sum(bool(each.steps_done) for each in reports)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_prepared", [False, True])
+@pytest.mark.parametrize(
+    ("period", "counter", "short_rounds"),
+    [
+        (1, "before", ROUNDS),
+        (1, "site", ROUNDS),
+        (2, "before", ROUNDS),
+        (3, "own", ROUNDS),
+        (EPOCH // 2, "site", ROUNDS - 1),
+        (EPOCH, "site", ROUNDS),
+        (3 * EPOCH, "site", ROUNDS),
+    ],
+)
+def test_all_schedulers_keep_the_planned_rates(period, counter, short_rounds, is_prepared):
+    makers = [*SCHEDULERS, PLATEAU] if period >= EPOCH else SCHEDULERS
+    assert run_schedulers(makers, period, counter, is_prepared=is_prepared) == (True, short_rounds)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("make", "period", "counter", "reason", "outcome"),
+    [
+        (ByCount, 1, "own", "needs an argument", (True, 0)),
+        (PLATEAU, EPOCH // 2, "site", "follows a metric", (True, 0)),
+        (SCHEDULERS[5], 18, "site", "cannot predict", (True, 1)),
+        (SCHEDULERS[5], EPOCH, "own", "cannot predict.*may lag", (False, 1)),
+        (SCHEDULERS[5], 23, "site", "cannot predict.*may lag", (False, 3)),
+    ],
+)
+def test_a_site_says_once_why_its_scheduler_needs_whole_rounds(
+    make, period, counter, reason, outcome
+):
+    with pytest.warns(P2PFLWarning, match=f"cannot end a round early.*{reason}") as warned:
+        assert run_schedulers([make], period, counter) == outcome
+    assert len(warned) == 1
+
+
+@pytest.mark.parametrize(("period", "right_from"), [(1, 0), (2, 5), (EPOCH, 2 * EPOCH + 1)])
+def test_schedulers_catch_up_after_a_late_start(period, right_from):
+    rates = Rates(SCHEDULERS)
+    planned = planned_rates(SCHEDULERS, period)
+    schedulers = [
+        LoopScheduler(each, StepPlan(TOTAL, ROUNDS, None, 10)) for each in rates.schedulers
+    ]
+    for scheduler in schedulers:
+        scheduler.miss(2 * EPOCH)
+    for taken, done in enumerate(range(2 * EPOCH, TOTAL)):
+        if taken >= right_from:
+            assert rates.read() == planned[done]
+        elif taken >= 3:
+            assert rates.read() == planned[taken]
+        for scheduler in schedulers:
+            scheduler.record_step(begins_round=done % EPOCH == 0)
+            assert scheduler.lags == (EPOCH <= taken < right_from - 1)
+        if (done + 1) % period == 0:
+            rates.step(done + 1)
 
 
 def taken_steps(length, taken):
@@ -117,6 +312,13 @@ def taken_steps(length, taken):
         (12, 6, "step", {"max_epochs": 6, "accumulate_grad_batches": 3}),
         (24, 8, "epoch", {"max_epochs": 12, "check_val_every_n_epoch": 2}),
         (6, 2, "epoch", {"max_epochs": 3, "val_check_interval": 0.5}),
+        (12, 4, "epoch", {"max_epochs": 6, "val_check_interval": 5}),
+        (
+            12,
+            4,
+            "step",
+            {"max_steps": 72, "val_check_interval": 11, "check_val_every_n_epoch": None},
+        ),
         (
             10,
             3,
@@ -131,8 +333,10 @@ def taken_steps(length, taken):
         ),
     ],
 )
-def test_lightning(tmp_path, length, taken, interval, arguments):
+def test_lightning(tmp_path, tmp_path_factory, length, taken, interval, arguments):
     lightning = pytest.importorskip("lightning.pytorch")
+    parts = arguments.get("accumulate_grad_batches", 1)
+    step_folder = tmp_path_factory.mktemp("by-steps")
     rows = []
     rates = []
     validated = []
@@ -152,20 +356,25 @@ def test_lightning(tmp_path, length, taken, interval, arguments):
 
     def program(options):
         saving = lightning.callbacks.ModelCheckpoint(tmp_path, "{step}", save_top_k=-1)
+        by_steps = lightning.callbacks.ModelCheckpoint(
+            step_folder, "{step}", save_top_k=-1, every_n_train_steps=length // parts - 1
+        )
         lightning.Trainer(
-            accelerator="cpu", callbacks=[p2pfl_torrent.LightningCallback(**options), saving],
+            accelerator="cpu",
+            callbacks=[p2pfl_torrent.LightningCallback(**options), saving, by_steps],
             logger=False, enable_progress_bar=False, enable_model_summary=False,
             num_sanity_val_steps=0, limit_train_batches=EPOCH, **arguments,
         ).fit(Module(), *map(torch.utils.data.DataLoader, (range(EPOCH + 3), [0])))  # fmt: skip
 
     final = beside_a_fast_site(program)
 
-    parts = arguments.get("accumulate_grad_batches", 1)
     unit = EPOCH if interval == "epoch" else parts
     assert rates == [step // unit for step in taken_steps(length, taken)]
     assert rows == [step % EPOCH for step in range(ROUNDS * taken)]
     assert validated == [round * length // parts for round in range(1, ROUNDS + 1)]
     assert {path.stem for path in tmp_path.iterdir()} == {f"step={step}" for step in validated}
+    first = [each / f"step={validated[0]}.ckpt" for each in (tmp_path, step_folder)]
+    assert len({Module.load_from_checkpoint(each).value for each in first}) == 1
     assert Module.load_from_checkpoint(tmp_path / f"step={validated[-1]}.ckpt").value == final
 
 
