@@ -357,7 +357,8 @@ class ArrayPeer:
                 "train, and the model holds the result. To train on, raise "
                 f"federate.total_round_num at every peer{self.feed.advice.lengthen_training}. To "
                 "start over, give every peer a new swarm.name and a new storage.state_dir, and "
-                "copy its identity.key into that directory."
+                "copy its identity.key into that directory. With the files of init, "
+                "`p2pfl-torrent next --fresh` does that for you."
                 f"{stays if linger else ''}"
             )
             warn_user(SiteNames(self.config).in_text(message))
