@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Mapping
-from itertools import islice
+from itertools import chain, islice
 
 from msgspec.structs import replace
 
@@ -98,6 +98,6 @@ def combine(offers: Mapping[PeerId, Offer], total: Digits, unions: Unions, salt:
         names=unions.names(),
         sums=pack(fields, total[:, :size]),
         statistics=pool(total[:, size:]),
-        similar=tuple(islice(unions.similar(), MAX_SIMILAR)),
+        similar=tuple(islice(chain(unions.unshared(), unions.similar()), MAX_SIMILAR)),
         owners={site: offers[site].fingerprint for site in sorted(offers)},
     )

@@ -79,7 +79,8 @@ class Result(_Record, frozen=True, tag=20):
         salt: keeps those who see the result's hash from guessing its contents.
         sums: as the data of a sum's result.
         statistics: float64 rows, see ``table.Statistics``, with the columns in sorted order.
-        similar: a list's key with two of its names that differ only in case or spaces.
+        similar: a list's key with two of its names that differ only in case or spaces. If they
+            differ more, a site shares no name of that list; only the first name is that site's.
         owners: the sites whose input it contains, each with ``Offer.fingerprint``.
     """
 

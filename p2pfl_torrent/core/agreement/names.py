@@ -37,11 +37,17 @@ class Unions:
         self._counts: defaultdict[str, Counter[Name]] = defaultdict(Counter)
         self._case_sensitive: set[str] = set()
         self._sites = 0
+        # For each key, the lists of those sites that have no name in common with another site.
+        self._unshared: defaultdict[str, list[set[Name]]] = defaultdict(list)
 
     def add(self, lists: Names) -> None:
         """Add one site's lists; SumError if the unions become too large."""
         self._sites += 1
         for key, names in lists.items():
+            own = set(names)
+            self._unshared[key] = [each for each in self._unshared[key] if each.isdisjoint(own)]
+            if own and self._counts[key].keys().isdisjoint(own):
+                self._unshared[key].append(own)
             self._counts[key].update(names)
             if len(names) - len(set(map(_folded, names))) > MAX_SLIPS:
                 self._case_sensitive.add(key)
@@ -60,6 +66,20 @@ class Unions:
                 first = spellings.setdefault(_folded(name), name)
                 if first != name and min(counts[first], counts[name]) < self._sites:
                     yield key, first, name
+
+    def unshared(self) -> Iterator[tuple[str, Name, Name]]:
+        """Yield the keys of lists in which a site shares no name, with an example of each side."""
+        for key, lists in sorted(self._unshared.items()):
+            by_first_name = {in_order(names)[0]: names for names in lists}
+            for first in in_order(by_first_name)[:1]:
+                others = in_order(self._counts[key].keys() - by_first_name[first])
+                if others and not are_similar(first, others[0]):
+                    yield key, first, others[0]
+
+
+def are_similar(one: Name, other: Name) -> bool:
+    """Whether two names differ at most in case, spaces or type."""
+    return _folded(one) == _folded(other)
 
 
 def _folded(name: Name) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -18,10 +18,10 @@ from outcome import Outcome, capture
 from p2pfl_torrent.config import PeerConfig, SiteNames
 from p2pfl_torrent.config.open_keys import with_settings
 from p2pfl_torrent.config.peer_config import merge_sources
-from p2pfl_torrent.core.agreement.messages import Result
+from p2pfl_torrent.core.agreement.messages import Name, Result
 from p2pfl_torrent.core.agreement.names import in_order
 from p2pfl_torrent.core.agreement.table import Statistics
-from p2pfl_torrent.core.errors import ConfigError, P2PFLError, quoted
+from p2pfl_torrent.core.errors import ConfigError, P2PFLError, SumError, quoted
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_input import is_sequence
 from p2pfl_torrent.core.value_sums.exact import unpack
@@ -30,7 +30,7 @@ from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.learning.summed_tensors import array_to_tensor, is_tensor
 from p2pfl_torrent.peer.agreement.collecting import result_alone
 from p2pfl_torrent.peer.agreement.handover import directory_until_exit, note_call, stored_result
-from p2pfl_torrent.peer.agreement.site_input import SiteInput
+from p2pfl_torrent.peer.agreement.site_input import Booleans, SiteInput
 from p2pfl_torrent.peer.agreement.site_result import check_fit, obtain_result, review
 from p2pfl_torrent.peer.blocking_peer import SIGNAL_LATENCY
 from p2pfl_torrent.peer.entry_point import PeerPlan, is_configuration, plan_peer
@@ -41,7 +41,7 @@ from p2pfl_torrent.peer.ranks.site_ranks import SiteRanks
 from p2pfl_torrent.progress.status_line import open_status_line
 
 RANK_VARIABLES = ("RANK", "LOCAL_RANK", "SLURM_PROCID")
-_Agreed = tuple[Result, str, dict[str, bool]]  # with its directory, and ``_tensors_in``
+_Agreed = tuple[Result, str, dict[str, bool], Booleans]  # with its directory and ``_tensors_in``
 
 
 @dataclass(frozen=True, eq=False)
@@ -49,7 +49,8 @@ class Agreement:
     """The result of `agree`. Apart from ``config``, it is the same at every site.
 
     Attributes:
-        names: for each list, the sorted union of the sites' names.
+        names: for each list, the sorted union of the sites' names. A site that has passed
+            booleans gets booleans.
         sums: for each name, the sum, with the types of a `SumResult`.
         columns: the table's numeric columns without the label, in the order that most sites have.
         count: for each of these columns, the number of values that are not missing.
@@ -122,13 +123,17 @@ def agree(
     check_main_guard()
 
     def at_first_rank() -> _Agreed:
-        return *_agree(plan, SiteInput(names, sums, table, label)), _tensors_in(sums)
+        own = SiteInput(names, sums, table, label)
+        return *_agree(plan, own), _tensors_in(sums), own.booleans
 
     if count_ranks() > 1:
         with closing(RankGroup()) as group:
             agreed = SiteRanks(group, {}).call("agree", at_first_rank, _Agreed)
     elif (stored := _result_at_further_rank(plan.config)) is not None:
-        agreed = stored, plan.config.storage.state_dir, _tensors_in(sums)
+        booleans = Booleans()
+        with suppress(SumError):  # only rank 0 needs a valid input
+            booleans = SiteInput(names, None, table, label).booleans
+        agreed = stored, plan.config.storage.state_dir, _tensors_in(sums), booleans
     else:
         agreed = at_first_rank()
     return _as_agreement(plan, *agreed)
@@ -223,8 +228,12 @@ def _run_in_thread(
     return outcomes[0].unwrap()  # a cancelled run never gets here
 
 
+def _as_passed(names: Iterable[Name], *, has_booleans: bool) -> list[Any]:
+    return [bool(name) if has_booleans and name in (0, 1) else name for name in names]
+
+
 def _as_agreement(
-    plan: PeerPlan, result: Result, folder: str, tensors: dict[str, bool]
+    plan: PeerPlan, result: Result, folder: str, tensors: dict[str, bool], booleans: Booleans
 ) -> Agreement:
     def convert(name: str, array: npt.NDArray[Any]) -> Any:
         if tensors.get(name):
@@ -236,9 +245,12 @@ def _as_agreement(
     places = {name: place for place, name in enumerate(in_order(result.form.columns))}
     order = [places[name] for name in result.form.columns]
     return Agreement(
-        names={key: list(names) for key, names in result.names.items()},
+        names={
+            key: _as_passed(names, has_booleans=key in booleans.lists)
+            for key, names in result.names.items()
+        },
         sums={name: convert(name, sums[name]) for name in {**tensors, **sums} if name in sums},
-        columns=list(result.form.columns),
+        columns=_as_passed(result.form.columns, has_booleans=booleans.header),
         count=pooled.rows[order].astype(np.int64),
         mean=pooled.mean[order],
         deviation=np.sqrt(np.where(pooled.variance > 0, pooled.variance, 1))[order],

@@ -6,10 +6,10 @@ import hashlib
 import hmac
 import math
 import unicodedata
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Set
 from decimal import Decimal
 from numbers import Real
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -36,6 +36,13 @@ MAX_DESCRIBED = 50  # columns, lists or sums: enough to spot one that should not
 MAX_TEXT = 10_000  # characters
 
 
+class Booleans(NamedTuple):
+    """Where a site has passed False and True, which messages and files have as 0 and 1."""
+
+    lists: tuple[str, ...] = ()
+    header: bool = False
+
+
 class SiteInput:
     """What one site contributes.
 
@@ -51,11 +58,14 @@ class SiteInput:
     def __init__(self, names: object, sums: object, table: object, label: object) -> None:
         if names is None and sums is None and table is None:
             raise SumError("agree has nothing to agree on: pass names=, sums= or table=.")
-        self.names = _read_lists(_named(names, "names", "{'classes': ['cat', 'dog']}"))
+        self.names, boolean_lists = _read_lists(
+            _named(names, "names", "{'classes': ['cat', 'dog']}")
+        )
         self.sums = _read_sums(_named(sums, "sums", "{'n': 120}"))
         fields, summed = flatten(self.sums.arrays)
         fields = tuple(replace(each, labels=self.sums.labels[each.name]) for each in fields)
-        cells = {} if table is None else _read_table(table)
+        header, cells = ([], {}) if table is None else _read_table(table)
+        self.booleans = Booleans(boolean_lists, _has_booleans(map(_plain, header)))
         label_name = None if label is None else _label_name(label, cells)
         self.label = None if label_name is None else _read_label(label_name, cells.pop(label_name))
         converted = {name: _as_numbers(name, column) for name, column in cells.items()}
@@ -127,10 +137,12 @@ def _read_sums(given: Mapping[str, Any]) -> SumArguments:
     return SumArguments(given, None, Origin())
 
 
-def _read_lists(given: Mapping[str, Any]) -> Names:
+def _read_lists(given: Mapping[str, Any]) -> tuple[Names, tuple[str, ...]]:
+    """Return the lists, and the keys of those that have booleans."""
     if len(given) > messages.MAX_LISTS:
         raise SumError(f"names has {len(given)} lists: pass at most {messages.MAX_LISTS}.")
     lists = {}
+    boolean_lists = []
     for key in sorted(map(str.__str__, given)):
         _as_name(key, "names")
         values = _plain(given[key])
@@ -138,13 +150,27 @@ def _read_lists(given: Mapping[str, Any]) -> Names:
         is_table = hasattr(values, "columns")
         if is_table or isinstance(values, (str, bytes)) or not isinstance(values, Iterable):
             raise SumError(f"{where} is {quoted(values)}: pass a list of texts or numbers.")
-        present = (each for each in map(_plain, values) if not _is_missing(each))
+        present = list(_present(values))
+        if _has_booleans(present):
+            boolean_lists.append(key)
         lists[key] = in_order({_as_name(each, where) for each in present})
     check_size(lists, "This site has")
-    return lists
+    return lists, tuple(boolean_lists)
+
+
+def _has_booleans(values: Iterable[object]) -> bool:
+    """Whether 0 or 1 occurs, and only as a boolean."""
+    numbers = (each for each in values if isinstance(each, (int, float)))
+    return {type(each) for each in numbers if each in (0, 1)} == {bool}
+
+
+def _present(values: Iterable[Any]) -> Iterator[Any]:
+    return (each for each in map(_plain, values) if not _is_missing(each))
 
 
 def _plain(value: Any) -> Any:
+    if hasattr(type(value), "as_py"):  # a cell of Arrow
+        return value.as_py()
     return value.tolist() if hasattr(value, "tolist") else value
 
 
@@ -168,8 +194,8 @@ def _as_name(value: object, where: str) -> Name:
     )
 
 
-def _read_table(table: Any) -> dict[Column, npt.NDArray[Any]]:
-    """Return the columns by name. No library is imported for that, since all are optional."""
+def _read_table(table: Any) -> tuple[list[Any], dict[Column, Any]]:
+    """Return the header, and the columns by name. It imports no library, since all are optional."""
     try:
         if isinstance(table, Mapping):
             names = list(table)
@@ -183,10 +209,10 @@ def _read_table(table: Any) -> dict[Column, npt.NDArray[Any]]:
             names = list(range(table.shape[1]))
             table = table.T
         _check_column_names(names)
-        cells = {_column_name(name): _as_array(table[name]) for name in names}
-        shapes = {column.shape for column in cells.values()}
+        cells = {_column_name(name): _read_column(table[name]) for name in names}
+        shapes = {getattr(column, "shape", None) or (len(column),) for column in cells.values()}
         if len(shapes) <= 1 and all(len(shape) == 1 for shape in shapes):
-            return cells
+            return names, cells
     except (LookupError, RuntimeError, TypeError, ValueError):
         pass  # such as a ragged list, or a single row
     raise SumError(
@@ -214,6 +240,20 @@ def _column_name(given: object) -> Column:
     return name
 
 
+def _read_column(column: Any) -> Any:
+    """Return an array, or else a library's column that does not begin with a number, unconverted.
+
+    NumPy would give every text the room of the longest, and a data set would decode all its images.
+    """
+    if isinstance(column, (np.ndarray, list, tuple, str, bytes, Mapping, Set)) or is_tensor(column):
+        return _as_array(column)
+    if not isinstance(next(_present(column), 0), (Real, Decimal)):
+        return column
+    if getattr(getattr(column, "type", None), "index_type", None) is not None:
+        column = column.to_pylist()  # NumPy would fill the gaps in a dictionary column of Arrow
+    return _as_array(column)
+
+
 def _as_array(value: Any) -> npt.NDArray[Any]:
     if isinstance(value, np.ma.MaskedArray):
         return np.where(value.mask, np.nan, np.asarray(value, float))
@@ -222,8 +262,10 @@ def _as_array(value: Any) -> npt.NDArray[Any]:
     return np.asarray(tensor_to_array(value) if is_tensor(value) else value)
 
 
-def _as_numbers(name: Column, cells: npt.NDArray[Any]) -> Floats | None:
+def _as_numbers(name: Column, cells: Any) -> Floats | None:
     """Return a column with NaN for its missing values; None if it has anything but numbers."""
+    if not isinstance(cells, np.ndarray):
+        return None
     if cells.dtype.kind == "O":
         values = [math.nan if _is_missing(each) else _plain(each) for each in cells]
         if not all(isinstance(each, (Real, Decimal)) for each in values):
@@ -231,7 +273,7 @@ def _as_numbers(name: Column, cells: npt.NDArray[Any]) -> Floats | None:
         cells = np.array(values, float)
     if cells.dtype.kind not in "biuf":
         return None
-    column = cells.astype(float, copy=False)
+    column: Floats = cells.astype(float, copy=False)
     with np.errstate(over="ignore"):
         if np.nansum(column**2) < FLOAT_LIMIT / 2:
             return column
@@ -244,10 +286,11 @@ def _as_numbers(name: Column, cells: npt.NDArray[Any]) -> Floats | None:
 def _label_name(label: object, cells: Mapping[Column, object]) -> Column:
     if isinstance(label, (str, int, np.integer)) and (name := _column_name(label)) in cells:
         return name
-    raise SumError(f"label is {quoted(label)}: pass the name of a column that table= has.")
+    columns = f" Its columns are {listed(cells, MAX_DESCRIBED)}." if cells else ""
+    raise SumError(f"label is {quoted(label)}: pass the name of a column that table= has.{columns}")
 
 
-def _read_label(name: Column, cells: npt.NDArray[Any]) -> Floats:
+def _read_label(name: Column, cells: Any) -> Floats:
     """Return the labels as numbers. A text gets a hash, which is the same at every site."""
     if (numbers := _as_numbers(name, cells)) is not None:
         return numbers
@@ -257,5 +300,5 @@ def _read_label(name: Column, cells: npt.NDArray[Any]) -> Floats:
         return int.from_bytes(hashlib.sha256(text.encode()).digest()[:4], "big")
 
     return np.array(
-        [math.nan if _is_missing(each) else code(each) for each in cells.tolist()], float
+        [math.nan if _is_missing(each) else code(each) for each in map(_plain, cells)], float
     )

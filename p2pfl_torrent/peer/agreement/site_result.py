@@ -12,6 +12,7 @@ from p2pfl_torrent.config import PeerConfig, SiteNames
 from p2pfl_torrent.core.agreement.combining import form_difference, listed, spelled
 from p2pfl_torrent.core.agreement.messages import Result
 from p2pfl_torrent.core.agreement.mistakes import table_warnings
+from p2pfl_torrent.core.agreement.names import are_similar
 from p2pfl_torrent.core.agreement.table import Statistics
 from p2pfl_torrent.core.errors import ConfigError, SumError, quoted
 from p2pfl_torrent.core.meanings import AGREED, START_AGAIN
@@ -124,19 +125,31 @@ def review(config: PeerConfig, own: SiteInput, result: Result) -> Iterator[str]:
                 "its mean and deviation follow."
             )
             break
-    signs = []
-    if result.similar:
-        pairs = (f"{spelled(a)} and {spelled(b)} in {quoted(key)}" for key, a, b in result.similar)
-        signs.append(
-            "Some names differ only in case, spaces or type, and count as different ones: "
-            f"{'; '.join(pairs)}."
-        )
+    signs = list(_name_warnings(result))
     if (others := _other_sites(config, own, result)) is None:
         yield CHANGED
     else:
         signs += table_warnings(own.column_names, own.columns, own.label, own.statistics, others)
     if signs:
         yield f"{' '.join(signs)} If that is a mistake, stop and correct it. {START_AGAIN}"
+
+
+def _name_warnings(result: Result) -> Iterator[str]:
+    pairs = []
+    for key, one, other in result.similar:
+        if are_similar(one, other):
+            pairs.append(f"{spelled(one)} and {spelled(other)} in {quoted(key)}")
+        else:
+            yield (
+                f"In {quoted(key)}, a site shares no name with any other: it has {spelled(one)}, "
+                f"for example, and another has {spelled(other)}. A site may use other codes, or "
+                "read numbers as texts."
+            )
+    if pairs:
+        yield (
+            "Some names differ only in case, spaces or type, and count as different ones: "
+            f"{'; '.join(pairs)}."
+        )
 
 
 def _other_sites(config: PeerConfig, own: SiteInput, result: Result) -> Statistics | None:

@@ -39,6 +39,7 @@ def constant_warnings(
         message = (
             f"Joining has replaced this site's values of {some_of(names)} by another site's. If "
             "each site needs its own, as for class weights, list them in chunk.exclude at every "
-            "site. Otherwise give all sites the same values, or the same seed."
+            "site. Otherwise give all sites the same seed, or the same values: "
+            "p2pfl_torrent.agree computes common means and scales from their data."
         )
         yield WarningIssued("replaced buffers", message)

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import os
 import signal
+import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
+from datetime import date
+from decimal import Decimal
 from queue import Queue
 
 import numpy as np
@@ -178,3 +181,68 @@ def test_ctrl_c_ends_the_wait_and_a_restart_has_the_same_address(tmp_path):
         with pytest.raises(KeyboardInterrupt):
             agree(sums={"n": 1}, on_address=interrupt, storage__state_dir=tmp_path, **QUIET)
     assert addresses[0] == addresses[1]
+
+
+def test_each_site_gets_booleans_or_numbers_as_it_has_passed_them():
+    columns = [pd.Series([True, None, False], dtype="boolean"), pd.Series([1, None, 0])]
+
+    def program(number, options):
+        table = pd.get_dummies(columns[number])
+        common = agree(names={"smokes": columns[number]}, table=table, **options)
+        assert pd.Index(common.names["smokes"]).get_indexer(columns[number]).tolist() == [1, -1, 0]
+        return repr(common.names["smokes"]), repr(common.columns)
+
+    assert at_two_sites(program) == (("[False, True]",) * 2, ("[0, 1]",) * 2)
+    as_booleans, as_numbers = (SiteInput({"smokes": each}, None, None, None) for each in columns)
+    assert as_booleans.fingerprint(bytes, b"") == as_numbers.fingerprint(bytes, b"")
+
+
+def test_sites_that_share_no_name_are_warned():
+    codes = [[428.0], ["428.0", "V45.81"]]
+    with pytest.warns(P2PFLWarning, match=r"In 'code', a site shares no name.* 428,.* '428\.0'"):
+        one, _ = at_two_sites(lambda site, options: agree(names={"code": codes[site]}, **options))
+    assert one.names == {"code": [428, "428.0", "V45.81"]}
+
+
+def test_an_unknown_label_lists_the_columns():
+    with pytest.raises(SumError, match="Its columns are 'Outcome', 'age'"):
+        agree(table={"age": [1], "Outcome": ["ill"]}, label="outcome", **ALONE)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("library", ["pandas", "pyarrow", "polars", "datasets"])
+def test_all_libraries_give_one_result_and_convert_no_texts(library):
+    arrow = pytest.importorskip("pyarrow")
+    module = pytest.importorskip(library)
+    cells = {
+        "age": [None, 40, 60],
+        "smokes": [True, None, False],
+        "dose": [Decimal("1.5"), None, Decimal("2.5")],
+        "empty": [None] * 3,
+        "born": [None, date(1980, 1, 1), date(1960, 1, 1)],
+        "tokens": [[1, 2]] * 3,
+        "address": [{"zip": 1, "house": 2}] * 3,
+        "outcome": [None, "ill", "well"],
+    }
+    cells = {name: column * 100 for name, column in cells.items()}
+    cells["note"] = ["x" * 100_000] + ["short"] * 299
+    table = arrow.table(cells | {"stage": arrow.array([3, None, 5] * 100).dictionary_encode()})
+    table = {
+        "pandas": table.to_pandas,
+        "pyarrow": lambda: table,
+        "polars": lambda: module.from_arrow(table),
+        "datasets": lambda: module.Dataset(table),
+    }[library]()
+
+    tracemalloc.start()
+    try:
+        common = agree(names={"smokes": table["smokes"]}, table=table, label="outcome", **ALONE)
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+
+    assert peak < 30e6  # as an array of texts, the notes have 120 MB
+    assert repr(common.names) == "{'smokes': [False, True]}"
+    assert common.columns == ["age", "smokes", "dose", "empty", "stage"]
+    assert common.count.tolist() == [200, 200, 200, 0, 200]
+    assert common.mean.tolist() == [50, 0.5, 2, 0, 4]

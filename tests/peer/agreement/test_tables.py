@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import cache
+from itertools import permutations
 
 import numpy as np
 import pytest
@@ -125,3 +126,20 @@ def test_names_that_differ_in_case_or_spaces_are_found_unless_they_are_meant(one
     for names in (one, other):
         unions.add({"key": names})
     assert [found[1:] for found in unions.similar()] == pairs
+
+
+@pytest.mark.parametrize(
+    ("lists", "pairs"),
+    [
+        ([(38.9, 428), ("038.9", "428.0")], [(38.9, "038.9")]),
+        ([("a",), ("a", "b"), ("x", "y")], [("x", "a")]),
+        ([("a",), ("b",), ("a", "b")], []),
+        ([("a",), ()], []),
+    ],
+)
+def test_a_site_that_shares_no_name_is_found_in_any_order(lists, pairs):
+    for order in permutations(lists):
+        unions = Unions()
+        for names in order:
+            unions.add({"key": names})
+        assert [found[1:] for found in unions.unshared()] == pairs
