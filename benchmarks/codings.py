@@ -28,7 +28,7 @@ from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.tensors import Arrays, ModelSpec, TensorSpec, model_hash
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.reports import owner_reports
-from p2pfl_torrent.simulation import LastDelivered, SimulatedNetwork
+from p2pfl_torrent.simulation import MeasureChanges, SimulatedNetwork
 from p2pfl_torrent.simulation.run_settings import configure
 
 COLUMNS = 256  # of the model's only tensor; int8 has a scale for each row
@@ -72,7 +72,7 @@ class NoiseLearner:
         noise = self._rng.standard_normal(start["w"].shape, np.float32)
         return {"w": np.add(start["w"], noise)}, 1
 
-    def ranks(self, layout: Layout, trained: Arrays, last: LastDelivered) -> list[int]:
+    def ranks(self, layout: Layout, trained: Arrays, changes: MeasureChanges) -> list[int]:
         return [int(rank) for rank in self._rng.permutation(len(layout.chunks))]
 
     def training_seconds(self, round: int) -> float:

@@ -23,7 +23,7 @@ from p2pfl_torrent.core.model.chunk_values import has_diverged
 from p2pfl_torrent.core.model.server_optimizers import first_state
 from p2pfl_torrent.core.model.tensors import Arrays, model_hash
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.round.context import LastDelivered
+from p2pfl_torrent.core.round.context import MeasureChanges
 from p2pfl_torrent.core.round.round_merger import MergedRound
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.simulation.coroutines import run_task
@@ -303,8 +303,8 @@ class _LearningPeer(TrainingPeer):
             return model, 0  # `exchange` would refuse it, so this peer takes part without an update
         return trained, num_samples
 
-    def _ranks(self, trained: Arrays, last: LastDelivered) -> list[int]:
-        return self._learner.ranks(self._plan.layout, trained, last)
+    def _ranks(self, trained: Arrays, changes: MeasureChanges) -> list[int]:
+        return self._learner.ranks(self._plan.layout, trained, changes)
 
     # --- what takes no time in an experiment -------------------------------------------------
 

@@ -10,7 +10,7 @@ from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.own_tensors import own_part
 from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.round.context import LastDelivered
+from p2pfl_torrent.core.round.context import MeasureChanges
 from p2pfl_torrent.core.round.plan import Plan
 
 
@@ -24,7 +24,7 @@ class Learner(Protocol):
         """
         ...
 
-    def ranks(self, layout: Layout, trained: Arrays, last: LastDelivered) -> list[int]:
+    def ranks(self, layout: Layout, trained: Arrays, changes: MeasureChanges) -> list[int]:
         """Return the importance of each chunk as a rank; 0 is the least important."""
         ...
 

@@ -19,7 +19,7 @@ from p2pfl_torrent.learning.gradient_stats import GradientStats
 from p2pfl_torrent.learning.proximal import proximal_term
 from p2pfl_torrent.learning.state import describe, load_arrays, snapshot
 from p2pfl_torrent.peer.local.importance_scorer import ImportanceScorer, choose_method
-from p2pfl_torrent.simulation import LastDelivered
+from p2pfl_torrent.simulation import MeasureChanges
 
 ROTATIONS = ("rotation", "rotation in step")
 SAMPLED = "fisher per sample"
@@ -120,7 +120,7 @@ class TaskLearner:
     def _distorted(self, start: Arrays, trained: Arrays) -> Arrays:
         return trained if self._distort is None else self._distort(start, trained)
 
-    def ranks(self, layout: Layout, trained: Arrays, last: LastDelivered) -> list[int]:
+    def ranks(self, layout: Layout, trained: Arrays, changes: MeasureChanges) -> list[int]:
         """Return the importance of each chunk as a rank; 0 is the least important."""
         chunks = len(layout.chunks)
         if self._order == "rotation in step":
@@ -133,7 +133,7 @@ class TaskLearner:
             assert self._start is not None
             return self._start
 
-        return self._scorer.ranks(self._round, trained, last, start)
+        return self._scorer.ranks(self._round, trained, changes, start)
 
     def training_seconds(self, round: int) -> float:
         """Return the virtual time of a round's training."""

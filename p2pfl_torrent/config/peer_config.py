@@ -40,7 +40,14 @@ from p2pfl_torrent.config.yaml_file import read_yaml
 from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import ConfigError, quoted
 from p2pfl_torrent.core.extras import install_command
-from p2pfl_torrent.core.genesis import COARSE_CUTS, EVEN_CUT, LATEST_CUT, RoundTerms, Terms
+from p2pfl_torrent.core.genesis import (
+    COARSE_CUTS,
+    EVEN_CUT,
+    LATEST_CUT,
+    THRESHOLDS,
+    RoundTerms,
+    Terms,
+)
 from p2pfl_torrent.core.membership.credentials import AdmissionTerms, merkle_root
 from p2pfl_torrent.core.membership.overlay_topology import (
     first_disconnected_round,
@@ -178,6 +185,7 @@ class PeerConfig(Sections):
         is_even: bool = True,
         may_be_coarse: bool = True,
         coarse_cut: int | None = None,
+        has_thresholds: bool = True,
     ) -> Layout:
         """Split a model into chunks as the section ``chunk`` says; a tiny model gets fewer chunks.
 
@@ -188,6 +196,8 @@ class PeerConfig(Sections):
             may_be_coarse: False has the same effect as a ``coarse_cut`` of 0.
             coarse_cut: the version in an existing swarm's terms, 0 if they have none; None for the
                 latest.
+            has_thresholds: False for a swarm that was started without thresholds for its
+                parameters of half precision.
         """
         spec = update_spec(self, spec)
         most = spec.nbytes // MIN_CHUNK_BYTES
@@ -200,7 +210,7 @@ class PeerConfig(Sections):
                 # The earliest version with this result lets the most releases join.
                 same = (v for v in COARSE_CUTS if self._most_layered_chunks(spec, v) == fewer)
                 cut = replace(coarse, coarse_cut=min(same))
-        return self.with_stages(cut)
+        return self.with_stages(cut, has_thresholds=has_thresholds)
 
     def _most_layered_chunks(self, spec: ModelSpec, coarse_cut: int) -> int:
         """Return how many chunks the bytes that are sent of a model are worth.
@@ -262,17 +272,21 @@ class PeerConfig(Sections):
             spec, num_chunks=num_chunks, block_size=self.chunk.block_size, multiple=members
         )
 
-    def with_stages(self, cut: Layout) -> Layout:
+    def with_stages(self, cut: Layout, *, has_thresholds: bool = True) -> Layout:
         """Return a layout with the files that the configured stages write."""
-        compression, aggregator = self._compression(), make_aggregator(self.federate.aggregator)
+        compression = self._compression()
+        optimizer = make_aggregator(self.federate.aggregator).optimizer
+        has_halves = any(map(cut.spec.is_half_parameter, cut.spec.tensors))
         has_leads = MODES[self.federate.mode].has_committees
         layout = replace(
             cut,
             compression=compression,
             num_layers=CODECS[compression.codec].layers_for_leads(compression) if has_leads else 0,
             is_masked=self.federate.secure_sums,
-            has_wide_means=needs_wide_means(compression, aggregator.optimizer),
+            threshold_seed=self.swarm.seed if has_thresholds and has_halves else None,
+            has_groups=self.topology_terms().groups > 1,
         )
+        layout = replace(layout, has_wide_means=needs_wide_means(layout, optimizer))
         if layout.num_files > MAX_CHUNKS:
             raise ConfigError(
                 f"The layers of {len(layout.chunks)} chunks would be {layout.num_files} files, "
@@ -303,6 +317,7 @@ class PeerConfig(Sections):
         federate = self.federate
         is_reduced = MODES[federate.mode].has_committees  # which average no late or older chunks
         secure_sums = secure_sum_terms(self)
+        codec = CODECS[layout.compression.codec]
         topology = self.topology_terms()
         graphs = hash_first_graphs(
             topology, self.swarm.seed, federate.client_num, federate.total_round_num
@@ -312,7 +327,7 @@ class PeerConfig(Sections):
             mode="swarm" if federate.mode == "distributed" else federate.mode,
             aggregator=federate.aggregator,
             seed=self.swarm.seed,
-            model=model_term(spec, with_buffers=self._must_agree_on_buffers(layout.compression)),
+            model=model_term(spec, with_buffers=self._must_agree_on_buffers(layout)),
             layout=layout.digest,
             topology=msgspec.structs.replace(topology, graph=graphs),
             rounds=RoundTerms(
@@ -334,7 +349,7 @@ class PeerConfig(Sections):
                 written=timings_set_to_defaults(self),
             ),
             compression=layout.compression.name
-            + CODECS[layout.compression.codec].genesis_suffix
+            + (THRESHOLDS if layout.has_thresholds else codec.genesis_suffix)
             + COARSE_CUTS.get(layout.coarse_cut, ""),
             fragment_share=1.0
             if MODES[federate.mode].fetches_whole_updates
@@ -354,15 +369,16 @@ class PeerConfig(Sections):
         )
         return terms.within_bounds()
 
-    def _must_agree_on_buffers(self, compression: Compression) -> bool:
+    def _must_agree_on_buffers(self, layout: Layout) -> bool:
         """Whether buffers are sent or merged differently from parameters.
 
         Only then must peers agree on which tensors are buffers; otherwise the terms leave it out.
         """
         aggregator = make_aggregator(self.federate.aggregator, aggregation_terms(self))
         return (
-            compression.codec != "none"
-            or compression.delta
+            layout.compression.codec != "none"
+            or layout.compression.delta
+            or layout.has_thresholds
             or aggregator.optimizer is not None
             or aggregator.has_controls
             or is_in_force(self, DRIFT_KEY)

@@ -205,7 +205,7 @@ def _protect(config: Sections) -> Iterator[Stage]:
 def _encode(config: Sections) -> Iterator[Stage]:
     chunk, codec = config.chunk, CODECS[config.chunk.compression]
     needs = {
-        Need.COMMON_MODEL: codec.needs_base or codec.keeps_rounding,
+        Need.COMMON_MODEL: codec.needs_base,
         Need.READABLE_VALUES: not codec.is_exact,
     }
     prevents = dict.fromkeys((Need.DENSE_VALUES, Need.WHOLE_FILES), codec.is_layered)

@@ -19,6 +19,7 @@ from p2pfl_torrent.core.genesis import (
     coarse_cut_of,
     compression_without_cut,
     differences,
+    uses_thresholds,
 )
 from p2pfl_torrent.core.meanings import AGREED, FROZEN_HINT, START_AGAIN, adopt_meanings, is_meaning
 from p2pfl_torrent.core.membership.registered_topologies import is_registered
@@ -308,6 +309,10 @@ def compare_versions(ours: Terms, theirs: Terms) -> int:
 
     Versions differ in terms that no key sets: the details of a codec's label, and the cut.
     """
+    if uses_thresholds(ours) != uses_thresholds(theirs) and not _have_same_tensors(
+        ours.model, theirs.model
+    ):
+        return 0  # only models of half precision have thresholds
     # The model and ``chunk.num_chunks`` decide whether a cut is coarse.
     here = compression_without_cut(ours)
     there = compression_without_cut(theirs)

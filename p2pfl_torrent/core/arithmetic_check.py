@@ -29,6 +29,7 @@ from p2pfl_torrent.core.model.compression import (
     encode_slice,
     slice_format,
 )
+from p2pfl_torrent.core.model.importance import sum_squared_changes
 from p2pfl_torrent.core.model.kernels import Replacements, using
 from p2pfl_torrent.core.model.layered_files import add_change, find_change
 from p2pfl_torrent.core.model.layered_mean import add_mean, add_mean_of, add_weighted
@@ -36,7 +37,9 @@ from p2pfl_torrent.core.model.robust_rules import squared_distance, trimmed_mean
 from p2pfl_torrent.core.model.rounding_errors import round_with_error
 from p2pfl_torrent.core.model.server_optimizers import Kind, ServerOptimizer, step_slice
 from p2pfl_torrent.core.model.tensors import HALF_DTYPES, Array, ModelSpec, TensorSpec
+from p2pfl_torrent.core.model.thresholds import make_thresholds, round_by_thresholds
 from p2pfl_torrent.core.model.tiles import all_finite
+from p2pfl_torrent.core.routes.reduce.check_sums import COLUMNS, NUM_SUMS, sum_columns
 from p2pfl_torrent.core.secure_sums.fixed_point import FixedPoint
 from p2pfl_torrent.core.secure_sums.masks import apply_mask
 
@@ -80,6 +83,9 @@ def compute_hashes() -> dict[str, str]:
         "averages": _averages,
         "means of layers": _means_of_layers,
         "rounding errors": _rounding_errors,
+        "thresholds": _thresholds,
+        "check sums": _check_sums,
+        "changes": _changes,
         "robust rules": _robust_rules,
         "server optimizers": _server_optimizers,
         "secure sums": _secure_sums,
@@ -157,6 +163,31 @@ def _means_of_layers(dtype: str) -> Iterator[Array]:
 def _rounding_errors(dtype: str) -> Iterator[Array]:
     if dtype in HALF_DTYPES:
         yield from round_with_error(dtype, _values("F32", 0), _values("F32", 1))
+
+
+def _thresholds(dtype: str) -> Iterator[Array]:
+    if dtype not in HALF_DTYPES:
+        return
+    form = slice_format(Compression(), dtype, SHAPE)
+    thresholds = make_thresholds(seed=1, round=2, name="w", first=3)
+    start = _values(dtype, 0)
+    mean = np.empty(SIZE, np.float32)
+    average_slice(dtype, [(3.0, start.reshape(-1)), (0.7, _values(dtype, 1).reshape(-1))], mean)
+    yield round_by_thresholds(dtype, mean, thresholds)
+    change = find_change(form, mean, start)
+    yield add_change(form, start, change, thresholds)
+    add_mean_of(form, start, [(3.1, change)], 9.0, mean)
+    yield mean
+
+
+def _check_sums(dtype: str) -> Iterator[Array]:
+    """Sum small integers, whose sums are the same in any order."""
+    rows = (np.arange(8 * COLUMNS) % 101 - 50.0).reshape(8, COLUMNS)
+    yield sum_columns(narrow(dtype, rows), rows[:, :NUM_SUMS].astype(np.float64))
+
+
+def _changes(dtype: str) -> Iterator[Array]:
+    yield sum_squared_changes(dtype, _values(dtype, 1).reshape(-1), _values(dtype, 0).reshape(-1))
 
 
 def _robust_rules(dtype: str) -> Iterator[Array]:

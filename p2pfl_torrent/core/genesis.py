@@ -43,6 +43,12 @@ EVEN_CUT = "even (version 2 of the mode reduce)"  # versions without it show thi
 COARSE_CUTS = {3: "+cut 3", 4: "+cut 4"}
 """By version. Each ends a codec's label, so that releases without it advise an upgrade."""
 LATEST_CUT = max(COARSE_CUTS)
+THRESHOLDS = "+rounding (upgrade to read)"
+"""Replaces ``Codec.genesis_suffix`` in a swarm with thresholds.
+
+It is no field of the terms, since bootstrap nodes of earlier releases refuse unknown fields. It is
+as long as that suffix and sorts after it, so their sites advise an upgrade.
+"""
 
 
 Count = Annotated[int, msgspec.Meta(ge=1, le=1 << 31)]
@@ -157,7 +163,7 @@ class Terms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
         layout: digest of the chunk layout.
         compression: ``Compression.name`` of the chunk files; ``none`` is not encoded.
             ``Codec.genesis_suffix`` keeps out versions that cannot read today's files, and
-            one of ``COARSE_CUTS`` stands for ``Layout.coarse_cut``.
+            one of ``COARSE_CUTS`` stands for ``Layout.coarse_cut``. See also ``THRESHOLDS``.
         aggregation: the aggregator's settings; the defaults are not encoded.
         architecture: the structure along which the model is divided into chunks; ``auto`` is not
             encoded. ``EVEN_CUT`` stands for ``Layout.is_even``.
@@ -299,6 +305,11 @@ def coarse_cut_of(terms: Terms) -> int:
     """Return the version of a swarm's coarse cut; 0 if it has none that this release knows."""
     endings = COARSE_CUTS.items()
     return next((version for version, ending in endings if terms.compression.endswith(ending)), 0)
+
+
+def uses_thresholds(terms: Terms) -> bool:
+    """Whether a swarm rounds averages by thresholds; see ``Layout.has_thresholds``."""
+    return THRESHOLDS in terms.compression
 
 
 def compression_without_cut(terms: Terms) -> str:

@@ -22,11 +22,14 @@ from p2pfl_torrent.system.processes import lower_priority, read_pipe
 
 def compile_loops() -> bytes:
     """Return the encoded ``MachineCode`` for this processor."""
+    from p2pfl_torrent.kernels.machine_code import MachineCode, Signature, processor, target_machine
+
+    os.environ["NUMBA_CPU_FEATURES"] = processor()[2]  # numba reads this when it is imported
+
     import llvmlite.binding as llvm
     from numba import cfunc, types
 
     from p2pfl_torrent.kernels import loops
-    from p2pfl_torrent.kernels.machine_code import MachineCode, Signature, target_machine
 
     pointer: Any = types.CPointer
     by_annotation = {
@@ -43,13 +46,25 @@ def compile_loops() -> bytes:
         "Longs": pointer(types.int64),
         "Vectors": pointer(pointer(types.float32)),
     }
-    modules, signatures = [], {}
+    stored_as = {"F32": types.float32, "BF16": types.uint16, "F16": types.int16}
+    modules = []
+    signatures = {}
+
+    def compile_loop(name: str, loop: Any, known: dict[str, Any]) -> None:
+        *arguments, result = (known[each] for each in loop.__annotations__.values())
+        compiled = cfunc(result(*arguments), error_model="numpy")(loop)
+        modules.append(llvm.parse_assembly(compiled.inspect_llvm()))
+        signatures[name] = Signature(compiled.native_name, [*map(str, arguments)], str(result))
+
     for name, loop in inspect.getmembers(loops, inspect.isfunction):
-        if loop.__module__ == loops.__name__:
-            *arguments, result = (by_annotation[each] for each in loop.__annotations__.values())
-            compiled = cfunc(result(*arguments), error_model="numpy")(loop)
-            modules.append(llvm.parse_assembly(compiled.inspect_llvm()))
-            signatures[name] = Signature(compiled.native_name, [*map(str, arguments)], str(result))
+        if loop.__module__ != loops.__name__ or name.startswith("_"):
+            continue
+        if set(loop.__annotations__.values()) <= by_annotation.keys():
+            compile_loop(name, loop, by_annotation)
+            continue
+        for dtype, element in stored_as.items():
+            generic = {"Values": pointer(element), "ValueVectors": pointer(pointer(element))}
+            compile_loop(f"{name}:{dtype}", loop, by_annotation | generic)
     module, *others = modules
     for other in others:
         module.link_in(other)

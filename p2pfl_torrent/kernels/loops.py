@@ -8,10 +8,14 @@ use vector instructions.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, TypeAlias
 
 import numpy as np
-from numba import njit
+from llvmlite import ir
+from numba import njit, types
+from numba.core import cgutils
+from numba.extending import intrinsic, overload
 
 # The compiler reads these names in the annotations.
 Float: TypeAlias = Any  # float32
@@ -23,11 +27,15 @@ Words: TypeAlias = Any  # uint64, or eight bytes at a time
 Ints: TypeAlias = Any  # int32
 Longs: TypeAlias = Any  # int64
 Vectors: TypeAlias = Any  # the addresses of several Floats
+# A loop with one of these is compiled for each dtype. Bits are uint16 for BF16, and int16 for F16.
+Values: TypeAlias = Any  # F32, BF16 or F16
+ValueVectors: TypeAlias = Any  # the addresses of several Values
 
 _ZERO, _LARGEST = np.float32(0), np.finfo(np.float32).max
 _LOW_BITS = np.uint64(0x0101_0101_0101_0101)
 _TRANSPOSE = np.uint64(0x8040_2010_0804_0201)  # multiplied by it, 8 bits become 8 bytes, and back
 _MOST_DENSE_ROWS = 15  # with more, changing only the named values is faster than changing all
+_COLUMNS = 256  # of the rows in ``check_sums``
 
 _SIGN = 0x8000  # of a value of 16 bits
 _FLOAT16_INFINITY = 0x7C00
@@ -38,20 +46,35 @@ _EXPONENT_OFFSET = (127 - 15) << 23  # between the biases of float32 and float16
 
 # A call that is not inlined would need numba's handling of exceptions.
 _helper = njit(forceinline=True)
+_intrinsic: Callable[[Any], Any] = intrinsic
 
 
 # --- half precision --------------------------------------------------------------------------
 
 
 @_helper
-def _widened(half: int, is_bfloat: int) -> Float:
-    """Return the value of these bits. A float16 must be finite."""
+def _widened(half: Any, is_bfloat: int) -> Float:
+    """Return the value of these bits. A float16 that is NaN becomes infinite."""
     if is_bfloat:
         return np.uint32(half << 16).view(np.float32)
     unsigned = np.int32(half & ~_SIGN)
     normal = np.uint32((unsigned << 13) + _EXPONENT_OFFSET).view(np.float32)
     size = normal if normal >= _FLOAT16_NORMAL else np.float32(unsigned) * _FLOAT16_STEP
+    size = size if unsigned < _FLOAT16_INFINITY else np.float32(np.inf)
     return -size if half & _SIGN else size
+
+
+def _float(value: Any) -> Float:
+    """Return an element of Values as a float."""
+    raise NotImplementedError("only compiled loops can call this")
+
+
+@overload(_float, jit_options={"forceinline": True}, strict=False)
+def _float_by_type(value: Any) -> Any:
+    if isinstance(value, types.Float):
+        return lambda value: value
+    is_bfloat = value == types.uint16
+    return lambda value: _widened(np.uint16(value), is_bfloat)
 
 
 @_helper
@@ -66,6 +89,63 @@ def _narrowed(value: Float, is_bfloat: int) -> Any:
     finite = normal if size >= _FLOAT16_NORMAL else subnormal
     unsigned = finite if size < _FLOAT16_OVERFLOW else np.uint16(_FLOAT16_INFINITY)
     return np.uint16(unsigned | ((bits >> 16) & _SIGN))
+
+
+@_helper
+def _rounded(value: Float, threshold: int, is_bfloat: int) -> Any:
+    """Return the bits of a value that is rounded by a threshold. It must be within the range."""
+    bits: Any = np.float32(value).view(np.uint32)
+    if not is_bfloat:
+        size = abs(value)
+        normal = np.uint32((bits - _EXPONENT_OFFSET) << 3)
+        subnormal = np.uint32(np.int32(min(size, _FLOAT16_NORMAL) * np.float32(2.0**40)))
+        bits = np.uint32((normal if size >= _FLOAT16_NORMAL else subnormal) | (bits & 0x8000_0000))
+    return np.uint16(np.uint32(bits + np.uint16(~threshold)) >> 16)
+
+
+def round_by_thresholds(
+    values: Floats,
+    out: Halves,
+    size: int,
+    table: Halves,
+    period: int,
+    offset: int,
+    is_bfloat: int,
+    limit: Float,
+) -> int:
+    """Write the rounded values, and return whether all are within the limit."""
+    fits = True
+    begin = 0
+    while begin < size:
+        for k in range(min(period, size - begin)):
+            value = values[begin + k]
+            out[begin + k] = _rounded(value, table[k] + offset, is_bfloat)
+            fits &= abs(value) <= limit
+        begin += period
+    return fits
+
+
+def add_and_round(
+    values: Halves,
+    change: Floats,
+    out: Halves,
+    size: int,
+    table: Halves,
+    period: int,
+    offset: int,
+    is_bfloat: int,
+    limit: Float,
+) -> int:
+    """Do ``add_change`` and ``round_by_thresholds`` in one pass."""
+    fits = True
+    begin = 0
+    while begin < size:
+        for k in range(min(period, size - begin)):
+            value = _widened(values[begin + k], is_bfloat) - (_ZERO - change[begin + k])
+            out[begin + k] = _rounded(value, table[k] + offset, is_bfloat)
+            fits &= abs(value) <= limit
+        begin += period
+    return fits
 
 
 def halves_finite(halves: Halves, size: int, is_bfloat: int) -> int:
@@ -121,11 +201,38 @@ def all_finite(values: Floats, size: int) -> int:
     return is_finite
 
 
-def find_change(values: Floats, base: Floats, out: Floats, size: int) -> None:
-    """Write the differences, and 0 where the base is not finite."""
+def find_change(values: Values, base: Values, out: Floats, size: int) -> int:
+    """Write the differences, and 0 where the base is not finite. Returns whether all are finite."""
+    return _find_change(values, base, out, size)
+
+
+def find_change_of_mean(mean: Floats, base: Values, out: Floats, size: int) -> int:
+    """Do ``find_change`` for values in float32."""
+    return _find_change(mean, base, out, size)
+
+
+@_helper
+def _find_change(values: Values, base: Values, out: Floats, size: int) -> bool:
+    is_finite = True
     for k in range(size):
-        change = values[k] - base[k]
-        out[k] = change if abs(base[k]) <= _LARGEST else _ZERO
+        before = _float(base[k])
+        change = _float(values[k]) - before
+        out[k] = change = change if abs(before) <= _LARGEST else _ZERO
+        is_finite &= abs(change) <= _LARGEST
+    return is_finite
+
+
+def sum_squared_changes(
+    values: Values, base: Values, size: int, sums: Floats, columns: int
+) -> None:
+    """Add the squares of ``find_change``, row by row, to the sums."""
+    begin = 0
+    while begin < size:
+        for k in range(min(columns, size - begin)):
+            before = _float(base[begin + k])
+            change = _float(values[begin + k]) - before
+            sums[k] += change * change if abs(before) <= _LARGEST else _ZERO
+        begin += columns
 
 
 def add_change(values: Floats, change: Floats, out: Floats, size: int, limit: Float) -> int:
@@ -161,13 +268,13 @@ def add_mean(
 
 @_helper
 def _add_mean(
-    start: Floats, begin: int, sums: Doubles, weights: Doubles, out: Floats, size: int, total: float
+    start: Values, begin: int, sums: Doubles, weights: Doubles, out: Floats, size: int, total: float
 ) -> bool:
     fits = True
     for k in range(size):
         weight = weights[k]
         mean = sums[k] / (weight if weight > total else total)
-        out[begin + k] = after = start[begin + k] - (0.0 - mean)
+        out[begin + k] = after = _float(start[begin + k]) - (0.0 - mean)
         fits &= abs(after) <= _LARGEST
     return fits
 
@@ -176,7 +283,7 @@ def add_mean_of(
     vectors: Vectors,
     factors: Doubles,
     count: int,
-    start: Floats,
+    start: Values,
     out: Floats,
     size: int,
     total: float,
@@ -198,24 +305,65 @@ def add_mean_of(
 
 
 def weighted_mean(
-    vectors: Vectors, weights: Doubles, count: int, out: Floats, size: int, sums: Doubles, tile: int
+    vectors: ValueVectors,
+    weights: Doubles,
+    count: int,
+    out: Floats,
+    size: int,
+    sums: Doubles,
+    tile: int,
 ) -> int:
     """Write the weighted mean, and return whether it is finite. ``sums`` has room for a tile."""
     is_finite, begin = True, 0
     while begin < size:
         width, values, total = min(tile, size - begin), vectors[0], weights[0]
         for k in range(width):
-            sums[k] = values[begin + k] * total
+            sums[k] = _float(values[begin + k]) * total
         for index in range(1, count):
             values, weight = vectors[index], weights[index]
             for k in range(width):
-                sums[k] += values[begin + k] * weight
+                sums[k] += _float(values[begin + k]) * weight
             total += weight
         for k in range(width):
             out[begin + k] = mean = sums[k] / total
             is_finite &= abs(mean) < np.inf
         begin += width
     return is_finite
+
+
+def sum_columns(values: Values, factors: Doubles, sums: Doubles, rows: int) -> None:
+    """Add each row times each of its four factors, and its squares, to five rows of sums.
+
+    The number of rows must be a multiple of four: so many are added before a sum is stored.
+    """
+    for block in range(rows >> 2):
+        begin = 4 * block * _COLUMNS
+        first = _four(factors, 16 * block, 4)
+        second = _four(factors, 16 * block + 1, 4)
+        third = _four(factors, 16 * block + 2, 4)
+        fourth = _four(factors, 16 * block + 3, 4)
+        for k in range(_COLUMNS):
+            column = _four(values, begin + k, _COLUMNS)
+            sums[k] += _dot_of_four(first, column)
+            sums[_COLUMNS + k] += _dot_of_four(second, column)
+            sums[2 * _COLUMNS + k] += _dot_of_four(third, column)
+            sums[3 * _COLUMNS + k] += _dot_of_four(fourth, column)
+            sums[4 * _COLUMNS + k] += _dot_of_four(column, column)
+
+
+@_helper
+def _four(values: Values, begin: int, stride: int) -> Any:
+    return (
+        np.float64(_float(values[begin])),
+        np.float64(_float(values[begin + stride])),
+        np.float64(_float(values[begin + 2 * stride])),
+        np.float64(_float(values[begin + 3 * stride])),
+    )
+
+
+@njit(forceinline=True, fastmath={"contract"})
+def _dot_of_four(x: Any, y: Any) -> Any:
+    return x[0] * y[0] + x[1] * y[1] + x[2] * y[2] + x[3] * y[3]
 
 
 def nesterov_step(
@@ -244,13 +392,12 @@ def nesterov_step(
 
 
 @_helper
-def _sum_in_place(values: Floats, size: int) -> Float:
+def _sum_in_place(values: Floats, begin: int, size: int) -> None:
     while size > 1:
         half = (size + 1) >> 1
-        for k in range(size - half):
+        for k in range(begin, begin + size - half):
             values[k] += values[half + k]
         size = half
-    return values[0]
 
 
 def measure_sizes(change: Floats, sizes: Floats, squares: Floats, size: int) -> Float:
@@ -265,37 +412,65 @@ def measure_sizes(change: Floats, sizes: Floats, squares: Floats, size: int) -> 
     for k in range(size - half):
         low, high = abs(change[k]) / divisor, abs(change[half + k]) / divisor
         sizes[k], squares[k] = low + high, low * low + high * high
-    _sum_in_place(sizes, half)
-    _sum_in_place(squares, half)
+    _sum_in_place(sizes, 0, half)
+    _sum_in_place(squares, 0, half)
     return largest
 
 
-def subtract_from(change: Floats, rest: Floats, size: int) -> None:
-    """Replace the rest by the change minus the rest."""
-    for k in range(size):
-        rest[k] = change[k] - rest[k]
+def coded_dots(change: Floats, rest: Floats, size: int, sums: Floats) -> None:
+    """Sum x * x, x * y and y * y for y = x - rest, in the order of ``tiles.sum_in_place``.
 
-
-def halving_dot(first: Floats, second: Floats, buffer: Floats, size: int) -> Float:
-    """Return the dot product, summed in the order of ``tiles.sum_in_place``."""
+    Args:
+        sums: three rows of half the size, rounded up. Their first values get the results.
+    """
     half = (size + 1) >> 1
-    buffer[half - 1] = first[half - 1] * second[half - 1]
+    x = change[half - 1]  # it has no partner if the size is odd
+    y = x - rest[half - 1]
+    sums[half - 1] = x * x
+    sums[2 * half - 1] = x * y
+    sums[3 * half - 1] = y * y
     for k in range(size - half):
-        buffer[k] = first[k] * second[k] + first[half + k] * second[half + k]
-    return _sum_in_place(buffer, half)
+        x = change[k]
+        y = x - rest[k]
+        other_x = change[half + k]
+        other_y = other_x - rest[half + k]
+        sums[k] = x * x + other_x * other_x
+        sums[half + k] = x * y + other_x * other_y
+        sums[2 * half + k] = y * y + other_y * other_y
+    for row in range(3):
+        _sum_in_place(sums, row * half, half)
+
+
+@_intrinsic
+def _eight_dots(typing: Any, x: Any, y: Any, begin: Any, count: Any) -> Any:
+    """Return the sums of every eighth product, for ``count`` times eight values from ``begin``.
+
+    This is written in LLVM's vectors, since the compiler would add the products one by one.
+    """
+
+    def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
+        *addresses, first, steps = arguments
+        eight = ir.VectorType(ir.FloatType(), 8)
+        rows = [
+            builder.bitcast(builder.gep(each, [first]), eight.as_pointer()) for each in addresses
+        ]
+        zeros = eight([-0.0] * 8)  # adding to them keeps the sign of a zero
+        sums = cgutils.alloca_once_value(builder, zeros)
+        with cgutils.for_range(builder, steps) as loop:
+            factors = [builder.load(builder.gep(row, [loop.index]), align=1) for row in rows]
+            builder.store(builder.fadd(builder.load(sums), builder.fmul(*factors)), sums)
+        found = [builder.extract_element(builder.load(sums), ir.IntType(32)(k)) for k in range(8)]
+        return context.make_tuple(builder, signature.return_type, found)
+
+    return types.UniTuple(types.float32, 8)(x, y, types.int64, types.int64), generate
 
 
 @_helper
-def _block_dot(x: Floats, y: Floats, k: int, end: int) -> Float:
-    a = b = c = d = e = f = g = h = -_ZERO  # adding to it keeps the sign of a zero
-    while k + 8 <= end:
-        a, b = a + x[k] * y[k], b + x[k + 1] * y[k + 1]
-        c, d = c + x[k + 2] * y[k + 2], d + x[k + 3] * y[k + 3]
-        e, f = e + x[k + 4] * y[k + 4], f + x[k + 5] * y[k + 5]
-        g, h = g + x[k + 6] * y[k + 6], h + x[k + 7] * y[k + 7]
-        k += 8
+def _block_dot(x: Floats, y: Floats, begin: int, end: int) -> Float:
+    count = (end - begin) >> 3
+    a, b, c, d, e, f, g, h = _eight_dots(x, y, begin, count)
     total = ((a + b) + (c + d)) + ((e + f) + (g + h))
-    for last in range(k, end):
+    for last in range(begin + 8 * count, end):
         total += x[last] * y[last]
     return total
 

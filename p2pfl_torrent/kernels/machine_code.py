@@ -39,6 +39,8 @@ def processor() -> tuple[str, str, str]:
         features = llvm.get_host_cpu_features().flatten()
     except RuntimeError:  # not known on every system
         features = ""
+    if "+avx512bw" in features:  # LLVM would use only half of each register
+        features += ",-prefer-256-bit"
     return llvm.get_process_triple(), llvm.get_host_cpu_name(), features
 
 

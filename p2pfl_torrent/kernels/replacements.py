@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import pairwise
+from typing import Any
 
 import numpy as np
 
 from p2pfl_torrent.core.arithmetic_check import wrong_parts
 from p2pfl_torrent.core.model import (
     averaging,
+    importance,
     layered_files,
     layered_mean,
     rounding_errors,
@@ -32,12 +34,15 @@ from p2pfl_torrent.core.model.codecs.layered_codec import Vector
 from p2pfl_torrent.core.model.kernels import Replacements, Unsupported
 from p2pfl_torrent.core.model.layered_mean import Sums
 from p2pfl_torrent.core.model.server_optimizers import LARGEST, ServerOptimizer
-from p2pfl_torrent.core.model.tensors import HALF_DTYPES, NUMPY_DTYPES, Array
+from p2pfl_torrent.core.model.tensors import DTYPE_NAMES, HALF_DTYPES, NUMPY_DTYPES, Array
+from p2pfl_torrent.core.model.thresholds import Thresholds, round_by_thresholds
+from p2pfl_torrent.core.routes.reduce import check_sums
 from p2pfl_torrent.kernels.machine_code import Loops, address_of, link
 
 TILE = 2048  # values at a time, which stay in the processor's fastest cache
-WIDENED_TILE = 1 << 17  # values of each update that are held as float32 at a time
+CACHE_LINE = 64  # bytes
 MAX_HALVINGS = 64  # of any size
+_STORED_AS = {"F32": "f4", "BF16": "u2", "F16": "i2"}
 
 _Parts = Sequence[tuple[float, Array]]  # weights and vectors
 
@@ -53,6 +58,9 @@ def checked_replacements(code: bytes) -> Replacements:
         tensors.widen_halves: compiled.widen_halves,
         tensors.narrow_floats: compiled.narrow_floats,
         rounding_errors.round_with_error: compiled.round_with_error,
+        round_by_thresholds: compiled.round_by_thresholds,
+        check_sums.sum_columns: compiled.sum_columns,
+        importance.sum_squared_changes: compiled.sum_squared_changes,
         tiles.all_finite: compiled.all_finite,
         averaging.average_mapped: compiled.average_mapped,
         layered_files.find_change: compiled.find_change,
@@ -80,6 +88,13 @@ def _require(condition: object) -> None:
         raise Unsupported
 
 
+def _aligned(size: int, dtype: str) -> Any:
+    """Return an empty vector that begins at a cache line, so that no store is split in two."""
+    itemsize = np.dtype(dtype).itemsize
+    room = np.empty(size + CACHE_LINE // itemsize, dtype)
+    return room[-room.ctypes.data % CACHE_LINE // itemsize :][:size]
+
+
 def _with_size(*arrays: Array) -> tuple[Array | int, ...]:
     """Return the arrays and then their size; Unsupported if they are empty or differ in size."""
     size = arrays[0].size
@@ -87,10 +102,10 @@ def _with_size(*arrays: Array) -> tuple[Array | int, ...]:
     return *arrays, size
 
 
-def _table_of(parts: _Parts, size: int) -> tuple[Array, Array, int]:
-    """Return the addresses, weights and number of float32 vectors that must have this size."""
+def _table_of(parts: _Parts, size: int, dtype: str = "F32") -> tuple[Array, Array, int]:
+    """Return the addresses, weights and number of vectors that must have this size and dtype."""
     _require(all(values.size == size for _, values in parts))
-    vectors = np.array([address_of(values, np.dtype("f4")) for _, values in parts], np.uintp)
+    vectors = np.array([address_of(values, NUMPY_DTYPES[dtype]) for _, values in parts], np.uintp)
     return vectors, np.array([weight for weight, _ in parts], np.float64), len(parts)
 
 
@@ -100,11 +115,21 @@ def _bits_of(dtype: str, halves: Array) -> Array:
     return halves.view(np.uint16)
 
 
+def _values_of(dtype: str, array: Array) -> Array:
+    """Return a view for an argument of the type ``Values``; Unsupported for another dtype."""
+    _require(dtype in _STORED_AS and array.dtype == NUMPY_DTYPES[dtype])
+    return array.view(_STORED_AS[dtype])
+
+
 class _Compiled:
     """Each method does what the kernel of its name does."""
 
     def __init__(self, loops: Loops) -> None:
         self._loops = loops
+
+    def _loop_for(self, dtype: str, name: str) -> Callable[..., Any]:
+        _require(dtype in _STORED_AS)
+        return self._loops[f"{name}:{dtype}"]
 
     def widen_halves(self, dtype: str, values: Array) -> Array:
         _require(dtype == "BF16" or self.all_finite(dtype, values))
@@ -125,6 +150,23 @@ class _Compiled:
         _require(self._loops["round_with_error"](*arrays, dtype == "BF16", largest_finite(dtype)))
         return weights, lost
 
+    def round_by_thresholds(self, dtype: str, values: Array, thresholds: Thresholds) -> Array:
+        return self._round("round_by_thresholds", dtype, thresholds, values)
+
+    def _round(self, loop: str, dtype: str, thresholds: Thresholds, *inputs: Array) -> Array:
+        out = np.empty(inputs[0].shape, NUMPY_DTYPES[dtype])
+        arrays = *_with_size(*inputs, _bits_of(dtype, out)), *_with_size(thresholds.table)
+        settings = thresholds.offset, dtype == "BF16", largest_finite(dtype)
+        _require(self._loops[loop](*arrays, *settings))
+        return out
+
+    def sum_columns(self, rows: Array, factors: Sums) -> Sums:
+        _require(rows.shape[1:] == (256,) and factors.shape == (len(rows), 4) and not len(rows) % 4)
+        dtype = DTYPE_NAMES[rows.dtype]
+        sums = np.zeros((5, 256))
+        self._loop_for(dtype, "sum_columns")(_values_of(dtype, rows), factors, sums, len(rows))
+        return sums
+
     def all_finite(self, dtype: str, array: Array) -> bool:
         if dtype in HALF_DTYPES:
             bits = _bits_of(dtype, array)
@@ -133,27 +175,33 @@ class _Compiled:
 
     def average_mapped(self, dtype: str, parts: _Parts, out: Array, *buffers: Sums) -> bool:
         _require(len(parts) > 1 and out.dtype == np.float32)
-        if dtype not in HALF_DTYPES:
-            return self._average_floats(parts, out)
-        for begin in range(0, out.size, WIDENED_TILE):
-            tile = slice(begin, begin + WIDENED_TILE)
-            widened = [(weight, widen(dtype, values[tile])) for weight, values in parts]
-            if not self._average_floats(widened, out[tile]):
-                return False
-        return True
-
-    def _average_floats(self, parts: _Parts, out: Array) -> bool:
-        arguments = *_table_of(parts, out.size), out, out.size, np.empty(TILE), TILE
-        return bool(self._loops["weighted_mean"](*arguments))
+        arguments = *_table_of(parts, out.size, dtype), out, out.size, _aligned(TILE, "f8"), TILE
+        return bool(self._loop_for(dtype, "weighted_mean")(*arguments))
 
     def find_change(self, form: SliceFormat, values: Array, base: Array) -> Wide:
-        out = np.empty(values.size, np.float32)
-        arrays = widen(form.dtype, values), widen(form.dtype, base), out
-        self._loops["find_change"](*_with_size(*arrays))
+        if values.dtype == base.dtype:
+            loop = self._loop_for(form.dtype, "find_change")
+            values = _values_of(form.dtype, values)
+        else:
+            loop = self._loop_for(form.dtype, "find_change_of_mean")
+        out: Wide = _aligned(values.size, "f4")
+        _require(loop(*_with_size(values, _values_of(form.dtype, base), out)))
         return out
 
-    def add_change(self, form: SliceFormat, values: Array, change: Wide) -> Array:
+    def sum_squared_changes(self, dtype: str, values: Array, before: Array) -> Wide:
+        arrays = _with_size(_values_of(dtype, values), _values_of(dtype, before))
+        sums = np.zeros(importance.COLUMNS, np.float32)
+        self._loop_for(dtype, "sum_squared_changes")(*arrays, sums, sums.size)
+        _require(np.isfinite(sums).all())
+        return sums
+
+    def add_change(
+        self, form: SliceFormat, values: Array, change: Wide, thresholds: Thresholds | None = None
+    ) -> Array:
         _require(change.dtype == np.float32)
+        if thresholds is not None:
+            halves = _bits_of(form.dtype, values).reshape(form.shape)
+            return self._round("add_and_round", form.dtype, thresholds, halves, change)
         out = np.empty(form.shape, np.float32)
         arguments = _with_size(widen(form.dtype, values), change, out)
         _require(self._loops["add_change"](*arguments, largest_finite(form.dtype)))
@@ -165,13 +213,26 @@ class _Compiled:
     def add_mean(
         self, form: SliceFormat, start: Array, sums: Sums, weights: Sums, total: float, out: Array
     ) -> None:
-        _require(self._loops["add_mean"](*_with_size(start, sums, weights, out), total))
+        _require(out.dtype == np.float32)
+        _require(
+            self._loops["add_mean"](
+                *_with_size(widen(form.dtype, start), sums, weights, out), total
+            )
+        )
 
     def add_mean_of(
         self, form: SliceFormat, start: Array, parts: _Parts, total: float, out: Array
     ) -> None:
-        arguments = *_table_of(parts, out.size), *_with_size(start, out), total
-        _require(self._loops["add_mean_of"](*arguments, *np.empty((2, TILE // 2)), TILE // 2))
+        arguments = (
+            *_table_of(parts, out.size),
+            *_with_size(_values_of(form.dtype, start), out),
+            total,
+        )
+        _require(
+            self._loop_for(form.dtype, "add_mean_of")(
+                *arguments, *_aligned(TILE, "f8").reshape(2, -1), TILE // 2
+            )
+        )
 
     def step_slice(
         self,
@@ -183,6 +244,8 @@ class _Compiled:
         out: Array,
     ) -> Sequence[Array]:
         _require(not optimizer.is_adaptive and not np.may_share_memory(mean, out))
+        if dtype == "BF16":  # it has the range of float32
+            start = widen(dtype, start)
         momentum = np.empty(start.shape, np.float32)
         arrays = _with_size(start, mean, moments[0], momentum, out)
         settings = optimizer.learning_rate, optimizer.beta1, math.sqrt(LARGEST)
@@ -208,16 +271,16 @@ class _Compiled:
         return np.array(dots, np.float32)
 
     def coded_dots(self, change: Vector, rest: Vector, buffer: Vector) -> tuple[float, ...]:
-        _require(buffer.size >= change.size)
-        self._loops["subtract_from"](*_with_size(change, rest))
-        pairs = (change, change), (change, rest), (rest, rest)
-        return tuple(self._loops["halving_dot"](*pair, buffer, change.size) for pair in pairs)
+        half = (change.size + 1) // 2
+        sums = buffer if buffer.size >= 3 * half else np.empty(3 * half, np.float32)
+        self._loops["coded_dots"](*_with_size(change, rest), sums)
+        return tuple(sums[: 3 * half : half].tolist())
 
     def pick_largest(self, matrix: Vector, buffer: Vector) -> tuple[Vector, Bytes]:
         rows, columns = matrix.shape
         _require(rows % 2)
-        found = np.empty(columns, np.float32), np.empty(columns, np.uint8)
-        self._loops["pick_largest"](matrix, rows, columns, *found, np.empty(TILE, np.int32), TILE)
+        found = _aligned(columns, "f4"), np.empty(columns, np.uint8)
+        self._loops["pick_largest"](matrix, rows, columns, *found, _aligned(TILE, "i4"), TILE)
         return found
 
     def best_magnitude(self, largest: Vector) -> np.float32:
@@ -247,7 +310,7 @@ class _Compiled:
             self._loops["unpack_planes"](picks[first:], layer.planes, *layer.planes.shape)
         columns = np.array([layer.columns for layer in layers], np.int64)
         magnitudes = np.array([layer.magnitude for layer in layers], np.float32)
-        out = np.empty(sum(sizes), np.float32)
+        out = _aligned(sum(sizes), "f4")
         by_layer = picks.view(np.uint8), 8 * firsts, columns, magnitudes, len(layers)
         by_slice = out, np.cumsum(sizes, dtype=np.int64), scales, len(sizes)
         is_finite = self._loops["sum_layers"](*by_layer, *by_slice, TILE)

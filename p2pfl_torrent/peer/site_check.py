@@ -11,7 +11,13 @@ from p2pfl_torrent.config import PeerConfig, SiteNames
 from p2pfl_torrent.config.auto_mode import adopt_choice
 from p2pfl_torrent.config.term_differences import compare_versions, explain_stored_differences
 from p2pfl_torrent.core.errors import RemoteProtocolError
-from p2pfl_torrent.core.genesis import Terms, compression_without_cut, decode_terms, encode_terms
+from p2pfl_torrent.core.genesis import (
+    Terms,
+    compression_without_cut,
+    decode_terms,
+    encode_terms,
+    uses_thresholds,
+)
 from p2pfl_torrent.core.membership.member_messages import Join, MemberResponse, Mismatch, Refused
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from p2pfl_torrent.core.peers import PeerId
@@ -32,6 +38,7 @@ from p2pfl_torrent.store import StoreError, has_finished_round, load_genesis, lo
 from p2pfl_torrent.store.previous_run import previous_models
 
 _ANY_MODEL = ModelSpec((TensorSpec("weight", "F32", (2, 2)),))
+_ANY_HALF_MODEL = ModelSpec((TensorSpec("weight", "BF16", (2, 2)),))
 
 
 def check_admission(config: PeerConfig) -> str:
@@ -117,13 +124,14 @@ async def _ask(config: PeerConfig) -> dict[str, MemberResponse]:
     return {addresses[0]: answer for (_, addresses), answer in answers.items()}
 
 
-def _terms(config: PeerConfig) -> Terms:
-    return config.terms(_ANY_MODEL, config.plan_layout(_ANY_MODEL))
+def _terms(config: PeerConfig, model: ModelSpec = _ANY_MODEL) -> Terms:
+    return config.terms(model, config.plan_layout(model))
 
 
 def _with_model_of(config: PeerConfig, theirs: Terms) -> Terms:
     """Return the terms of a configuration, with a swarm's values where the model decides."""
-    ours = _terms(adopt_choice(config, theirs))
+    model = _ANY_HALF_MODEL if uses_thresholds(theirs) else _ANY_MODEL
+    ours = _terms(adopt_choice(config, theirs), model)
     has_same_codec = ours.compression == compression_without_cut(theirs)
     is_adopted = has_same_codec or compare_versions(ours, theirs) > 0
     return replace(

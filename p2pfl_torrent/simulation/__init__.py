@@ -14,14 +14,14 @@ A ``SimulatedNode`` takes the place of a peer's network code and disk. ``Simulat
 it with a membership machine, for the ``VirtualPeer``.
 """
 
-from p2pfl_torrent.core.round.context import LastDelivered
+from p2pfl_torrent.core.round.context import MeasureChanges
 from p2pfl_torrent.simulation.simulated_links import EqualLinks, Link, Links, SharedLinks
 from p2pfl_torrent.simulation.simulated_network import SimulatedNetwork
 from p2pfl_torrent.simulation.simulated_node import SimulatedNode
 
 __all__ = [
     "EqualLinks",
-    "LastDelivered",
+    "MeasureChanges",
     "Link",
     "Links",
     "SharedLinks",

@@ -14,7 +14,7 @@ from p2pfl_torrent.core.model.chunking import TensorSlice, slice_of
 from p2pfl_torrent.core.model.server_optimizers import SliceWriter
 from p2pfl_torrent.core.model.tensors import NUMPY_DTYPES, Array, Arrays, ModelSpec, model_hash
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.round.context import FileParts, LastDelivered
+from p2pfl_torrent.core.round.context import FileParts, MeasureChanges
 from p2pfl_torrent.core.round.plan import Plan
 from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
@@ -201,13 +201,13 @@ def _empty(spec: ModelSpec) -> tuple[dict[str, Array], SliceWriter]:
 class FunctionRanker:
     """A ``Ranker`` that calls a function with the trained weights and the last delivered ones."""
 
-    rank: Callable[[Arrays, LastDelivered], list[int]]
+    rank: Callable[[Arrays, MeasureChanges], list[int]]
     method: str = "simulated"
 
     def ranks(
-        self, round: int, arrays: Arrays, last: LastDelivered, start: Callable[[], Arrays]
+        self, round: int, arrays: Arrays, changes: MeasureChanges, start: Callable[[], Arrays]
     ) -> list[int]:
-        return self.rank(arrays, last)
+        return self.rank(arrays, changes)
 
     def skip(self, round: int) -> None:
         pass

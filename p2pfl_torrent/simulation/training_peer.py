@@ -22,7 +22,7 @@ from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.model_votes import MAX_ASKED, Claim
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.round.context import FETCH_SHARE, Context, LastDelivered
+from p2pfl_torrent.core.round.context import FETCH_SHARE, Context, MeasureChanges
 from p2pfl_torrent.core.round.overlapped_rounds import choose_rounds
 from p2pfl_torrent.core.round.round_merger import MergedRound
 from p2pfl_torrent.core.round.round_runner import RoundRunner
@@ -121,7 +121,7 @@ class TrainingPeer(ABC):
         """Spend the time of a round's training; return its weights and the number of samples."""
 
     @abstractmethod
-    def _ranks(self, trained: Arrays, last: LastDelivered) -> list[int]:
+    def _ranks(self, trained: Arrays, changes: MeasureChanges) -> list[int]:
         """Return the importance of each chunk as a rank; 0 is the least important."""
 
     # --- time --------------------------------------------------------------------------------

@@ -28,7 +28,7 @@ from p2pfl_torrent.core.model.drift_correction import next_controls
 from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.model_votes import Claim
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.round.context import Context, LastDelivered
+from p2pfl_torrent.core.round.context import Context, MeasureChanges
 from p2pfl_torrent.core.round.round_merger import MergedRound
 from p2pfl_torrent.core.round.round_runner import ExchangeResult, RecordRound, RoundRunner
 from p2pfl_torrent.core.round_report import RoundReport
@@ -222,7 +222,7 @@ class VirtualPeer(TrainingPeer):
             trained |= next_controls(self._plan.model, start, sums.get, is_resumed=False)
         return trained
 
-    def _ranks(self, trained: Arrays, last: LastDelivered) -> list[int]:
+    def _ranks(self, trained: Arrays, changes: MeasureChanges) -> list[int]:
         ranks = list(range(len(self._plan.layout.chunks)))
         self._rng.shuffle(ranks)
         return ranks

@@ -12,13 +12,16 @@ from p2pfl_torrent.core.model.codecs import layer_passes
 from p2pfl_torrent.core.model.codecs.codec import narrow, widen
 from p2pfl_torrent.core.model.codecs.progressive import Progressive
 from p2pfl_torrent.core.model.compression import Compression, slice_format
+from p2pfl_torrent.core.model.importance import squared_sum
 from p2pfl_torrent.core.model.kernels import using
 from p2pfl_torrent.core.model.layered_files import add_change, find_change
 from p2pfl_torrent.core.model.layered_mean import add_mean, add_mean_of, add_weighted
 from p2pfl_torrent.core.model.rounding_errors import round_with_error
 from p2pfl_torrent.core.model.server_optimizers import ServerOptimizer, step_slice
 from p2pfl_torrent.core.model.tensors import NUMPY_DTYPES
+from p2pfl_torrent.core.model.thresholds import make_thresholds, round_by_thresholds
 from p2pfl_torrent.core.model.tiles import all_finite
+from p2pfl_torrent.core.routes.reduce.check_sums import sum_columns
 
 CODEC = Progressive()
 FINITE = {
@@ -113,6 +116,7 @@ def test_changes_and_means(compiled, kind, dtype) -> None:
             for weight, update in parts:
                 yield (change := find_change(form, update, start))
                 yield add_change(form, start, change)
+                yield squared_sum(dtype, update, start)
                 add_weighted(change, weight, *sums)
             add_mean(form, start, *sums, 1e6, out)
             yield (streamed := out.tobytes())
@@ -155,6 +159,8 @@ def test_every_value_of_16_bits_and_every_tie_between_two(compiled, dtype) -> No
             yield [all_finite(dtype, row) for row in halves.reshape(-1, 128)]
             yield narrow(dtype, floats)
             yield narrow(dtype, floats[~np.isnan(floats)])
+            fitting = floats[np.abs(floats) <= wide[np.isfinite(wide)].max()]
+            yield round_by_thresholds(dtype, fitting, make_thresholds(0, 1, "w", 9))
 
     assert_same_bits(compiled, compute)
 
@@ -176,6 +182,43 @@ def test_wide_means_and_their_rounding_errors(compiled, kind, dtype) -> None:
             yield average_slice(dtype, parts, mean) and mean
 
     assert_same_bits(compiled, compute)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("dtype", ["BF16", "F16"])
+def test_wide_means_and_thresholds(compiled, kind, dtype) -> None:
+    thresholds = make_thresholds(0, 1, "w", 9)
+
+    def compute(rng):
+        for shape, stored in (((), np.asarray), ((3, 22_001), unaligned), ((77,), strided)):
+            form = slice_format(Compression(), dtype, shape)
+            start, mean = (
+                stored(narrow(each, KINDS[kind](rng, int(np.prod(shape)))).reshape(shape))
+                for each in (dtype, "F32")
+            )
+            yield round_by_thresholds(dtype, mean, thresholds)
+            yield (change := find_change(form, mean, start))
+            yield add_change(form, start, change, thresholds)
+            out = np.empty(shape, np.float32)
+            add_mean_of(form, start, [(0.3, change), (2.0, change)], 7.0, out)
+            yield out.copy()
+            optimizer = ServerOptimizer("nesterov", 0.7, 0.9, 0.99, 1e-3)
+            with np.errstate(invalid="ignore"):
+                yield from step_slice(optimizer, dtype, start, mean, [mean], out)
+            yield out
+
+    assert_same_bits(compiled, compute)
+
+
+@pytest.mark.parametrize("dtype", DTYPES)
+def test_the_sums_of_a_check_differ_only_by_their_order(compiled, dtype) -> None:
+    rng = np.random.default_rng(0)
+    rows = unaligned(narrow(dtype, rng.normal(size=(300, 256))))
+    factors = rng.uniform(-1, 1, (300, 4))
+    with using({}):
+        expected = sum_columns(rows, factors)
+    with using(compiled):
+        np.testing.assert_allclose(sum_columns(rows, factors), expected, rtol=0, atol=1e-11)
 
 
 def test_arrays_of_unequal_sizes_never_reach_a_loop(compiled) -> None:

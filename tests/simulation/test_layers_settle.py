@@ -45,7 +45,7 @@ class Site:
     def train(self, round, start):
         return {"w": np.where(self.trains, self.target, start["w"])}, 10
 
-    def ranks(self, layout, trained, last):
+    def ranks(self, layout, trained, changes):
         return list(range(len(layout.chunks)))
 
     def training_seconds(self, round):

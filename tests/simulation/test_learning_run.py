@@ -17,11 +17,12 @@ from p2pfl_torrent.core.membership.overlay_topology import neighbours
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunking import Layout, cut_model
 from p2pfl_torrent.core.model.compression import PLAIN, Compression
+from p2pfl_torrent.core.model.importance import change_scores
 from p2pfl_torrent.core.model.tensors import Arrays, ModelSpec, TensorSpec, model_hash
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.simulation import (
-    LastDelivered,
     Link,
+    MeasureChanges,
     SharedLinks,
     SimulatedNetwork,
     SimulatedNode,
@@ -47,8 +48,9 @@ class Adder:
         added = self.number
         return {name: np.add(array, added, dtype=np.float32) for name, array in start.items()}, 10
 
-    def ranks(self, layout: Layout, trained: Arrays, last: LastDelivered) -> list[int]:
-        self.last.append(float(last(0)[0].flat[0]))
+    def ranks(self, layout: Layout, trained: Arrays, changes: MeasureChanges) -> list[int]:
+        change = change_scores(layout, changes())[0]
+        self.last.append(float(trained["t0"][0, 0]) - change)
         return list(range(len(layout.chunks)))
 
     def training_seconds(self, round: int) -> float:

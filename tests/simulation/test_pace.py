@@ -40,7 +40,7 @@ class Site:
         self.trainings += 1
         return {"w": trained}, 1
 
-    def ranks(self, layout, trained, last):
+    def ranks(self, layout, trained, changes):
         return list(range(len(layout.chunks)))
 
     def training_seconds(self, round):

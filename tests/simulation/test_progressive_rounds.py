@@ -40,7 +40,7 @@ class Learner:
     def train(self, round, start):
         return {"w": start["w"] + self.change * (round <= self.rounds)}, 10
 
-    def ranks(self, layout, trained, last):
+    def ranks(self, layout, trained, changes):
         return list(range(len(layout.chunks)))
 
     def training_seconds(self, round):

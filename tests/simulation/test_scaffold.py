@@ -18,7 +18,7 @@ from p2pfl_torrent.core.model.control_variates import with_controls
 from p2pfl_torrent.core.model.tensors import Array, Arrays, model_hash
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.plan import make_plan
-from p2pfl_torrent.simulation import LastDelivered
+from p2pfl_torrent.simulation import MeasureChanges
 from tests.simulation.test_learning_run import MODEL, Adder, federation, hashes
 
 LR = 0.1
@@ -67,7 +67,7 @@ class Puller(Adder):
 class WeightsFirst(Puller):
     """Ranks its control variates as the least important chunks."""
 
-    def ranks(self, layout: Layout, trained: Arrays, last: LastDelivered) -> list[int]:
+    def ranks(self, layout: Layout, trained: Arrays, changes: MeasureChanges) -> list[int]:
         return list(range(len(layout.chunks)))[::-1]
 
 

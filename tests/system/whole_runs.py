@@ -62,6 +62,19 @@ RUNS = {
     "neighbour": {"federate__mode": "neighbour"},
     "fragment": {"federate__mode": "fragment"},
 }
+THRESHOLDS = ", with thresholds"  # the other runs round as swarms of earlier releases do
+RUNS |= {
+    name + THRESHOLDS: RUNS[name]
+    for name in (
+        "fedavg",
+        "fedmedian",
+        "neighbour",
+        "none in reduce",
+        "int8 in reduce",
+        "layers with 0.1, fedavg",
+        "layers with 0.1, nesterov",
+    )
+}
 
 
 def _random(name: str, count: int) -> np.ndarray:
@@ -93,7 +106,7 @@ class Site:
         wide += change * SCALES.get(tensor.name, 0.01)
         return narrow(tensor.dtype, wide).reshape(tensor.shape)
 
-    def ranks(self, layout, trained, last):
+    def ranks(self, layout, trained, changes):
         return list(range(len(layout.chunks)))
 
     def training_seconds(self, round):
@@ -110,7 +123,8 @@ def hash_of_run(name: str) -> str:
         **RUNS[name],
     )
     spec = make_aggregator(config.federate.aggregator).update_spec(MODEL)
-    layout = config.with_stages(cut_model(spec, num_chunks=3, block_size=1 << 14))
+    cut = cut_model(spec, num_chunks=3, block_size=1 << 14)
+    layout = config.with_stages(cut, has_thresholds=name.endswith(THRESHOLDS))
     start = {
         t.name: narrow(t.dtype, _random(t.name, t.size)).reshape(t.shape)
         if t.is_float

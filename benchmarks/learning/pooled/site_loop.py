@@ -18,7 +18,7 @@ from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.learning.corrections.corrected_steps import CorrectedSteps
 from p2pfl_torrent.learning.corrections.round_corrections import Corrections
 from p2pfl_torrent.learning.state import describe, load_arrays, snapshot
-from p2pfl_torrent.simulation import LastDelivered
+from p2pfl_torrent.simulation import MeasureChanges
 
 
 class SiteLoop:
@@ -105,7 +105,7 @@ class SiteLearner:
         rounds = self._config.federate.total_round_num
         return range(steps * (round - 1) // rounds, steps * round // rounds)
 
-    def ranks(self, layout: Layout, trained: Arrays, last: LastDelivered) -> list[int]:
+    def ranks(self, layout: Layout, trained: Arrays, changes: MeasureChanges) -> list[int]:
         """Return any order of the chunks, since no deadline cuts a round short."""
         return list(range(len(layout.chunks)))
 

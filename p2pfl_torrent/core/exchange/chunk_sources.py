@@ -25,9 +25,12 @@ def plan_merge(
     if close.averages is not None:  # only a server optimizer has something left to do
         sources = {chunk: [average] for chunk, average in close.averages.items()}
         rule = replace(FEDAVG, optimizer=aggregator.optimizer)
-        return AggregationPlan(layout, sources, rule, has_averages=True)
-    versions, recycled = chunk_sources(layout, close, terms), fills_by_change(close, terms)
-    return AggregationPlan(layout, versions, aggregator, recycled, own, terms.clip_norm)
+        return AggregationPlan(layout, sources, rule, has_averages=True, round=close.round)
+    versions = chunk_sources(layout, close, terms)
+    recycled = fills_by_change(close, terms)
+    return AggregationPlan(
+        layout, versions, aggregator, recycled, own, terms.clip_norm, round=close.round
+    )
 
 
 def chunk_sources(

@@ -85,6 +85,7 @@ class AggregationPlan:
         clip_norm: how many times the median change an owner may change a chunk, see ``clipping``;
             0 for no limit.
         has_averages: whether the sources are files of averages, not updates.
+        round: whose thresholds apply, if the layout has any.
     """
 
     layout: Layout
@@ -94,6 +95,7 @@ class AggregationPlan:
     own: ChunkSource | None = None
     clip_norm: float = 0.0
     has_averages: bool = False
+    round: int = 0
 
     def merge(
         self,
@@ -124,7 +126,9 @@ class AggregationPlan:
                 aggregator returned values that are not finite.
         """
         combiner = Combiner(self, read, start, bases)
-        step = Step(self.layout, self.aggregator.optimizer, start, combiner.is_unchanged)
+        step = Step(
+            self.layout, self.aggregator.optimizer, start, combiner.is_unchanged, self.round
+        )
         unmerged, indices = 0, range(len(self.layout.chunks))
         results = (
             map_chunks(combiner.merge_apart, indices)
@@ -155,13 +159,14 @@ class Combiner:
         for chunk_sources in plan.sources.values():
             _check_sources(chunk_sources)
         layout = plan.layout
-        is_wide = needs_wide_means(layout.compression, plan.aggregator.optimizer)
+        is_wide = needs_wide_means(layout, plan.aggregator.optimizer)
         if is_wide and not layout.has_wide_means:
             layout = replace(layout, has_wide_means=True)
         self._plan = plan
         self._layout = layout.averages if plan.has_averages else layout
         self._aggregator = plan.aggregator
-        self._reader = SourceReader(self._layout, read, start, bases, plan.recycled)
+        round = plan.round if plan.has_averages else None
+        self._reader = SourceReader(self._layout, read, start, bases, plan.recycled, round)
         self._is_mean = plan.aggregator.combine is None and not plan.clip_norm
         self._averager = Averager(self._layout)
         self._selected, self.below_guarantee = self._select_sources()

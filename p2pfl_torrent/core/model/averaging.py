@@ -39,16 +39,18 @@ class Averager:
 
     def __init__(self, layout: Layout) -> None:
         self._layout = layout
-        self._means = layout.averages if layout.has_wide_means else layout
-        sizes = (each.payload_bytes + ALIGNMENT * len(each.slices) for each in self._means.chunks)
-        self._merged = np.empty(max(sizes, default=0), np.uint8)
-        size = min(TILE, max((tensor.size for tensor in layout.spec.tensors), default=0))
+        self._means = layout.means
+        self._merged = np.empty(0, np.uint8)
+        size = min(TILE, layout.largest_chunk_bytes)
         self._accumulator = np.empty(size, np.float64)
         self._term = np.empty(size, np.float64)
         self._sums: Vector | None = None
 
     def slices(self, chunk: ChunkLayout) -> list[Array]:
         """Return uninitialised arrays for a chunk's merged slices. The next call reuses them."""
+        needed = self._means.chunks[chunk.index].payload_bytes + ALIGNMENT * len(chunk.slices)
+        if self._merged.size < needed:
+            self._merged = np.empty(needed, np.uint8)
         arrays: list[Array] = []
         offset = 0
         for part in chunk.slices:

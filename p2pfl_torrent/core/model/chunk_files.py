@@ -23,9 +23,9 @@ from p2pfl_torrent.core.model.tensors import NUMPY_DTYPES, Array, Arrays, Role
 from p2pfl_torrent.core.model.tiles import is_mean_of, widened
 
 
-def files_of(layout: Layout, index: int) -> SliceFiles:
+def files_of(layout: Layout, index: int, round: int | None = None) -> SliceFiles:
     """Return the object that writes and reads a chunk's files."""
-    return (LayeredFiles if layout.compression.is_layered else SliceFiles)(layout, index)
+    return (LayeredFiles if layout.compression.is_layered else SliceFiles)(layout, index, round)
 
 
 def encode_chunk_file(
@@ -61,7 +61,12 @@ def encode_chunk_file(
 
 
 def encode_average(
-    layout: Layout, index: int, slices: Sequence[Array] | None, start: Arrays, depth: int = EXACT
+    layout: Layout,
+    index: int,
+    slices: Sequence[Array] | None,
+    start: Arrays,
+    depth: int = EXACT,
+    round: int | None = None,
 ) -> bytes:
     """Return the file of a chunk's average.
 
@@ -69,6 +74,7 @@ def encode_average(
         layout: of averages.
         slices: None for the average of no updates, which has the same bytes at all members.
         depth: of the file, if the codec has layers.
+        round: of the average, if the layout has thresholds.
 
     Raises:
         CompressionError: the codec cannot represent a value.
@@ -80,11 +86,15 @@ def encode_average(
         depth = 1
     else:
         bases = base_slices(layout, index, start)
-    return files_of(layout, index).encode_average(slices, bases, depth)
+    return files_of(layout, index, round).encode_average(slices, bases, depth)
 
 
 def decode_chunk_file(
-    layout: Layout, index: int, data: bytes | memoryview, base: Arrays | None = None
+    layout: Layout,
+    index: int,
+    data: bytes | memoryview,
+    base: Arrays | None = None,
+    round: int | None = None,
 ) -> list[Array]:
     """Return the values in a chunk's file in the layout's dtypes, in the order of its slices.
 
@@ -93,26 +103,32 @@ def decode_chunk_file(
 
     Args:
         base: the model that the update was trained from, if the compression needs it.
+        round: as in ``Layout.thresholds``.
 
     Raises:
         RemoteProtocolError: the file does not have the format of the layout.
     """
-    slices, prefixes = split_chunk_file(layout, index, data, base)
+    slices, prefixes = split_chunk_file(layout, index, data, base, round)
     for position, prefix in (prefixes or {}).items():
         form = layout.chunk_format(index).slices[position]
-        slices[position] = add_change(form, slices[position], prefix.values)
+        thresholds = layout.thresholds(layout.chunks[index].slices[position], round)
+        slices[position] = add_change(form, slices[position], prefix.values, thresholds)
     return slices
 
 
 def split_chunk_file(
-    layout: Layout, index: int, data: bytes | memoryview, base: Arrays | None
+    layout: Layout,
+    index: int,
+    data: bytes | memoryview,
+    base: Arrays | None,
+    round: int | None = None,
 ) -> tuple[list[Array], Prefixes | None]:
     """Return a chunk's values without what its layers add, and that; None if it has no layers.
 
     Args and raises: as ``decode_chunk_file``.
     """
     try:
-        return files_of(layout, index).split(data, base_slices(layout, index, base))
+        return files_of(layout, index, round).split(data, base_slices(layout, index, base))
     except RemoteProtocolError as error:
         raise RemoteProtocolError(f"chunk {index} has {error.reason}") from error
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -62,6 +63,7 @@ class SourceReader:
         bases: returns the model that an update was trained from.
         recycled: old updates that replace missing ones. Of these only the change since their base
             is used, and added to ``start``. Their bases must be known.
+        round: of the files if they are averages, for their thresholds; None for updates.
 
     Attributes:
         start: as given.
@@ -75,6 +77,7 @@ class SourceReader:
         start: Arrays,
         bases: BaseLookup,
         recycled: Collection[UpdateId] = (),
+        round: int | None = None,
     ) -> None:
         self.start = start
         self.refused: dict[tuple[PeerId, int], RefusedChunk] = {}
@@ -82,12 +85,13 @@ class SourceReader:
         self._read = read
         self._bases = bases
         self._recycled = recycled
+        self._round = round
         self._non_finite: dict[tuple[int, int], Array] = {}  # by chunk and position of the slice
 
     def for_thread(self) -> SourceReader:
         """Return a reader for another thread, which shares ``refused`` with this one."""
-        other = SourceReader(self._layout, self._read, self.start, self._bases, self._recycled)
-        other.refused = self.refused
+        other = copy.copy(self)
+        other._non_finite = {}
         return other
 
     def is_mapped(self, chunk: ChunkLayout, sources: Iterable[ChunkSource]) -> bool:
@@ -124,10 +128,8 @@ class SourceReader:
                 if keeps_prefixes and base is self.start and update not in self._recycled:
                     arrays, prefixes = split_chunk_file(self._layout, chunk.index, file, base)
                 else:
-                    arrays, prefixes = (
-                        decode_chunk_file(self._layout, chunk.index, file, base),
-                        None,
-                    )
+                    arrays = decode_chunk_file(self._layout, chunk.index, file, base, self._round)
+                    prefixes = None
                 _check_booleans(self._layout, chunk, arrays)
             except RemoteProtocolError as error:
                 self._refuse(owner, chunk, error.reason)

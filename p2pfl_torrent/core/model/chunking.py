@@ -29,6 +29,11 @@ from p2pfl_torrent.core.model.tensors import (
     TensorSpec,
     array_bytes,
 )
+from p2pfl_torrent.core.model.thresholds import (
+    Thresholds,
+    make_thresholds,
+    round_by_thresholds,
+)
 
 MAX_CHUNKS = 1 << 16  # a chunk's index is 16 bits on the wire
 MIN_CHUNK_BYTES = 8 << 10  # smaller chunks do not pay: requesting and sending one takes 2 ms of CPU
@@ -107,8 +112,11 @@ class Layout:
         compression: how the chunks' files are written. ``plain_header`` and the functions of this
             module are for uncompressed files; those of ``chunk_files`` are for all.
         is_masked: whether the chunks of updates are masked for secure sums. Averages are not.
-        has_wide_means: whether means of half-precision parameters are float32, because a server
-            optimizer takes its step from them, or the state keeps what rounding loses.
+        has_wide_means: whether averages of half-precision parameters reach all members as float32,
+            because a server optimizer takes its step from them, or the state has rounding errors.
+        threshold_seed: from which the ``thresholds`` of these parameters are derived. None if there
+            are no such parameters, or if the swarm was started without thresholds.
+        has_groups: whether the averages of groups are combined to totals.
         is_even: whether the chunks are those of ``cut_evenly``.
         coarse_cut: the version of the rule by which it has fewer chunks than it would have without
             layers; 0 if it has as many.
@@ -125,6 +133,18 @@ class Layout:
     is_even: bool = False
     num_layers: int = 0
     coarse_cut: int = 0
+    threshold_seed: int | None = None
+    has_groups: bool = False
+
+    @property
+    def has_thresholds(self) -> bool:
+        """Whether averages of half-precision parameters are rounded by thresholds."""
+        return self.threshold_seed is not None
+
+    @property
+    def has_rounding_errors(self) -> bool:
+        """Whether the state keeps what rounding to half precision loses, as in older swarms."""
+        return self.compression.is_layered and not self.has_thresholds
 
     @property
     def is_coarse(self) -> bool:
@@ -138,9 +158,18 @@ class Layout:
 
     @cached_property
     def averages(self) -> Layout:
-        """The layout of the files of averages in the mode ``reduce``."""
+        """The layout of the averages that all members get in the mode ``reduce``."""
+        if self.has_wide_means or not self.has_thresholds:
+            return self.means
+        return replace(
+            self.means, spec=self.spec, chunks=self.chunks, threshold_seed=self.threshold_seed
+        )
+
+    @cached_property
+    def means(self) -> Layout:
+        """The layout of averages that are not rounded yet, such as those of a group."""
         spec = self.spec
-        if self.has_wide_means:
+        if self.has_wide_means or self.has_thresholds:
             spec = msgspec.structs.replace(spec, tensors=tuple(map(self._widened, spec.tensors)))
         chunks = tuple(
             replace(chunk, payload_bytes=sum(_slice_bytes(spec, part) for part in chunk.slices))
@@ -149,8 +178,27 @@ class Layout:
         return Layout(spec, chunks, self.block_size, self.compression.for_averages())
 
     def _widened(self, tensor: TensorSpec) -> TensorSpec:
-        is_half = tensor.dtype in ("BF16", "F16") and self.spec.is_trained(tensor)
+        is_half = self.spec.is_half_parameter(tensor)
         return msgspec.structs.replace(tensor, dtype="F32") if is_half else tensor
+
+    def thresholds(self, part: TensorSlice, round: int | None) -> Thresholds | None:
+        """Return the thresholds for a slice of a round's average; None if it has none.
+
+        Args:
+            round: None for a slice of an update, which is rounded to the nearest values.
+        """
+        tensor = self.spec.tensors[part.tensor]
+        if self.threshold_seed is None or round is None or not self.spec.is_half_parameter(tensor):
+            return None
+        first = part.start * math.prod(tensor.shape[1:])
+        return make_thresholds(self.threshold_seed, round, tensor.name, first)
+
+    def rounded(self, part: TensorSlice, mean: Array, round: int | None) -> Array:
+        """Return a slice of a round's average, rounded if it has thresholds and is in float32."""
+        thresholds = self.thresholds(part, round) if mean.dtype == np.float32 else None
+        if thresholds is None:
+            return mean
+        return round_by_thresholds(self.spec.tensors[part.tensor].dtype, mean, thresholds)
 
     def rows(self, arrays: Arrays, part: TensorSlice) -> Array:
         """Return a slice of a model in this layout's dtype, which may be wider than the model's."""
@@ -175,6 +223,11 @@ class Layout:
     def num_slices(self) -> int:
         """Number of slices in all chunks."""
         return sum(len(chunk.slices) for chunk in self.chunks)
+
+    @cached_property
+    def largest_chunk_bytes(self) -> int:
+        """Size of the values in the largest chunk."""
+        return max((chunk.payload_bytes for chunk in self.chunks), default=0)
 
     @cached_property
     def max_blocks(self) -> int:

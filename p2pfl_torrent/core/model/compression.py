@@ -16,11 +16,14 @@ from p2pfl_torrent.core.model.codecs.codec import (
     SliceFormat,
     Wide,
     largest_finite,
-    narrow,
     widen,
 )
 from p2pfl_torrent.core.model.codecs.layered_codec import LayeredCodec
 from p2pfl_torrent.core.model.tensors import FLOAT_DTYPES, Array
+from p2pfl_torrent.core.model.thresholds import (
+    Thresholds,
+    round_to,
+)
 
 MAX_ZSTD_LEVEL = 19  # higher levels may need 128 MiB of memory to decompress
 
@@ -82,11 +85,6 @@ class Compression:
     def keeps_unsent(self) -> bool:
         """Whether an owner adds the changes that it did not send to its next update."""
         return CODECS[self.codec].keeps_unsent
-
-    @property
-    def keeps_rounding(self) -> bool:
-        """Whether the common model keeps what rounding to half precision takes from it."""
-        return CODECS[self.codec].keeps_rounding
 
     @property
     def is_layered(self) -> bool:
@@ -190,11 +188,17 @@ def unsent_change(
     return np.asarray(values_to_send(form, values, base, unsent) - sent)
 
 
-def decode_slice(form: SliceFormat, arrays: Sequence[Array], base: Array | None = None) -> Array:
+def decode_slice(
+    form: SliceFormat,
+    arrays: Sequence[Array],
+    base: Array | None = None,
+    thresholds: Thresholds | None = None,
+) -> Array:
     """Return the values of a slice in its own dtype.
 
     Args:
         base: the slice in the update's base, for a format with ``delta``.
+        thresholds: as in ``round_to``.
 
     Raises:
         RemoteProtocolError: the scales or indices are invalid. The reason does not name the chunk.
@@ -207,7 +211,7 @@ def decode_slice(form: SliceFormat, arrays: Sequence[Array], base: Array | None 
         wide = _codec_of(form).decode(form, arrays)
         if form.delta:
             wide = widen(form.dtype, _require_base(base)) + wide
-    return np.asarray(narrow(form.dtype, wide))
+    return round_to(form.dtype, wide, thresholds)
 
 
 def _codec_of(form: SliceFormat) -> SliceCodec:

@@ -23,9 +23,13 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pfl_torrent.core.errors import ConfigError
-from p2pfl_torrent.core.model.chunking import ChunkLayout, Layout, TensorSlice, slice_of
-from p2pfl_torrent.core.model.tensors import Array, Arrays
-from p2pfl_torrent.core.model.tiles import TILE, as_floats
+from p2pfl_torrent.core.model.chunking import ChunkLayout, Layout, MapChunks, TensorSlice, slice_of
+from p2pfl_torrent.core.model.codecs.codec import Wide, widen
+from p2pfl_torrent.core.model.compression import PLAIN, slice_format
+from p2pfl_torrent.core.model.kernels import kernel
+from p2pfl_torrent.core.model.layered_files import find_change
+from p2pfl_torrent.core.model.tensors import Array, Arrays, is_changed
+from p2pfl_torrent.core.model.tiles import TILE, as_floats, float64_change, widened
 
 METHODS = (
     "auto", "change", "delta", "l2_norm", "magnitude", "snip", "fisher", "random", "adaptive",
@@ -33,6 +37,7 @@ METHODS = (
 """Built-in values of ``chunk.importance_method``."""
 
 MIN_FLOAT32_SQUARE = 1e-25  # a smaller sum may have lost terms to underflow
+COLUMNS = 1024  # sums of squares that are kept apart, so that vector instructions can add them
 MAX_METHOD_NAME = 64  # characters of a method's name, which appears in reports and logs
 
 Values = Mapping[str, npt.NDArray[np.float64]]
@@ -148,22 +153,37 @@ def l2_norm_scores(
     return scores
 
 
-def change_scores(
-    layout: Layout, arrays: Arrays, last: Callable[[int], Sequence[Array]]
-) -> list[float]:
-    """Return the root mean square difference to the values last delivered, per chunk.
+def squared_changes(
+    layout: Layout, arrays: Arrays, before: Callable[[int], Sequence[Array]], map_chunks: MapChunks
+) -> dict[TensorSlice, float]:
+    """Return the ``squared_sum`` of each trained slice's change.
 
     Args:
-        last: chunk index -> the arrays of its slices as they were last delivered.
+        before: chunk index -> the earlier values of its slices.
     """
+
+    def measure(chunk: ChunkLayout) -> dict[TensorSlice, float]:
+        earlier = dict(zip(chunk.slices, before(chunk.index), strict=True))
+        return {
+            part: squared_sum(
+                layout.spec.tensors[part.tensor].dtype, _rows(layout, arrays, part), earlier[part]
+            )
+            for part in _trained_slices(layout, chunk)
+        }
+
+    squares: dict[TensorSlice, float] = {}
+    for of_chunk in map_chunks(measure, layout.chunks):
+        squares |= of_chunk
+    return squares
+
+
+def change_scores(layout: Layout, squares: Mapping[TensorSlice, float]) -> list[float]:
+    """Return the root mean square of each chunk's change, given the ``squared_changes``."""
     scores = []
     for chunk in layout.chunks:
-        square, size = 0.0, 0
-        delivered = dict(zip(chunk.slices, last(chunk.index), strict=True))
-        for part in _trained_slices(layout, chunk):
-            now = _rows(layout, arrays, part)
-            square += squared_sum(layout.spec.tensors[part.tensor].dtype, now, delivered[part])
-            size += now.size
+        parts = _trained_slices(layout, chunk)
+        square = sum(squares[part] for part in parts)
+        size = sum(math.prod(layout.slice_shape(part)) for part in parts)
         scores.append(float(np.sqrt(square / size)) if size else 0.0)
     return scores
 
@@ -245,20 +265,40 @@ def _rows(layout: Layout, arrays: Arrays, part: TensorSlice) -> Array:
 
 
 def squared_sum(dtype: str, now: Array, before: Array | None = None) -> float:
-    """Return the sum of the squares of values, or of their differences."""
+    """Return the sum of the squares of values, or of their changes. Masks count as unchanged."""
     now = now.reshape(-1)
     square = 0.0
     for begin in range(0, now.size, TILE):
-        tile = slice(begin, begin + TILE)
-        values = as_floats(dtype, now[tile])
-        old = None if before is None else as_floats(dtype, before.reshape(-1)[tile])
-        narrow = _squared_norm(values, old, np.float32) if dtype != "F64" else math.nan
-        is_in_range = MIN_FLOAT32_SQUARE <= narrow < math.inf
-        square += narrow if is_in_range else _squared_norm(values, old, np.float64)
+        values = now[begin : begin + TILE]
+        old = None if before is None else before.reshape(-1)[begin : begin + TILE]
+        if old is None:
+            total = _sum_of_squares(widen(dtype, values))
+        else:
+            with np.errstate(over="ignore"):
+                total = float(sum_squared_changes(dtype, values, old).sum())
+        if dtype != "F64" and not MIN_FLOAT32_SQUARE <= total < math.inf:
+            total = _sum_in_float64(values, old)
+        square += total
     return square
 
 
-def _squared_norm(values: Array, old: Array | None, dtype: type[np.floating]) -> float:
+@kernel
+def sum_squared_changes(dtype: str, values: Array, before: Array) -> Wide:
+    """Read the squared changes of a vector as rows of ``COLUMNS``, and add these rows in order."""
+    squares = find_change(slice_format(PLAIN, dtype, values.shape), values, before)
+    squares *= squares
+    rest = squares.size % COLUMNS
+    sums: Wide = np.add.reduce(squares[: squares.size - rest].reshape(-1, COLUMNS))
+    sums[:rest] += squares[squares.size - rest :]
+    return sums
+
+
+def _sum_in_float64(values: Array, old: Array | None) -> float:
+    if old is None:
+        return _sum_of_squares(widened(values))
+    return _sum_of_squares(float64_change(values, old)) if is_changed(values, old) else 0.0
+
+
+def _sum_of_squares(values: Wide) -> float:
     with np.errstate(over="ignore", invalid="ignore"):
-        change = np.asarray(values, dtype) if old is None else np.subtract(values, old, dtype=dtype)
-        return float(np.einsum("i,i", change, change))
+        return float(np.einsum("i,i", values, values))

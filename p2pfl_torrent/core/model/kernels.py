@@ -1,8 +1,8 @@
 """Lets compiled code replace the functions in which a round spends most of its time.
 
 Such a function is a *kernel*. Its NumPy code defines the result, and a replacement must return the
-same bits, so a process may begin to use replacements at any moment. The package ``kernels`` makes
-them.
+same bits, so a process may begin to use replacements at any moment. Only a kernel's docstring can
+allow another order of its sums. The package ``kernels`` makes the replacements.
 """
 
 from __future__ import annotations
@@ -18,6 +18,9 @@ _T = TypeVar("_T")
 
 Replacements = Mapping[Callable[..., Any], Callable[..., Any]]
 """Kernel -> the function to call in its place, with the same arguments."""
+
+NUMPY_CODE: dict[Callable[..., Any], Callable[..., Any]] = {}
+"""Kernel -> the function that defines it."""
 
 _installed: dict[Callable[..., Any], Callable[..., Any]] = {}
 _chosen: ContextVar[Replacements] = ContextVar("replacements of kernels")
@@ -40,6 +43,7 @@ def kernel(function: Callable[_P, _T]) -> Callable[_P, _T]:
                 pass
         return function(*args, **kwargs)
 
+    NUMPY_CODE[call] = function
     return call
 
 

@@ -19,11 +19,15 @@ import numpy as np
 
 from p2pfl_torrent.core.errors import CompressionError
 from p2pfl_torrent.core.model.chunking import Layout, decode_plain_chunk, encode_plain_slices
-from p2pfl_torrent.core.model.codecs.codec import SliceFormat, Wide, largest_finite, narrow, widen
+from p2pfl_torrent.core.model.codecs.codec import SliceFormat, Wide, largest_finite, widen
 from p2pfl_torrent.core.model.depths import EXACT, USUAL_DEPTH
 from p2pfl_torrent.core.model.kernels import kernel
-from p2pfl_torrent.core.model.slice_files import Bases, Prefixes, SliceFiles, encode_fields
+from p2pfl_torrent.core.model.slice_files import Bases, Prefixes, SliceFiles
 from p2pfl_torrent.core.model.tensors import Array
+from p2pfl_torrent.core.model.thresholds import (
+    Thresholds,
+    round_to,
+)
 from p2pfl_torrent.core.model.tiles import all_finite, is_mean_of
 
 
@@ -67,12 +71,14 @@ class LayeredFiles(SliceFiles):
             if is_average
             else codec.encode(changes, depth, least)
         )
-        head = encode_fields(self.layout, self.index, slices, bases)
-        return [b"".join([*head, np.packbits(np.array(bits, bool)).tobytes(), first]), *others]
+        head = self._encode_fields(slices, bases)
+        return [b"".join([head, np.packbits(np.array(bits, bool)).tobytes(), first]), *others]
 
     def encode_average(self, slices: Sequence[Array], bases: Bases, depth: int) -> bytes:
         if depth == EXACT:
-            return encode_plain_slices(self.layout, self.index, slices)
+            pairs = zip(self._parts, slices, strict=True)
+            rounded = [self.layout.rounded(part, mean, self._round) for part, mean in pairs]
+            return encode_plain_slices(self.layout, self.index, rounded)
         return b"".join(self.encode_layers(slices, bases, depth, is_average=True))
 
     def split(self, data: bytes | memoryview, bases: Bases) -> tuple[list[Array], Prefixes | None]:
@@ -122,12 +128,15 @@ def find_change(form: SliceFormat, values: Array, base: Array) -> Wide:
 
 
 @kernel
-def add_change(form: SliceFormat, values: Array, change: Wide) -> Array:
+def add_change(
+    form: SliceFormat, values: Array, change: Wide, thresholds: Thresholds | None = None
+) -> Array:
     """Return values plus a flat change in the slice's dtype. What is finite stays finite."""
-    before, largest = widen(form.dtype, values).reshape(-1), largest_finite(form.dtype)
+    before = widen(form.dtype, values).reshape(-1)
+    largest = largest_finite(form.dtype)
     with np.errstate(over="ignore", invalid="ignore"):
         after = np.subtract(0, change, dtype=np.result_type(before, change))
         np.subtract(before, after, out=after)  # adding 0 would turn -0.0 into 0.0
     if not -largest <= after.min() <= after.max() <= largest:
         after = np.where(np.isfinite(before), np.clip(after, -largest, largest), after)
-    return np.asarray(narrow(form.dtype, after)).reshape(form.shape)
+    return round_to(form.dtype, after, thresholds).reshape(form.shape)

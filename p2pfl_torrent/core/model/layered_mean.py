@@ -24,11 +24,10 @@ import numpy.typing as npt
 from p2pfl_torrent.core.model.averaging import Averager
 from p2pfl_torrent.core.model.chunk_values import ChunkValues
 from p2pfl_torrent.core.model.chunking import ChunkLayout, Layout
-from p2pfl_torrent.core.model.codecs.codec import SliceFormat, Wide
+from p2pfl_torrent.core.model.codecs.codec import SliceFormat, Wide, widen
 from p2pfl_torrent.core.model.kernels import kernel
 from p2pfl_torrent.core.model.layered_files import add_change, coded_slices, find_change
 from p2pfl_torrent.core.model.tensors import Array
-from p2pfl_torrent.core.model.tiles import as_floats
 
 TILE = 1 << 15  # elements; the sums, the weights and their terms stay in the processor's cache
 MAX_HELD = 5  # changes of a chunk, which take as much memory as its sums and one change
@@ -61,13 +60,10 @@ class _SliceSums:
 
     def write_mean(self, total_weight: float, out: Array) -> None:
         """Write the start plus the mean change to ``out``, which may have a wider dtype."""
-        form, start = self._form, self._start
-        if out.dtype != start.dtype:
-            form, start = replace(form, dtype="F32"), as_floats(form.dtype, start)
         if self._sums is None:
-            add_mean_of(form, start, self._held, total_weight, out)
+            add_mean_of(self._form, self._start, self._held, total_weight, out)
         else:
-            add_mean(form, start, *self._sums, total_weight, out)
+            add_mean(self._form, self._start, *self._sums, total_weight, out)
 
 
 @kernel
@@ -104,6 +100,9 @@ def add_mean(
     changes /= np.maximum(weights, total_weight, out=weights)
     if not np.isfinite(changes).all():  # sums of float64 values can overflow
         np.nan_to_num(changes, copy=False)
+    if out.dtype != start.dtype:
+        start = widen(form.dtype, start)
+        form = replace(form, dtype="F32")
     out[...] = add_change(form, start, changes)
 
 

@@ -1,9 +1,7 @@
-"""Keeps the common model in float32 although its parameters have half precision.
+"""The rounding to half precision in swarms with layers that were started without ``thresholds``.
 
-Rounding each average to BF16 or F16 would undo every change below half a step. With a codec that
-has ``keeps_rounding``, the state of a round has a float32 *rounding error* r beside each such
-parameter w. Sites train from w, and the common model is w + r. With the round's result a in
-float32:
+The state of a round has a float32 *rounding error* r beside each parameter w in BF16 or F16. Sites
+train from w, and the common model is w + r. With the round's result a in float32:
 
     x = a + r;  w' = round(x);  r' = x - w'
 
@@ -16,7 +14,7 @@ import numpy as np
 
 from p2pfl_torrent.core.model.codecs.codec import largest_finite, narrow, widen
 from p2pfl_torrent.core.model.kernels import kernel
-from p2pfl_torrent.core.model.tensors import HALF_DTYPES, Array, ModelSpec, TensorSpec
+from p2pfl_torrent.core.model.tensors import Array, ModelSpec, TensorSpec
 
 ROUNDING_SUFFIX = ":r"  # follows a tensor's name in the name of its rounding error
 
@@ -26,7 +24,7 @@ def rounding_errors_of(spec: ModelSpec) -> tuple[TensorSpec, ...]:
     return tuple(
         TensorSpec(tensor.name + ROUNDING_SUFFIX, "F32", tensor.shape)
         for tensor in spec.tensors
-        if tensor.dtype in HALF_DTYPES and spec.is_trained(tensor)
+        if spec.is_half_parameter(tensor)
     )
 
 

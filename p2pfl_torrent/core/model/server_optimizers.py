@@ -31,7 +31,6 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pfl_torrent.core.model.chunking import ChunkLayout, Layout, TensorSlice, slice_of
-from p2pfl_torrent.core.model.compression import Compression
 from p2pfl_torrent.core.model.control_variates import SHARES
 from p2pfl_torrent.core.model.kernels import kernel
 from p2pfl_torrent.core.model.rounding_errors import (
@@ -114,6 +113,7 @@ class Step:
         optimizer: None if the combined values are the new weights.
         is_unchanged: whether no site has changed the tensor with this index. Its momentum then
             rests, so that a layer stands still from the round in which it is frozen.
+        round: whose thresholds apply, if the layout has any.
     """
 
     def __init__(
@@ -122,7 +122,9 @@ class Step:
         optimizer: ServerOptimizer | None,
         start: Arrays,
         is_unchanged: Callable[[int], bool],
+        round: int = 0,
     ) -> None:
+        self._round = round
         self._layout = layout
         self._optimizer = optimizer
         self._start = start
@@ -143,14 +145,18 @@ class Step:
 
     def _stepped(self, part: TensorSlice, mean: Array) -> tuple[Array, dict[str, Array]]:
         """Return the new weights of a slice, and what the state has beside them."""
-        values, beside, spec = mean, self._beside(part), self._layout.spec
-        dtype, optimizer = spec.tensors[part.tensor].dtype, self._optimizer
+        values = mean
+        beside = self._beside(part)
+        spec = self._layout.spec
+        dtype = spec.tensors[part.tensor].dtype
+        optimizer = self._optimizer
         error = beside.get(ROUNDING_SUFFIX)
         if beside and optimizer is not None:
             before = self._layout.rows(self._start, part)
             if is_mean_of(before, mean) and self._is_unchanged(part.tensor):
                 return before, beside
-            values = np.empty_like(before if error is None else error)
+            is_rounded_later = error is not None or self._layout.has_thresholds
+            values = np.empty_like(mean if is_rounded_later else before)
             if spec.role(spec.tensors[part.tensor]) is Role.FROZEN:  # such as a moving average
                 write_rounded(values.reshape(-1), widened(mean).reshape(-1))
             else:
@@ -159,7 +165,7 @@ class Step:
                 beside.update(zip(optimizer.suffixes, stepped, strict=True))
         if error is not None:
             values, beside[ROUNDING_SUFFIX] = round_with_error(dtype, values, error)
-        return values, beside
+        return self._layout.rounded(part, values, self._round), beside
 
     def _beside(self, part: TensorSlice) -> dict[str, Array]:
         """Return a slice's moments and rounding error at the round's start, by their suffix."""
@@ -183,7 +189,7 @@ class Step:
 def state_spec(layout: Layout, optimizer: ServerOptimizer | None) -> ModelSpec:
     """Return the tensors of a round's start: those of an update, moments and rounding errors."""
     spec = layout.spec if optimizer is None else with_moments(layout.spec, optimizer)
-    if not layout.compression.keeps_rounding:
+    if not layout.has_rounding_errors:
         return spec
     return msgspec.structs.replace(spec, tensors=(*spec.tensors, *rounding_errors_of(layout.spec)))
 
@@ -198,9 +204,9 @@ def first_state(state: ModelSpec, weights: Arrays) -> dict[str, Array]:
     }
 
 
-def needs_wide_means(compression: Compression, optimizer: ServerOptimizer | None) -> bool:
+def needs_wide_means(layout: Layout, optimizer: ServerOptimizer | None) -> bool:
     """Return the value of ``Layout.has_wide_means``."""
-    return optimizer is not None or compression.keeps_rounding
+    return optimizer is not None or layout.has_rounding_errors
 
 
 def with_moments(spec: ModelSpec, optimizer: ServerOptimizer) -> ModelSpec:

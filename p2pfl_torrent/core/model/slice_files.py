@@ -25,15 +25,30 @@ Bases = Sequence[Array | None]
 
 
 class SliceFiles:
-    """Writes and reads the files of one chunk. `LayeredFiles` appends layers to them."""
+    """Writes and reads the files of one chunk. `LayeredFiles` appends layers to them.
 
-    def __init__(self, layout: Layout, index: int) -> None:
+    Args:
+        round: as in ``Layout.thresholds``.
+    """
+
+    def __init__(self, layout: Layout, index: int, round: int | None = None) -> None:
         self.layout = layout
         self.index = index
+        self._round = round
+        self._parts = layout.chunks[index].slices
 
     def encode_average(self, slices: Sequence[Array], bases: Bases, depth: int) -> bytes:
         """Return the file of an average."""
-        return b"".join(encode_fields(self.layout, self.index, slices, bases))
+        return self._encode_fields(slices, bases)
+
+    def _encode_fields(self, slices: Sequence[Array], bases: Bases) -> bytes:
+        """Return the safetensors file. Changes of a mean are coded unrounded: readers round."""
+        forms = self.layout.chunk_format(self.index).slices
+        stored = [
+            mean if form.delta else self.layout.rounded(part, mean, self._round)
+            for part, form, mean in zip(self._parts, forms, slices, strict=True)
+        ]
+        return b"".join(encode_fields(self.layout, self.index, stored, bases))
 
     def split(self, data: bytes | memoryview, bases: Bases) -> tuple[list[Array], Prefixes | None]:
         """As ``chunk_files.split_chunk_file``."""
@@ -51,10 +66,12 @@ class SliceFiles:
             (place, field.suffix): np.ndarray(field.shape, NUMPY_DTYPES[field.dtype], view, offset)
             for place, field, offset in file_format.fields
         }
-        return [
-            decode_slice(form, [arrays[place, field.suffix] for field in form.fields], base)
-            for place, (form, base) in enumerate(zip(file_format.slices, bases, strict=True))
-        ], None
+        slices = []
+        for place, (form, base) in enumerate(zip(file_format.slices, bases, strict=True)):
+            fields = [arrays[place, field.suffix] for field in form.fields]
+            thresholds = self.layout.thresholds(self._parts[place], self._round)
+            slices.append(decode_slice(form, fields, base, thresholds))
+        return slices, None
 
     def is_prefix(self, read: Callable[[], bytes | memoryview]) -> bool:
         """Whether a file has only the first part of the chunk's change."""

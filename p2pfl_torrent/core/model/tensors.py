@@ -41,6 +41,7 @@ FLOAT_DTYPES = frozenset({"F64", "F32", "F16", "BF16"})
 MAX_TENSORS = 1 << 16  # a transformer with 100 layers has about 1,600
 MAX_DIMENSIONS = 16  # of a tensor
 MAX_NAME = 256  # characters of a tensor's name
+HASHED_BY_A_THREAD = 64 << 20  # bytes of a model that are worth one more thread
 FROZEN_HASH = "frozen"  # in ``ModelSpec.compared``, the subject of the frozen weights' hash
 
 
@@ -132,6 +133,10 @@ class ModelSpec(msgspec.Struct, frozen=True, array_like=True):
         """
         return tensor.is_float and tensor.name not in self.buffers
 
+    def is_half_parameter(self, tensor: TensorSpec) -> bool:
+        """Whether a tensor is a parameter of 16 bits."""
+        return tensor.dtype in HALF_DTYPES and self.is_trained(tensor)
+
     @property
     def float_buffers(self) -> list[str]:
         """Names of the buffers that contain floats, in exchange order."""
@@ -210,9 +215,9 @@ def is_changed(array: Array, before: Array) -> bool:
     return not np.array_equal(ours[:64], theirs[:64]) or not np.array_equal(ours, theirs)
 
 
-def model_hash(spec: ModelSpec, arrays: Arrays) -> bytes:
+def model_hash(spec: ModelSpec, arrays: Arrays, threads: int = 1) -> bytes:
     """Return a 32-byte BLAKE3 hash of the spec's fingerprint and all values in exchange order."""
-    hasher = ModelHasher(spec)
+    hasher = ModelHasher(spec, threads)
     for tensor in spec.tensors:
         hasher.add(arrays[tensor.name])
     return hasher.digest()
@@ -221,8 +226,9 @@ def model_hash(spec: ModelSpec, arrays: Arrays) -> bytes:
 class ModelHasher:
     """Computes ``model_hash`` from parts: rows of tensors, added in exchange order."""
 
-    def __init__(self, spec: ModelSpec) -> None:
-        self._hasher = blake3(spec.fingerprint().encode())
+    def __init__(self, spec: ModelSpec, threads: int = 1) -> None:
+        threads = min(threads, 1 + spec.nbytes // HASHED_BY_A_THREAD)
+        self._hasher = blake3(spec.fingerprint().encode(), max_threads=threads)
 
     def add(self, rows: Array) -> None:
         """Add the next rows."""

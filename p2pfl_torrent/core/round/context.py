@@ -7,8 +7,9 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Protocol, TypeVar
 
+from p2pfl_torrent.core.model.chunking import TensorSlice
 from p2pfl_torrent.core.model.server_optimizers import SliceWriter
-from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec
+from p2pfl_torrent.core.model.tensors import Arrays, ModelSpec
 from p2pfl_torrent.core.peers import PeerId, Sign
 from p2pfl_torrent.core.round.plan import Plan
 from p2pfl_torrent.core.secure_sums.secure_rounds import SecureRounds
@@ -25,8 +26,8 @@ FETCH_SHARE = 0.05  # of the exchange window, for bases that are not here: 30 s 
 File = bytes | memoryview
 FileParts = list[File]
 
-LastDelivered = Callable[[int], Sequence[Array]]
-"""Returns a chunk's slices, given its index, as the others last received them from this peer."""
+MeasureChanges = Callable[[], Mapping[TensorSlice, float]]
+"""Returns the ``squared_changes`` of trained weights. It may take long."""
 
 
 class KeptArrays(Protocol):
@@ -141,9 +142,13 @@ class Ranker(Protocol):
     method: str
 
     def ranks(
-        self, round: int, arrays: Arrays, last: LastDelivered, start: Callable[[], Arrays]
+        self, round: int, arrays: Arrays, changes: MeasureChanges, start: Callable[[], Arrays]
     ) -> list[int]:
-        """Return the rank of each chunk of the trained weights; 0 is the least important."""
+        """Return the rank of each chunk of the trained weights; 0 is the least important.
+
+        Args:
+            changes: since the values that the others last received from this peer.
+        """
         ...
 
     def skip(self, round: int) -> None:

@@ -14,9 +14,10 @@ from typing import NamedTuple
 from p2pfl_torrent.core.errors import UpdateError
 from p2pfl_torrent.core.exchange.route import OfferedFiles
 from p2pfl_torrent.core.model.chunk_files import decode_chunk_file, encode_chunk_file
+from p2pfl_torrent.core.model.importance import squared_changes
 from p2pfl_torrent.core.model.slice_files import UnsentWriter
-from p2pfl_torrent.core.model.tensors import Arrays
-from p2pfl_torrent.core.round.context import Context, FileParts, LastDelivered
+from p2pfl_torrent.core.model.tensors import Array, Arrays
+from p2pfl_torrent.core.round.context import Context, FileParts, MeasureChanges
 from p2pfl_torrent.core.round.unsent import Unsent
 from p2pfl_torrent.core.transfer.manifest import NO_NEEDS, OwnerNeeds
 
@@ -30,12 +31,14 @@ class Draft(NamedTuple):
     Attributes:
         arrays: the weights to share.
         start: the weights at the start of the round.
+        changes: since that start. They are measured only once, for both jumps and ranks.
         choose_offer: returns which layers and files to make, given whether the change is a jump.
     """
 
     round: int
     arrays: Arrays
     start: Arrays
+    changes: MeasureChanges
     num_samples: int
     choose_offer: Callable[[bool], OfferedFiles]
 
@@ -68,9 +71,9 @@ class Encoder(ABC):
         """Yield the function that makes the files for their hashes. It may write to the disk."""
         yield files.make
 
-    async def last_delivered(self, draft: Draft) -> LastDelivered:
-        """Return the values that the others last had of this peer, to rank its chunks by."""
-        return partial(self._layout.slices, draft.start)
+    async def undelivered_changes(self, draft: Draft) -> MeasureChanges:
+        """Return the changes since the others last had this peer's values, to rank chunks by."""
+        return draft.changes
 
 
 class SliceEncoder(Encoder):
@@ -95,16 +98,24 @@ class SliceEncoder(Encoder):
         arguments = draft.arrays, draft.start, self._left_out, keep
         return list(encode_chunk_file(self._layout, index, *arguments))
 
-    async def last_delivered(self, draft: Draft) -> LastDelivered:
-        """Return this peer's update of the round before, if it is still here."""
-        layout, storage = self._layout, self._storage
+    async def undelivered_changes(self, draft: Draft) -> MeasureChanges:
+        """Return the changes since this peer's update of the round before, if that is here."""
+        layout = self._layout
+        storage = self._storage
         known = self._context.registry.find(self._context.local, draft.round - 1)
-        if known is not None and known.held.complete:
-            update, needed = known.manifest.update, layout.compression.needs_base
-            base = (await storage.bases([known.manifest], fetch=False))[update] if needed else None
-            if base is not None or not needed:
-                return lambda k: decode_chunk_file(layout, k, storage.read(update, k), base)
-        return await super().last_delivered(draft)
+        if known is None or not known.held.complete:
+            return draft.changes
+        update = known.manifest.update
+        base = None
+        if layout.compression.needs_base:
+            base = (await storage.bases([known.manifest], fetch=False))[update]
+            if base is None:
+                return draft.changes
+
+        def delivered(chunk: int) -> list[Array]:
+            return decode_chunk_file(layout, chunk, storage.read(update, chunk), base)
+
+        return partial(squared_changes, layout, draft.arrays, delivered, storage.map_chunks)
 
 
 class MaskEncoder(Encoder):

@@ -9,17 +9,15 @@ from statistics import median_low
 
 import numpy as np
 
-from p2pfl_torrent.core.model.chunk_values import replace_non_finite
 from p2pfl_torrent.core.model.chunking import (
     encode_plain_chunk_parts,
     write_tensors,
 )
 from p2pfl_torrent.core.model.depths import EXACT
-from p2pfl_torrent.core.model.importance import squared_sum
 from p2pfl_torrent.core.model.layered_files import LayeredFiles
 from p2pfl_torrent.core.model.slice_files import base_slices
-from p2pfl_torrent.core.model.tensors import Arrays, ModelSpec, TensorSpec
-from p2pfl_torrent.core.round.context import FileParts, LastDelivered
+from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
+from p2pfl_torrent.core.round.context import FileParts, MeasureChanges
 from p2pfl_torrent.core.round.encoders import Draft, Encoder, Files, SliceEncoder
 
 JUMP = 5.0  # times the usual change; from there on, layers would lose more than a usual change has
@@ -60,18 +58,20 @@ class LayerEncoder(Encoder):
 
         return Files(make_file, offer.needs)
 
-    async def last_delivered(self, draft: Draft) -> LastDelivered:
-        """Return this peer's update of the round before, where that was a single file."""
+    async def undelivered_changes(self, draft: Draft) -> MeasureChanges:
+        """Return the changes since this peer's last update, where that was a single file."""
         if self._layout.num_layers:
-            return await super().last_delivered(draft)
-        return await SliceEncoder(self._context).last_delivered(draft)
+            return draft.changes
+        return await SliceEncoder(self._context).undelivered_changes(draft)
 
     def _record_change(self, draft: Draft) -> float:
         """Store the norm of a change. Returns its ratio to this peer's recent ones, or else 0.
 
         The ratio is large if training has a spike, or if the user has loaded other weights.
         """
-        norm = _change_norm(self._context.plan.model, draft.arrays, draft.start)
+        weights = len(self._context.plan.model.tensors)  # control variates follow them
+        squares = (square for part, square in draft.changes().items() if part.tensor < weights)
+        norm = math.sqrt(sum(squares))
         if not norm:
             return 0.0
         kept = self._storage.kept("changes", _RECENT)
@@ -81,16 +81,3 @@ class LayerEncoder(Encoder):
             write_tensors(_RECENT, {"norms": np.append(norms[1:], norm)}, write)
         recent = [float(each) for each in norms if each > 0]
         return norm / median_low(recent) if recent else 0.0
-
-
-def _change_norm(spec: ModelSpec, arrays: Arrays, start: Arrays) -> float:
-    squares = 0.0
-    for tensor in filter(spec.is_trained, spec.tensors):
-        pair = arrays[tensor.name], start[tensor.name]
-        distance = squared_sum(tensor.dtype, *pair)
-        if math.isnan(distance):  # a mask has infinities
-            distance = squared_sum(
-                tensor.dtype, *(replace_non_finite(tensor.dtype, each) for each in pair)
-            )
-        squares += distance
-    return math.sqrt(squares)

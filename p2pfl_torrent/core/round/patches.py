@@ -27,6 +27,7 @@ MAX_PATCHES = 64  # that a peer keeps, and that one response lists
 HEADER = struct.Struct("!8s32s32s")  # _MAGIC, the hash of the start, the hash of the result
 _MAGIC = b"patch 1\n"
 _SIZE = struct.Struct("!Q")  # precedes the average of each chunk
+_ROUND_BYTES = 8  # at the end, in a swarm with thresholds
 
 
 class Patch(NamedTuple):
@@ -42,12 +43,18 @@ class Patch(NamedTuple):
         return blake3(_MAGIC + self.start + self.result).digest()
 
 
-def encode_patch(start: bytes, result: bytes, averages: Iterable[File]) -> list[File]:
-    """Return the parts of a patch's file, given each chunk's average, which may be empty."""
+def encode_patch(
+    start: bytes, result: bytes, averages: Iterable[File], round: int | None = None
+) -> list[File]:
+    """Return the parts of a patch's file, given each chunk's average, which may be empty.
+
+    Args:
+        round: of the averages, if the swarm has thresholds.
+    """
     parts: list[File] = [HEADER.pack(_MAGIC, start, result)]
     for file in averages:
         parts += _SIZE.pack(len(file)), file
-    return parts
+    return parts if round is None else [*parts, round.to_bytes(_ROUND_BYTES, "big")]
 
 
 def read_header(header: bytes, size: int) -> Patch | None:
@@ -79,11 +86,15 @@ def apply_patch(plan: Plan, file: File, start: Arrays, write: SliceWriter) -> No
     Raises:
         RemoteProtocolError: the patch is malformed.
     """
+    round = 0
+    if plan.layout.has_thresholds:
+        round = int.from_bytes(file[-_ROUND_BYTES:], "big")
+        file = file[:-_ROUND_BYTES]
     averages = decode_patch(file, len(plan.layout.chunks))
     source = PeerId(""), UpdateId(_MAGIC), 1.0
     sources = {chunk: [source] for chunk, average in enumerate(averages) if len(average)}
     rule = replace(FEDAVG, optimizer=plan.aggregator.optimizer)
-    merge = AggregationPlan(plan.layout, sources, rule, has_averages=True).merge
+    merge = AggregationPlan(plan.layout, sources, rule, has_averages=True, round=round).merge
     # The copy aligns the values, which lie at any offset in the patch.
     merge(lambda _, chunk: bytes(averages[chunk]), start, write, lambda _: start)
 

@@ -120,11 +120,8 @@ class RoundMerger:
         plan = replace(plan, sources=sources)
         sources_hash = self._hash_sources(plan, bases.rebased)
         merge = partial(plan.merge, self._storage.read, bases.start)
-        # Exact values are merged as fast as memory delivers them, so threads would gain nothing.
-        has_layers = self._layout.compression.is_layered and not is_exact(
-            close, self._layout, self._registry
-        )
-        threads = self._storage.map_chunks if has_layers else None
+        # A registered rule need not be safe in threads.
+        threads = self._storage.map_chunks if plan.aggregator.combine is None else None
         result, new_hash = await self._storage.write_checkpoint(
             close.round, lambda write: merge(write, bases.base_of, threads)
         )

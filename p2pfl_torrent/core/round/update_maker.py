@@ -8,8 +8,10 @@ from functools import cache, partial
 from p2pfl_torrent.core.errors import CompressionError, UpdateError
 from p2pfl_torrent.core.exchange.route import OfferedFiles
 from p2pfl_torrent.core.model.chunk_values import has_diverged
+from p2pfl_torrent.core.model.chunking import ChunkLayout, slice_of
 from p2pfl_torrent.core.model.compression import slice_format
 from p2pfl_torrent.core.model.drift_correction import POSSIBLE_CAUSE
+from p2pfl_torrent.core.model.importance import squared_changes
 from p2pfl_torrent.core.model.tensors import Array, Arrays, Role, TensorSpec, is_changed
 from p2pfl_torrent.core.model.tiles import all_finite
 from p2pfl_torrent.core.privacy.private_change import PrivacyTerms, changed_buffer, privatize
@@ -81,10 +83,19 @@ class UpdateMaker:
 
     def _check_values(self, round: int, arrays: Arrays) -> None:
         start = _StartWeights(self._storage, round)
-        for tensor in self._layout.spec.tensors:
-            array, dtype = arrays[tensor.name], tensor.dtype
-            is_finite = not tensor.is_float or all_finite(dtype, array)
-            if not is_finite and has_diverged(dtype, array, start[tensor.name]):
+        layout = self._layout
+
+        def find_diverged(chunk: ChunkLayout) -> TensorSpec | None:
+            for part in chunk.slices:
+                tensor = layout.spec.tensors[part.tensor]
+                values = slice_of(arrays[tensor.name], part)
+                is_finite = not tensor.is_float or all_finite(tensor.dtype, values)
+                if not is_finite and has_diverged(tensor.dtype, values, layout.rows(start, part)):
+                    return tensor
+            return None
+
+        for tensor in list(self._storage.map_chunks(find_diverged, layout.chunks)):
+            if tensor is not None:
                 cause = POSSIBLE_CAUSE if self._plan.terms.drift_correction else ""
                 raise UpdateError(
                     f"Tensor {tensor.name!r} holds NaN or infinity: training has diverged, so this "
@@ -134,12 +145,14 @@ class UpdateMaker:
             UpdateError: a stage cannot take the update.
             ConfigError: importance needs gradients, and none were seen.
         """
-        start, privacy = _StartWeights(self._storage, round), self._plan.terms.privacy
-        draft = Draft(round, arrays, start, num_samples, choose_offer)
+        start = _StartWeights(self._storage, round)
+        privacy = self._plan.terms.privacy
         await self.kept.save_statistics(round, arrays)
-        if privacy is not None:
-            noisy = await self._add_noise(privacy, round, arrays, start)
-            draft = draft._replace(arrays=noisy, num_samples=1)
+        shared = arrays if privacy is None else await self._add_noise(privacy, round, arrays, start)
+        before = partial(self._layout.slices, start)
+        changes = partial(squared_changes, self._layout, shared, before, self._storage.map_chunks)
+        weight = num_samples if privacy is None else 1
+        draft = Draft(round, shared, start, cache(changes), weight, choose_offer)
         try:
             if (files := await self._encoder.encode(draft)) is None:
                 return None
@@ -169,8 +182,8 @@ class UpdateMaker:
     async def _rank(self, draft: Draft) -> Sequence[int]:
         if self._plan.hides_updates:
             return range(len(self._layout.chunks))
-        last = await self._encoder.last_delivered(draft)
-        rank = partial(self._context.ranker.ranks, draft.round, draft.arrays, last)
+        changes = await self._encoder.undelivered_changes(draft)
+        rank = partial(self._context.ranker.ranks, draft.round, draft.arrays, changes)
         return await self._storage.compute(partial(rank, lambda: draft.start))
 
     async def _sign(self, draft: Draft, files: Files, base_hash: bytes) -> Manifest:
@@ -197,9 +210,18 @@ class UpdateMaker:
 
     def _hash_files(self, draft: Draft, files: Files) -> tuple[list[int], list[bytes]]:
         """Return the sizes and block hashes of all files."""
-        sizes, hashes = [], []
+        layout = self._layout
+        count = len(layout.chunks)
+        # What a codec leaves out goes into one file, which only one thread may write.
+        map_chunks = map if layout.compression.keeps_unsent else self._storage.map_chunks
         with self._encoder.first_pass(draft, files) as make_file:
-            for parts in map(make_file, range(self._layout.num_files)):
-                sizes.append(sum(map(len, parts)))
-                hashes.append(hash_blocks(parts, self._layout.block_size))
-        return sizes, hashes
+
+            def hash_chunk(chunk: int) -> list[tuple[int, bytes]]:
+                made = map(make_file, range(chunk, layout.num_files, count))
+                return [
+                    (sum(map(len, each)), hash_blocks(each, layout.block_size)) for each in made
+                ]
+
+            by_chunk = list(map_chunks(hash_chunk, range(count)))
+        by_file = [by_chunk[file % count][file // count] for file in range(layout.num_files)]
+        return [size for size, _ in by_file], [hashes for _, hashes in by_file]

@@ -149,7 +149,7 @@ class FixedPoint:
         if count != owners or weight < owners:
             return None
         averages, offset = [], 0
-        for tensor, before in self._slices(self.layout.averages, chunk, start):
+        for tensor, before in self._slices(self.layout.means, chunk, start):
             sums = total.view("<i4")[offset : offset + before.size]
             offset += before.size
             if not tensor.is_float:
@@ -157,6 +157,8 @@ class FixedPoint:
                 averages.append(_add_integers(before, change))
                 continue
             averages.append(_add_floats(before, sums, self.step / weight))
+            if self.layout.has_thresholds:  # adding 0 has turned -0.0 into 0.0
+                np.copyto(averages[-1], before, where=(sums == 0).reshape(before.shape))
             if has_diverged(tensor.dtype, averages[-1], before):
                 return None
         return averages

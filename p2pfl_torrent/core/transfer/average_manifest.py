@@ -112,11 +112,18 @@ _table_decoder = msgspec.msgpack.Decoder(prepared(_Table))
 _copy_table_decoder = msgspec.msgpack.Decoder(prepared(_CopyTable))
 
 
+def layout_at(layout: Layout, level: Level) -> Layout:
+    """Return the layout of the files at a level. With groups, only totals are rounded."""
+    if level is Level.UPDATE:
+        return layout
+    return layout.means if layout.has_groups and level is not Level.TOTAL else layout.averages
+
+
 def max_average_bytes(layout: Layout) -> int:
     """Upper bound on the size of an encoded manifest of averages."""
     row = MAX_SOURCES // 8 + MAX_SOURCES * _depth_bytes(layout)
     sources = MAX_SOURCES * (HASH_BYTES + 2) + len(layout.chunks) * row
-    return max(max_wire_bytes(layout), max_wire_bytes(layout.averages)) + sources
+    return max(max_wire_bytes(layout), max_wire_bytes(layout.means)) + sources
 
 
 def make_average_manifest(
@@ -205,16 +212,19 @@ def _to_manifest(signed: SignedHeader, table: _Table, layout: Layout, wire: byte
     if list(table.updates) != sorted(set(table.updates)):
         raise RemoteProtocolError("averages of updates that are not in order")
     entries = [ChunkEntry((), 0, 0, b"")] * layout.num_files
-    sources, depths, file_depths = {}, {}, {}
+    level = Level(signed.header.version)
+    sources = {}
+    depths = {}
+    file_depths = {}
     for row in table.rows:
         chunk = layout.chunks[row.chunk]
-        size = _file_size(layout.averages, row)
+        size = _file_size(layout_at(layout, level), row)
         if len(row.blocks) != HASH_BYTES * layout.count_blocks(size):
             raise RemoteProtocolError(f"average {row.chunk} has a wrong number of block hashes")
         entries[row.chunk] = ChunkEntry(chunk.slices, size, 0, row.blocks)
         counted = Bitfield.from_bytes(row.counted, len(table.updates))
         sources[row.chunk] = tuple(UpdateId(table.updates[place]) for place in counted)
-        depths[row.chunk] = _depths(layout, row, sources[row.chunk], Level(signed.header.version))
+        depths[row.chunk] = _depths(layout, row, sources[row.chunk], level)
         file_depths[row.chunk] = _file_depth(layout, row, depths[row.chunk])
     if sum(entry.size for entry in entries) != signed.header.payload_bytes:
         raise RemoteProtocolError("payload_bytes is not the sum of the averages")

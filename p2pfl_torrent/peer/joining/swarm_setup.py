@@ -9,7 +9,7 @@ import msgspec
 
 from p2pfl_torrent.config import PeerConfig, tensor_order_in_swarm
 from p2pfl_torrent.config.auto_mode import adopt_choice
-from p2pfl_torrent.core.genesis import EVEN_CUT, LATEST_CUT, Terms, coarse_cut_of
+from p2pfl_torrent.core.genesis import EVEN_CUT, LATEST_CUT, Terms, coarse_cut_of, uses_thresholds
 from p2pfl_torrent.core.meanings import adopt_meanings
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunking import Layout
@@ -65,19 +65,20 @@ def make_setup(
     has_limit: bool = True,
     is_even: bool = True,
     coarse_cut: int = LATEST_CUT,
+    has_thresholds: bool = True,
 ) -> SwarmSetup:
     """Derive the swarm's terms from this peer's configuration and model.
 
     Args:
         weights: of the model; arrays with other names are ignored.
         use_old_rules: use the rules of such an old swarm; see `SwarmSetup`.
-        has_limit, is_even, coarse_cut: as in ``PeerConfig.plan_layout``.
+        has_limit, is_even, coarse_cut, has_thresholds: as in ``PeerConfig.plan_layout``.
 
     Raises:
         ConfigError: the configuration does not fit the model.
     """
     terms, layout = _terms(
-        config, model, architecture, use_old_rules, has_limit, is_even, coarse_cut
+        config, model, architecture, use_old_rules, has_limit, is_even, coarse_cut, has_thresholds
     )
     aggregator = make_aggregator(config.federate.aggregator)
     spec = state_spec(layout, aggregator.optimizer)
@@ -92,7 +93,8 @@ def adapt_setup(config: PeerConfig, ours: SwarmSetup, theirs: Terms) -> SwarmSet
 
     They are compatible if they differ only in the order of the tensors, in the Unicode form of the
     name, in what ``federate.mode: auto`` has chosen, or in being an old swarm with other rules for
-    buffers, ``int8``, chunk sizes, layers and the best round. For labels, see ``adopt_meanings``.
+    buffers, ``int8``, chunk sizes, layers, rounding and the best round. For labels, see
+    ``adopt_meanings``.
     """
     config = adopt_choice(config, theirs)
     for model in (ours.model, without_scorers(ours.model)):
@@ -106,9 +108,17 @@ def adapt_setup(config: PeerConfig, ours: SwarmSetup, theirs: Terms) -> SwarmSet
         architecture = reorder_architecture(architecture, order)
     is_even = theirs.architecture == EVEN_CUT
     coarse_cut = coarse_cut_of(theirs)
+    has_thresholds = uses_thresholds(theirs)
     for use_old_rules, has_limit in product((False, True), (True, False)):
         terms, _ = _terms(
-            config, model, architecture, use_old_rules, has_limit, is_even, coarse_cut
+            config,
+            model,
+            architecture,
+            use_old_rules,
+            has_limit,
+            is_even,
+            coarse_cut,
+            has_thresholds,
         )
         suffix = CODECS[config.chunk.compression].genesis_suffix
         if theirs.compression + suffix == terms.compression:
@@ -124,6 +134,7 @@ def adapt_setup(config: PeerConfig, ours: SwarmSetup, theirs: Terms) -> SwarmSet
                 has_limit=has_limit,
                 is_even=is_even,
                 coarse_cut=coarse_cut,
+                has_thresholds=has_thresholds,
             )
             return replace(found, terms=theirs)
     return None
@@ -135,16 +146,23 @@ def terms_as_adopted(config: PeerConfig, setup: SwarmSetup, theirs: Terms) -> Te
         return setup.terms
     adopted = adopt_choice(config, theirs)
     coarse_cut = coarse_cut_of(theirs)
-    if adopted == config and coarse_cut == setup.layout.coarse_cut:
+    has_thresholds = uses_thresholds(theirs)
+    has_same_rules = (coarse_cut, has_thresholds) == (
+        setup.layout.coarse_cut,
+        setup.layout.has_thresholds,
+    )
+    if adopted == config and has_same_rules:
         return setup.terms
-    return _terms(adopted, setup.model, setup.architecture, False, True, True, coarse_cut)[0]
+    return _terms(
+        adopted, setup.model, setup.architecture, False, True, True, coarse_cut, has_thresholds
+    )[0]
 
 
 def terms_with_earlier_cut(config: PeerConfig, setup: SwarmSetup) -> Terms:
     """Return the terms that a swarm has if it was started without ``EVEN_CUT``."""
-    if not setup.layout.is_even:
+    if not setup.layout.is_even and not setup.layout.has_thresholds:
         return setup.terms
-    return _terms(config, setup.model, setup.architecture, False, True, False, 0)[0]
+    return _terms(config, setup.model, setup.architecture, False, True, False, 0, False)[0]
 
 
 def _terms(
@@ -155,11 +173,17 @@ def _terms(
     has_limit: bool,
     is_even: bool,
     coarse_cut: int,
+    has_thresholds: bool,
 ) -> tuple[Terms, Layout]:
     if use_old_rules:
         model = msgspec.structs.replace(model, buffers=frozenset())
     layout = config.plan_layout(
-        model, architecture, has_limit=has_limit, is_even=is_even, coarse_cut=coarse_cut
+        model,
+        architecture,
+        has_limit=has_limit,
+        is_even=is_even,
+        coarse_cut=coarse_cut,
+        has_thresholds=has_thresholds,
     )
     if use_old_rules:
         layout = replace(layout, compression=replace(layout.compression, one_scale=True))

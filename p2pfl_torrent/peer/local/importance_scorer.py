@@ -30,7 +30,7 @@ from p2pfl_torrent.core.model.importance import (
 )
 from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.model.training_phase import TrainingPhaseDetector
-from p2pfl_torrent.core.round.context import LastDelivered
+from p2pfl_torrent.core.round.context import MeasureChanges
 from p2pfl_torrent.store import replace_file
 from p2pfl_torrent.system.files import read_file
 
@@ -244,7 +244,7 @@ class ImportanceScorer:
             self._gradients.skip(round)
 
     def ranks(
-        self, round: int, arrays: Arrays, last: LastDelivered, start: Callable[[], Arrays]
+        self, round: int, arrays: Arrays, changes: MeasureChanges, start: Callable[[], Arrays]
     ) -> list[int]:
         """Return the rank of each chunk.
 
@@ -268,7 +268,7 @@ class ImportanceScorer:
         if self.method == "delta":
             return rank_scores(delta_scores(layout, arrays, start()))
         if self.method == "change":
-            return rank_scores(change_scores(layout, arrays, last))
+            return rank_scores(change_scores(layout, changes()))
         if is_registered(self.method):
             return rank_scores(registered_scores(self.method, layout, arrays, start()))
         assert self._gradients is not None  # checked by the constructor

@@ -75,7 +75,7 @@ class PeerStorage:
         return await self._disk_writer.run_in_thread(call_with_subnormals, function)
 
     def map_chunks(self, function: Callable[[_Item], _T], chunks: Sequence[_Item]) -> Iterator[_T]:
-        largest = max(chunk.payload_bytes for chunk in self._plan.layout.chunks)
+        largest = self._plan.layout.largest_chunk_bytes
         threads = min(worker_threads(), len(chunks), MAX_PARALLEL_BYTES // max(1, largest))
         if threads < 2 or largest < MIN_PARALLEL_BYTES:
             return map(function, chunks)

@@ -118,7 +118,8 @@ class WeightSharing:
             return
         by_chunk = {chunk: file for (_, chunk), file in held.items()}
         files = [by_chunk.get(chunk.index, b"") for chunk in context.plan.layout.chunks]
-        parts = encode_patch(merged.start_hash, merged.model_hash, files)
+        round = close.round if context.plan.layout.has_thresholds else None
+        parts = encode_patch(merged.start_hash, merged.model_hash, files, round)
         if size <= SMALL_BYTES:
             self._patches.save(close.round, parts)
         else:

@@ -8,6 +8,7 @@ import pytest
 from p2pfl_torrent.core.model.averaging import average_slice
 from p2pfl_torrent.core.model.chunking import cut_model
 from p2pfl_torrent.core.model.tensors import NUMPY_DTYPES, ModelSpec, TensorSpec
+from p2pfl_torrent.core.model.thresholds import make_thresholds, round_by_thresholds
 from p2pfl_torrent.core.model.tiles import write_rounded
 from p2pfl_torrent.core.routes.reduce.check_sums import RandomSums
 
@@ -31,10 +32,10 @@ def mean_of(dtype, updates):
     return mean
 
 
-def passes(dtype, average, updates, seed=SEEDS[0]):
+def passes(dtype, average, updates, seed=SEEDS[0], by_thresholds=()):
     sums = RandomSums(layout_of(dtype, len(average)), seed)
     owners = [(w, sums.of_chunk([update])) for w, update in zip(WEIGHTS, updates, strict=True)]
-    return sums.is_mean([average], owners)
+    return sums.is_mean([average], owners, by_thresholds)
 
 
 def trained(dtype, scale=1.0, size=SIZE):
@@ -50,6 +51,18 @@ def test_a_true_mean_passes_with_any_seed(dtype, scale):
     _, updates = trained(dtype, scale)
     mean = mean_of(dtype, updates)
     assert all(passes(dtype, mean, updates, seed) for seed in SEEDS)
+
+
+@pytest.mark.parametrize("dtype", ["F16", "BF16"])
+@pytest.mark.parametrize("size", [1, SIZE])
+def test_a_mean_that_is_rounded_by_thresholds_passes(dtype, size):
+    _, updates = trained(dtype, size=size)
+    mean = np.empty(size, np.float32)
+    average_slice(dtype, list(zip(WEIGHTS, updates, strict=True)), mean)
+    for round, seed in enumerate(SEEDS):
+        rounded = round_by_thresholds(dtype, mean, make_thresholds(0, round, "w", 0))
+        assert passes(dtype, rounded, updates, seed, by_thresholds={0})
+    assert not passes(dtype, as_dtype(dtype, 1.2 * mean), updates, by_thresholds={0})
 
 
 def test_a_ten_thousandth_of_the_rounds_change_is_noticed():

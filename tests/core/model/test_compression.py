@@ -17,11 +17,11 @@ from p2pfl_torrent.core.model.aggregation import AggregationPlan
 from p2pfl_torrent.core.model.chunk_files import decode_chunk_file, encode_chunk_file
 from p2pfl_torrent.core.model.chunking import Layout, TensorSlice, cut_model, slice_of
 from p2pfl_torrent.core.model.codecs import CODECS
+from p2pfl_torrent.core.model.codecs.codec import narrow
 from p2pfl_torrent.core.model.compression import (
     Compression,
     decode_slice,
     encode_slice,
-    narrow,
     slice_format,
     unsent_change,
     widen,

@@ -23,6 +23,7 @@ from p2pfl_torrent.core.model.importance import (
     rank_scores,
     register_importance,
     registered_scores,
+    squared_changes,
 )
 from p2pfl_torrent.core.model.tensors import Array, ModelSpec, TensorSpec, float32_to_bfloat16
 from p2pfl_torrent.core.model.tiles import TILE
@@ -80,9 +81,11 @@ def test_change_is_measured_from_the_delivered_values() -> None:
         return [slice_of(before[LAYERS.spec.tensors[part.tensor].name], part) for part in parts]
 
     now = full(0.5, 0, -2)
-    assert change_scores(LAYERS, now, last) == pytest.approx([0.5, 0.0, 2.0])
+    assert change_scores(LAYERS, squared_changes(LAYERS, now, last, map)) == pytest.approx(
+        [0.5, 0.0, 2.0]
+    )
     before = now
-    assert change_scores(LAYERS, now, last) == [0.0, 0.0, 0.0]
+    assert change_scores(LAYERS, squared_changes(LAYERS, now, last, map)) == [0.0, 0.0, 0.0]
 
 
 def test_bfloat16_is_scored_by_its_values() -> None:
@@ -120,7 +123,7 @@ def test_large_chunk_is_scored_in_tiles() -> None:
     now, before = np.ones((1 << 11, 1 << 11), np.float32), np.zeros((1 << 11, 1 << 11), np.float32)
     tracemalloc.start()
     try:
-        scores = change_scores(layout, {"a": now}, lambda _: [before])
+        scores = change_scores(layout, squared_changes(layout, {"a": now}, lambda _: [before], map))
         peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()

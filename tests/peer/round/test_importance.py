@@ -70,7 +70,7 @@ def test_a_registered_method_ranks_the_chunks(
         "bias": start["bias"] + 2,
     }
     assert scorer.method == "step"
-    assert scorer.ranks(1, now, lambda chunk: (), lambda: start) == [1, 0]
+    assert scorer.ranks(1, now, dict, lambda: start) == [1, 0]
 
 
 def test_a_scorer_for_gradients_needs_statistics() -> None:

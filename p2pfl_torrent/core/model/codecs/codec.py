@@ -83,8 +83,6 @@ class Codec(ABC):
             at most. The simulation checks it for a `SliceCodec`.
         needs_base: whether it always encodes changes, also without ``chunk.delta``.
         keeps_unsent: whether an owner adds what was left out to its next update.
-        keeps_rounding: whether the state keeps what rounding to half precision takes from the
-            common model, see ``rounding_errors``.
         is_layered: whether it is a `LayeredCodec`.
         has_exact_files: whether it can send the values themselves, although it is not exact.
         least_revision: of the chunk exchange, below which peers cannot read its files.
@@ -98,7 +96,6 @@ class Codec(ABC):
     largest_error: ClassVar[float] = 0.02
     needs_base: ClassVar[bool] = False
     keeps_unsent: ClassVar[bool] = False
-    keeps_rounding: ClassVar[bool] = False
     is_layered: ClassVar[bool] = False
     has_exact_files: ClassVar[bool] = False
     least_revision: ClassVar[int] = 0
@@ -172,7 +169,7 @@ def avoid_overflow(form: SliceFormat, changes: Array, start: Array) -> Array:
 
 def widen(dtype: str, values: Array) -> Wide:
     """Convert exactly: F64 to float64, all others to float32. Copies only if the dtype changes."""
-    if dtype in HALF_DTYPES:
+    if dtype in HALF_DTYPES and values.dtype != np.float32:  # a mean may be wide already
         return widen_halves(dtype, values)
     return values.astype(np.float64 if dtype == "F64" else np.float32, copy=False)
 

@@ -68,7 +68,7 @@ def slice_dots(first: Vector, second: Vector, starts: Sequence[int], buffer: Vec
 
 @kernel
 def coded_dots(change: Vector, rest: Vector, buffer: Vector) -> tuple[float, float, float]:
-    """Return x . x, x . y and y . y for a change x and y = x - rest. Overwrites the rest."""
+    """Return x . x, x . y and y . y for a change x and y = x - rest. May overwrite the rest."""
     coded = np.subtract(change, rest, out=rest)
     return _dot(change, change, buffer), _dot(change, coded, buffer), _dot(coded, coded, buffer)
 

@@ -44,7 +44,6 @@ class LayeredCodec(Codec):
     """
 
     needs_base = True
-    keeps_rounding = True
     is_layered = True
     has_exact_files = True
     largest_error = 1.0

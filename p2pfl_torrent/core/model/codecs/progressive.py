@@ -54,9 +54,11 @@ class Progressive(LayeredCodec):
 
     def encode(self, changes: Sequence[Vector], depth: int, least: int = 1) -> list[bytes]:
         writer = _Writer(changes)
-        squares, layers = writer.overlaps_with_rest(), []
+        squares = writer.squares()
+        layers = []
         for number, bits in enumerate(ROW_BITS[:depth], 1):
-            layer, factors = writer.take_layer(bits), np.ones_like(squares)
+            layer = writer.take_layer(bits)
+            factors = np.ones_like(squares)
             if number >= least:
                 overlaps = squares - writer.overlaps_with_rest()
                 np.divide(squares, overlaps, out=factors, where=overlaps > 0)
@@ -112,8 +114,12 @@ class _Writer:
         sizes = self._sizes
         return zip(passes.split(self._scaled, sizes), passes.split(self._rest, sizes), strict=True)
 
+    def squares(self) -> Vector:
+        """Return x . x for each scaled slice x."""
+        return passes.slice_dots(self._scaled, self._scaled, self._starts, self._work)
+
     def overlaps_with_rest(self) -> Vector:
-        """Return x . r for each scaled slice x and its rest r, which is x at first."""
+        """Return x . r for each scaled slice x and its rest r."""
         return passes.slice_dots(self._scaled, self._rest, self._starts, self._work)
 
     def stretches(self) -> list[float]:

@@ -11,20 +11,22 @@ for its column. So few random numbers are needed, and all sums are one matrix pr
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 import numpy as np
 import numpy.typing as npt
 from blake3 import blake3
 
 from p2pfl_torrent.core.model.chunking import Layout
+from p2pfl_torrent.core.model.kernels import kernel
 from p2pfl_torrent.core.model.tensors import DTYPE_NAMES, FLOAT_DTYPES, Array, array_bytes
-from p2pfl_torrent.core.model.tiles import as_floats
+from p2pfl_torrent.core.model.tiles import widened
 
 NUM_SUMS = 4  # of each slice, with independent factors
 SLICE_BYTES = 8 * NUM_SUMS  # as float64; a hash has the same size
 COLUMNS = 256
-TILE = 128 * COLUMNS  # values at a time; for more, BLAS wakes threads that then spin
+BLOCK = 4  # rows that the compiled kernel adds at once
+TILE = 128  # rows at a time; for more, BLAS wakes threads that then spin
 ROUNDING = {"BF16": 2.0**-8, "F16": 2.0**-11, "F32": 2.0**-24, "F64": 2.0**-40}
 """The largest relative error of a value in an average. For float64, that of the sums is larger.
 
@@ -40,22 +42,27 @@ class RandomSums:
     """Computes sums of chunks with the factors that a seed gives."""
 
     def __init__(self, layout: Layout, seed: bytes) -> None:
-        most_values = max(chunk.payload_bytes for chunk in layout.chunks) // 2
-        count = COLUMNS + most_values // COLUMNS + 1
+        most_values = layout.largest_chunk_bytes // 2
+        count = COLUMNS + most_values // COLUMNS + BLOCK
         random = np.frombuffer(blake3(seed).digest(length=2 * NUM_SUMS * count), "<i2")
         factors = (random.reshape(count, NUM_SUMS) + 0.5) / 2**15  # from -1 to 1, and never 0
-        self._of_columns, self._of_rows = factors[:COLUMNS], factors[COLUMNS:]
-        self._tile = np.empty(TILE)
+        self._of_columns = factors[:COLUMNS]
+        self._of_rows = factors[COLUMNS:]
 
     def of_chunk(self, slices: Sequence[Array]) -> bytes:
         """Return the sums of each slice, or its hash if its values are not all finite floats."""
         parts = []
         for values in slices:
-            sums = self._sums(values)
+            sums, _ = self._sums(values)
             parts.append(_hash(values) if sums is None else sums.astype("<f8").tobytes())
         return b"".join(parts)
 
-    def is_mean(self, average: Sequence[Array], owners: Sequence[tuple[float, bytes]]) -> bool:
+    def is_mean(
+        self,
+        average: Sequence[Array],
+        owners: Sequence[tuple[float, bytes]],
+        by_thresholds: Collection[int] = (),
+    ) -> bool:
         """Whether a chunk's slices are the weighted mean of the owners' values.
 
         A slice of integers, such as a counter, must be that of one of the owners. A slice with
@@ -63,6 +70,8 @@ class RandomSums:
 
         Args:
             owners: the weight of each, and what ``of_chunk`` returned there.
+            by_thresholds: the positions of the slices that were rounded by thresholds. Their values
+                may be wrong by a whole step, instead of half of one.
         """
         if not owners or any(len(sums) != SLICE_BYTES * len(average) for _, sums in owners):
             return False
@@ -71,7 +80,7 @@ class RandomSums:
         for index, values in enumerate(average):
             dtype = DTYPE_NAMES[values.dtype]
             theirs = [sums[SLICE_BYTES * index : SLICE_BYTES * (index + 1)] for _, sums in owners]
-            ours = self._sums(values)
+            ours, squares = self._sums(values)
             if ours is None:
                 agree = all if dtype in FLOAT_DTYPES else any
                 if not agree(sums == _hash(values) for sums in theirs):
@@ -79,35 +88,43 @@ class RandomSums:
                 continue
             with np.errstate(over="ignore", invalid="ignore"):
                 mean = shares @ np.frombuffer(b"".join(theirs), "<f8").reshape(-1, NUM_SUMS)
-                tolerance = _tolerance(dtype, values)
+                norm = math.sqrt(squares + values.size * SMALLEST.get(dtype, 0.0) ** 2)
+                tolerance = ROUNDING[dtype] * norm * (2 if index in by_thresholds else 1)
                 if not (math.isfinite(tolerance) and (np.abs(mean - ours) <= tolerance).all()):
                     return False
         return True
 
-    def _sums(self, values: Array) -> Matrix | None:
-        """The sums of one slice; None if they are not finite, or the values are no floats."""
-        dtype = DTYPE_NAMES[values.dtype]
-        if dtype not in FLOAT_DTYPES:
-            return None
-        flat, sums = values.reshape(-1), np.zeros(NUM_SUMS)
+    def _sums(self, values: Array) -> tuple[Matrix | None, float]:
+        """Return the sums of one slice, and the sum of its squares.
+
+        The former are None if they are not finite, or if the values are no floats.
+        """
+        if DTYPE_NAMES[values.dtype] not in FLOAT_DTYPES:
+            return None, 0.0
+        flat = values.reshape(-1)
+        rest = flat.size % (BLOCK * COLUMNS)
+        rows = flat[: flat.size - rest].reshape(-1, COLUMNS)
+        last = np.zeros((BLOCK, COLUMNS), values.dtype)
+        last.reshape(-1)[:rest] = flat[rows.size :]
         with np.errstate(over="ignore", invalid="ignore"):
-            for begin in range(0, flat.size, TILE):
-                tile = as_floats(dtype, flat[begin : begin + TILE])
-                first, num_rows = begin // COLUMNS, -(-tile.size // COLUMNS)
-                self._tile[: tile.size] = tile
-                self._tile[tile.size : num_rows * COLUMNS] = 0.0
-                by_row = self._tile.reshape(-1, COLUMNS)[:num_rows] @ self._of_columns
-                sums += np.einsum("ij,ij->j", by_row, self._of_rows[first : first + num_rows])
-        return sums if np.isfinite(sums).all() else None
+            columns = sum_columns(rows, self._of_rows[: len(rows)])
+            columns += sum_columns(last, self._of_rows[len(rows) :][:BLOCK])
+            sums = np.einsum("ji,ij->j", columns[:NUM_SUMS], self._of_columns)
+            return sums if np.isfinite(sums).all() else None, float(columns[NUM_SUMS].sum())
 
 
-def _tolerance(dtype: str, values: Array) -> float:
-    flat = values.reshape(-1)
-    squares = flat.size * SMALLEST.get(dtype, 0.0) ** 2
-    for begin in range(0, flat.size, TILE):
-        tile = as_floats(dtype, flat[begin : begin + TILE]).astype(np.float64)
-        squares += float(np.einsum("i,i", tile, tile))
-    return ROUNDING[dtype] * math.sqrt(squares)
+@kernel
+def sum_columns(rows: Array, factors: Matrix) -> Matrix:
+    """Return ``factors.T @ rows`` in float64, and below it the sum of each column's squares.
+
+    The terms may be added in any order, since these sums are only compared within a tolerance.
+    """
+    sums = np.zeros((NUM_SUMS + 1, rows.shape[1]))
+    for begin in range(0, len(rows), TILE):
+        tile = widened(rows[begin : begin + TILE])
+        sums[:NUM_SUMS] += factors[begin : begin + TILE].T @ tile
+        sums[NUM_SUMS] += np.einsum("ij,ij->j", tile, tile)
+    return sums
 
 
 def _hash(values: Array) -> bytes:

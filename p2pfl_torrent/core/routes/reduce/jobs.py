@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from p2pfl_torrent.core.errors import CompressionError, RemoteProtocolError
 from p2pfl_torrent.core.exchange import exchange_events as ev
@@ -18,7 +18,7 @@ from p2pfl_torrent.core.model.chunking import Layout, MapChunks
 from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.routes.reduce.check_sums import RandomSums
-from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk
+from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk, layout_at
 from p2pfl_torrent.core.transfer.manifest import ALL_EXACT, Depths, Level, Manifest, UpdateId
 from p2pfl_torrent.core.transfer.messages import Sums
 
@@ -65,6 +65,9 @@ def average_chunks(
         return JobResult(copy_averages(job, read))
     result = JobResult()
     has_averages = job.level is Level.TOTAL
+    outputs = layout_at(layout, job.level)
+    if has_averages and layout.has_thresholds:  # the averages of groups are not rounded
+        layout = replace(layout, has_wide_means=True)
     inputs = layout.averages if has_averages else layout
     sums_for = functools.cache(functools.partial(RandomSums, layout))
 
@@ -81,34 +84,35 @@ def average_chunks(
                 for _, u, weight in task.sources
                 if u is not None
             ]
-            return sums.is_mean(values(layout.averages, check.average), owners)
+            parts = enumerate(layout.chunks[task.chunk].slices)
+            by_thresholds = {k for k, part in parts if outputs.thresholds(part, job.round)}
+            return sums.is_mean(values(outputs, check.average), owners, by_thresholds)
         except RemoteProtocolError:  # a file has another format than the layout's
             return False
 
-    for task in job.tasks:
-        if task.check is not None and passes(task, task.check):
-            file = read(task.check.average, task.chunk)
-            result.averages[task.chunk] = AveragedChunk(file, tuple(updates_of(task)))
     rule = make_aggregator(terms.aggregator, terms.aggregation)
 
-    def compute(tasks: Sequence[ev.ChunkTask]) -> JobResult:
-        sources = {task.chunk: task.sources for task in tasks}
-        plan = AggregationPlan(layout, sources, rule, (), None, terms.clip_norm, has_averages)
-        combiner = Combiner(plan, read, start, lambda _: start)
-        averages = {task.chunk: _average(task, combiner, layout, start) for task in tasks}
-        return JobResult(averages, combiner.refused())
+    def carry_out(task: ev.ChunkTask) -> JobResult:
+        if task.check is None:
+            sources = {task.chunk: task.sources}
+            plan = AggregationPlan(layout, sources, rule, (), None, terms.clip_norm, has_averages)
+            combiner = Combiner(plan, read, start, lambda _: start)
+            average = _average(task, combiner, outputs, job.round, start)
+            return JobResult({task.chunk: average}, combiner.refused())
+        if not passes(task, task.check):
+            return JobResult()
+        file = read(task.check.average, task.chunk)
+        return JobResult({task.chunk: AveragedChunk(file, tuple(updates_of(task)))})
 
-    # Exact values are averaged as fast as memory delivers them, so they share buffers instead.
-    computed = [task for task in job.tasks if task.check is None]
-    exact = compute([task for task in computed if not task.depths])
-    for part in exact, *map_chunks(compute, [[task] for task in computed if task.depths]):
+    # A registered rule need not be safe in threads.
+    for part in (map_chunks if rule.combine is None else map)(carry_out, job.tasks):
         result.averages |= part.averages
         result.refused += part.refused
     return result
 
 
 def _average(
-    task: ev.ChunkTask, combiner: Combiner, layout: Layout, start: Arrays
+    task: ev.ChunkTask, combiner: Combiner, layout: Layout, round: int, start: Arrays
 ) -> AveragedChunk:
     """Compute and encode the average of a task's valid sources."""
     slices = combiner.merge(task.chunk)
@@ -116,11 +120,14 @@ def _average(
     counted = tuple(u for owner, u, _ in task.sources if u is not None and owner not in left_out)
     depths = {update: task.depths[update] for update in counted if update in task.depths}
     file_depth = task.file_depth if depths else EXACT
-    return averaged_chunk(layout, task.chunk, slices, start, counted, 0.0, depths, file_depth)
+    return averaged_chunk(
+        layout, round, task.chunk, slices, start, counted, 0.0, depths, file_depth
+    )
 
 
 def averaged_chunk(
     layout: Layout,
+    round: int,
     chunk: int,
     slices: Sequence[Array] | None,
     start: Arrays,
@@ -129,12 +136,16 @@ def averaged_chunk(
     depths: Depths = ALL_EXACT,
     file_depth: int = EXACT,
 ) -> AveragedChunk:
-    """Encode the average of some updates; that of none if it has no values that can be encoded."""
+    """Encode the average of some updates; that of none if it has no values that can be encoded.
+
+    Args:
+        layout: of averages.
+    """
     if slices is not None:
         with suppress(CompressionError):
-            file = encode_average(layout.averages, chunk, slices, start, file_depth)
+            file = encode_average(layout, chunk, slices, start, file_depth, round)
             return AveragedChunk(file, counted, weight, depths, file_depth)
-    return AveragedChunk(encode_average(layout.averages, chunk, None, start), ())
+    return AveragedChunk(encode_average(layout, chunk, None, start), ())
 
 
 def copy_averages(job: ev.AverageChunks, read: ChunkReader) -> dict[int, AveragedChunk]:
@@ -166,7 +177,7 @@ def sum_chunks(
 ) -> Sums:
     """Answer a request for sums of this peer's update or copies, given the chunks that are here."""
     sums = RandomSums(layout, job.request.seed)
-    stored = layout.averages if manifest.has_averages else layout
+    stored = layout_at(layout, manifest.level)
     values = {
         chunk: sums.of_chunk(decode_chunk_file(stored, chunk, file, start))
         for chunk, file in files.items()

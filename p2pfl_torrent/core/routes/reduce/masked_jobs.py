@@ -23,18 +23,21 @@ async def average_masked_chunks(
     }
     opened = await sums.average(job.round, files, start)
     result.averages |= await sums.runtime.compute(
-        lambda: {task.chunk: _encode(layout, task, opened.get(task.chunk), start) for task in led}
+        lambda: {
+            task.chunk: _encode(layout.averages, job.round, task, opened.get(task.chunk), start)
+            for task in led
+        }
     )
     return result
 
 
 def _encode(
-    layout: Layout, task: ev.ChunkTask, opened: OpenedAverage | None, start: Arrays
+    layout: Layout, round: int, task: ev.ChunkTask, opened: OpenedAverage | None, start: Arrays
 ) -> AveragedChunk:
     """Make the file of an average; that of no updates if the sum was not opened."""
     if opened is None:
-        return averaged_chunk(layout, task.chunk, None, start, ())
+        return averaged_chunk(layout, round, task.chunk, None, start, ())
     counted = tuple(
         update for owner, update, _ in task.sources if update and owner in opened.owners
     )
-    return averaged_chunk(layout, task.chunk, opened.slices, start, counted, opened.weight)
+    return averaged_chunk(layout, round, task.chunk, opened.slices, start, counted, opened.weight)
