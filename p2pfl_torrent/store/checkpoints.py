@@ -32,21 +32,35 @@ from p2pfl_torrent.core.model.tensors import (
 from p2pfl_torrent.store.atomic_files import atomic_file
 from p2pfl_torrent.store.mapped import map_file, write_all
 from p2pfl_torrent.store.store_errors import StoreError, storage_error
-from p2pfl_torrent.system.files import read_at, remove
+from p2pfl_torrent.system.files import (
+    begin_sync,
+    read_at,
+    remove,
+    remove_without_waiting,
+)
+from p2pfl_torrent.system.processes import worker_threads
 
 REMEDY = (
     "start this peer again while another member runs (network.bootstrap), and it takes the current "
     "model from there."
 )
 READ_AT_A_TIME = 1 << 20  # bytes: few enough to stay in the CPU cache until they are hashed
+SYNCED_AT_A_TIME = 16 << 20  # bytes
 
 _NAME = re.compile(r"round-(\d+)\.safetensors")
 
 
 class CheckpointWriter:
-    """Writes a checkpoint file slice by slice."""
+    """Writes a checkpoint file slice by slice.
 
-    def __init__(self, layout: Layout, file: FileIO) -> None:
+    Args:
+        will_sync: whether the caller waits for the disk afterwards. The disk then begins to write
+            while further slices are computed.
+    """
+
+    def __init__(self, layout: Layout, file: FileIO, *, will_sync: bool = False) -> None:
+        self._will_sync = will_sync
+        self._unsynced = 0  # bytes
         self._spec = layout.spec
         self._file = file
         header, ordered = layout.plain_header(0)
@@ -76,6 +90,10 @@ class CheckpointWriter:
         begin = part.start * row_bytes  # of the slice, in the tensor
         write_all(self._file.fileno(), array_bytes(rows), self._offsets[part.tensor] + begin)
         self._missing -= rows.nbytes
+        self._unsynced += rows.nbytes
+        if self._will_sync and self._unsynced >= SYNCED_AT_A_TIME:
+            self._unsynced = 0
+            begin_sync(self._file.fileno())
         if (part.tensor, begin) == self._hashed:  # the next to hash: it is still in the CPU cache
             self._hasher.add(rows)
             self._advance(part.tensor, begin + rows.nbytes)
@@ -187,7 +205,7 @@ class Checkpoints:
             for old in [each for each in self.rounds() if each < round][:-1]:
                 self._delete(old)
         with atomic_file(self.path(round), is_durable=self._is_durable) as file:
-            writer = CheckpointWriter(self._layout, file)
+            writer = CheckpointWriter(self._layout, file, will_sync=self._is_durable)
             yield writer
             writer.check_complete()
 
@@ -211,7 +229,7 @@ class Checkpoints:
     def _delete(self, round: int) -> None:
         if round != self.best_round:
             with suppress(PermissionError):  # open in another program: deleted in a later round
-                remove(self.path(round))
+                remove_without_waiting(self.path(round))
 
 
 def checkpoint_files(state_dir: Path) -> dict[int, Path]:
@@ -237,6 +255,6 @@ def _read(path: Path, layout: Layout, expected: bytes | None) -> dict[str, Array
     except (OSError, ValueError, RemoteProtocolError) as error:
         raise StoreError(f"{path} cannot be read ({error}): {REMEDY}") from error
     arrays = {tensor.name: array for tensor, array in zip(layout.spec.tensors, values, strict=True)}
-    if expected is not None and model_hash(layout.spec, arrays) != expected:
+    if expected is not None and model_hash(layout.spec, arrays, worker_threads()) != expected:
         raise StoreError(f"{path} holds other weights than were saved: {REMEDY}")
     return arrays

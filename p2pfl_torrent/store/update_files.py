@@ -34,11 +34,13 @@ from p2pfl_torrent.core.transfer.manifest import ChunkEntry, Manifest, UpdateId,
 from p2pfl_torrent.store.mapped import map_open_file, write_all
 from p2pfl_torrent.store.store_errors import StoreError, storage_error
 from p2pfl_torrent.system.files import (
+    SLOW_TO_FREE,
     open_descriptor,
     open_file,
     read_at,
     read_into,
     remove,
+    remove_without_waiting,
     replace,
 )
 
@@ -88,7 +90,7 @@ def _begins_with(data: bytes, entry: ChunkEntry) -> bool:
 
 def _discard(path: str) -> None:
     with suppress(PermissionError):  # open in another program: deleted at the next start
-        remove(path)
+        remove_without_waiting(path)
 
 
 class UpdateFiles:
@@ -286,9 +288,11 @@ class UpdateFiles:
                 if self._packed_spares:
                     replace(self._packed_spares.pop(), file.path)
                 return
-            size, sizes = file.size, self._spares
+            size = file.size
+            sizes = self._spares
+            most = 2 * size if size < SLOW_TO_FREE else size  # a larger spare must be shortened
             self._growth += size
-            if fitting := [spare for spare in sizes if size / 2 <= sizes[spare] <= 2 * size]:
+            if fitting := [spare for spare in sizes if size / 2 <= sizes[spare] <= most]:
                 spare = min(fitting, key=lambda spare: abs(sizes[spare] - size))
                 self._growth -= sizes.pop(spare)
                 if os.stat(spare).st_size > size:

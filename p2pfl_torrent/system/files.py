@@ -7,6 +7,7 @@ that ends in ``.tmp``, and Windows deletes it when its last user closes it.
 
 from __future__ import annotations
 
+import ctypes
 import errno
 import os
 import secrets
@@ -15,6 +16,7 @@ import shutil
 import stat
 import sys
 import tempfile
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -24,7 +26,6 @@ from typing import TypeVar
 
 if sys.platform == "win32":
     import msvcrt
-    import threading
 
     from p2pfl_torrent.system import win32
 
@@ -45,8 +46,12 @@ BUSY_SECONDS = 1.0
 MAX_WRITE = 1 << 30
 """Bytes in one write: macOS refuses 2 GiB or more."""
 
+SLOW_TO_FREE = 8 << 20
+"""Bytes of a file from which deleting or shortening it may hold up a thread noticeably."""
+
 _USUAL_TEMPORARY, _LARGE_TEMPORARY = "/tmp", "/var/tmp"
 MAX_READ_BYTES = 256 << 20  # far more than any file that is read whole; weights are mapped
+_SYNC_FILE_RANGE_WRITE = 2
 _MOUNTS = Path("/proc/self/mounts")
 _DELETED = "deleted-"  # begins the name of a file that Windows deletes when it is closed
 
@@ -136,6 +141,17 @@ def sync_file(descriptor: int, *, with_times: bool = True) -> None:
     (os.fsync if with_times else getattr(os, "fdatasync", os.fsync))(descriptor)
 
 
+def begin_sync(descriptor: int) -> None:
+    """Let Linux begin to write a file to the disk, so that ``sync_file`` has less to wait for.
+
+    This promises nothing and raises nothing: ``sync_file`` reports any failed write.
+    """
+    if sys.platform == "linux":
+        with suppress(AttributeError, OSError):  # a C library without the function
+            whole_file = ctypes.c_int64(0), ctypes.c_int64(0)
+            ctypes.CDLL(None).sync_file_range(descriptor, *whole_file, _SYNC_FILE_RANGE_WRITE)
+
+
 def sync_directory(path: AnyPath) -> None:
     """Make new and renamed files in a directory survive a power cut.
 
@@ -197,6 +213,25 @@ def remove(path: AnyPath) -> None:
             _remove_in_use(Path(path), Path(path).parent)
         else:
             os.unlink(path)
+
+
+def remove_without_waiting(path: AnyPath) -> None:
+    """As ``remove``, but a thread waits while the system frees the space of a large file.
+
+    That takes seconds for each GB on some disks. The name is gone when this returns.
+    """
+    held = None
+    with suppress(OSError):
+        if sys.platform != "win32" and os.stat(path).st_size >= SLOW_TO_FREE:
+            held = open_file(path)  # the space is freed when the file is closed
+    try:
+        remove(path)
+    finally:
+        if held is not None:
+            try:
+                threading.Thread(target=held.close, name="p2pfl-torrent deleting").start()
+            except RuntimeError:  # no further thread is allowed, or Python is exiting
+                held.close()
 
 
 def temporary_root() -> str:

@@ -176,8 +176,8 @@ class LocalModel:
         self._controls = controls
         self.steps = steps or CorrectedSteps(self._trained, optimizer)
         self.use_spec(self.spec)
-        self._given = b""  # hash of the weights that the user last got from the peer
-        self._loaded: Arrays | None = None  # the argument of that `load`
+        self._loaded: Arrays | None = None  # the weights that the user last got from the peer
+        self._given_hash: bytes | None = b""  # None until `_given` is first read after a `load`
         self._replaced: list[str] = []  # buffers that joining has changed, until the first update
 
     def use_spec(self, spec: ModelSpec) -> None:
@@ -404,11 +404,19 @@ class LocalModel:
         load_arrays(self._exchanged, self.spec, weights)
 
     def _start_from(self, arrays: Arrays, *, is_resumed: bool = False) -> None:
-        self._given = model_hash(self.spec, arrays)
+        self._given_hash = None
         self._loaded = arrays
         self.corrections.begin(arrays, is_resumed=is_resumed)
         if self._controls is not None:
             self._controls.begin(arrays, own_part(arrays) or None)
+
+    @property
+    def _given(self) -> bytes:
+        """The hash of the weights from which the round starts. Most rounds never need it."""
+        if self._given_hash is None:
+            assert self._loaded is not None
+            self._given_hash = model_hash(self.spec, self._loaded)
+        return self._given_hash
 
     def _hash(self) -> bytes | None:
         """Return the hash of the model's weights; None if its tensors are no longer the swarm's."""
@@ -453,7 +461,8 @@ class LocalModel:
         )
         try:
             if result.weights is None:
-                self._given, self._loaded = self._hash() or b"", None
+                self._given_hash = self._hash() or b""
+                self._loaded = None
                 self.corrections.go_on_alone()
             else:
                 if report.counted and report.next_round == report.round + 1:
