@@ -8,6 +8,7 @@
 | ``machine_code`` | makes that output callable, with llvmlite |
 | ``replacements`` | calls the loops in place of the kernels |
 | ``loading`` | does all this for a peer, and checks the bits |
+| ``savings`` | estimates what a site without the extra would gain by it |
 
 A peer never imports numba, which would take seconds with Python's lock held, and 130 MB.
 """

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from p2pfl_torrent.core.extras import install_command
 from p2pfl_torrent.core.model.kernels import Replacements, install
+from p2pfl_torrent.kernels.savings import numpy_timer
 from p2pfl_torrent.system.processes import after_fork_in_child
 
 SWITCH_VARIABLE = "P2PFL_TORRENT_KERNELS"
@@ -60,6 +61,7 @@ def install_in_background(
     """Begin to load the kernels for this process, if a model of this size gains by them.
 
     NumPy computes until they are ready. Returns the thread that loads them, if there is one.
+    Without the extra, NumPy is timed instead.
 
     Args:
         on_failure: called in that thread with a message for the user.
@@ -72,7 +74,9 @@ def install_in_background(
             on_failure(str(error))
 
     is_wanted = model_bytes >= MIN_MODEL_BYTES and not is_switched_off()
-    if is_wanted and _state.loader is None and has_numba():
+    if is_wanted and not has_numba():
+        install(numpy_timer.replacements())
+    elif is_wanted and _state.loader is None:
         _state.loader = loader = threading.Thread(
             target=run, name="p2pfl-torrent kernels", daemon=True
         )

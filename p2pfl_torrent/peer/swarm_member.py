@@ -42,6 +42,7 @@ from p2pfl_torrent.core.user_events import (
     RoundFinished,
     WarningIssued,
 )
+from p2pfl_torrent.kernels.savings import KernelAdvice
 from p2pfl_torrent.peer.components import (
     make_exchange_machine,
     make_lifecycle,
@@ -177,6 +178,7 @@ class SwarmMember:
         self._reviews = [self._accountant.review]  # each adds what it knows to a round's report
         self._outliers = OutlierCheck(local, plan, self.checkpoints)
         self._shallow_updates = ShallowUpdates(local.id, layout, genesis.terms.rounds)
+        self._kernel_advice = KernelAdvice()
         may_advise = config.federate.min_work == 1 and not short_round_conflict(config)
         self.slow_trainings = SlowTrainings(
             exchange.machine.state, exchange.machine.route, may_advise=may_advise
@@ -530,6 +532,8 @@ class SwarmMember:
             report = replace(report, steps_done=short.done, steps_planned=short.planned)
         for event in self.slow_trainings.review(report, self.life.total):
             self._local.feed.emit(event)
+        if advice := self._kernel_advice.review(started_at, trio.current_time(), self.life.total):
+            self._local.feed.emit(WarningIssued("kernels", advice))
         return replace(result, report=self._review(report))
 
     def _weight_of_short_round(self, num_samples: int, steps: Steps) -> int:
