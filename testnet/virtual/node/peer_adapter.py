@@ -28,6 +28,7 @@ from p2pfl_torrent.overlay.reach import punch_port
 from p2pfl_torrent.peer import bootstrap_node
 from p2pfl_torrent.system import sockets as system_sockets
 from testnet.virtual.node import task_order, threads, trio_run
+from testnet.virtual.node.coding_costs import charge_coding
 from testnet.virtual.node.processor import Processor
 from testnet.virtual.node.sockets import FIRST_DESCRIPTOR, Sockets, os_error, socket_calls
 
@@ -110,6 +111,7 @@ def adapt_training(sockets: Sockets, processor: Processor) -> None:
         peer_parts, "ProgramSensor", lambda: sensor(processor_seconds=processor.program_seconds)
     )
     _charge_rounds(peer_parts.PeerParts, processor)
+    charge_coding(processor)
 
     def charge_outermost_step(*arguments: object) -> None:
         if not _is_recursive(sys._getframe(1)):  # torch wraps every `step` in the same function

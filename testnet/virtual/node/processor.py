@@ -11,7 +11,7 @@ MESSAGE_SECONDS = 1e-3
 """The peer's work on one core for each read or write of a socket, with the decisions it causes."""
 
 BYTE_SECONDS = 4e-9
-"""The same for each byte sent or received: encryption, hashing, coding, storing and averaging."""
+"""The same for each byte sent or received: encryption, hashing, storing and averaging."""
 
 
 class Processor:
@@ -34,6 +34,7 @@ class Processor:
         self._round_time = round_time
         self._worked = 0.0  # seconds of the program on one core, before the current piece
         self._working_since: float | None = None
+        self._coding_until = 0.0
         self.round_began = 0.0
         self.message_bytes = 0
         self._steps = 0
@@ -58,6 +59,12 @@ class Processor:
         """Charge the peer for a message. Nothing else of the node runs meanwhile."""
         self.message_bytes += size
         self._scheduler.now += (MESSAGE_SECONDS + size * BYTE_SECONDS) / self._cores
+
+    def queue_coding(self, seconds: float) -> float:
+        """Add coding that takes so long on one core, and return the time until it is done."""
+        now = self._scheduler.now
+        self._coding_until = max(now, self._coding_until) + seconds / self._cores
+        return self._coding_until - now
 
     def charge_step(self) -> None:
         """Charge the program for a step of an optimizer. The peer runs meanwhile."""
