@@ -25,7 +25,7 @@ BENCHMARKS = {
     "join": "a newcomer fetches the model from members with slow uplinks",
     "hidden": "a mesh of peers behind NAT, beside the same peers open: time, share relayed",
     "kills": "random kill -9 and restarts while a swarm learns: what is lost or repeated",
-    "large_model": "memory, disk and time of three peers with a large model",
+    "large_model": "memory, disk and time of peers with a large model, beside gloo",
     "lead_kills": "the busiest lead of the mode reduce is killed in each phase of a round",
     "learning": "what deadlines, methods and faults cost in accuracy: real data, virtual time",
     "links": "a swarm on slow and unequal links, beside the best possible time and a server",
