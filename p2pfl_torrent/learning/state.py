@@ -52,6 +52,7 @@ DTYPES: Mapping[torch.dtype, str] = {
 }
 """torch dtype -> safetensors dtype name."""
 
+CHECKED_AT_A_TIME = 1 << 21  # values
 LOADED_AT_A_TIME = 4 << 20  # bytes; read-only arrays are copied in parts of this size
 
 FINAL_SHAPES = (
@@ -114,7 +115,7 @@ def describe(
         tensors.append(_describe_tensor(first, state[first], owned))
         aliases += [(other, first) for other in others]
         is_parameter = state[first] in parameters
-        if not is_parameter or torch.isinf(state[first]).any():  # masks can be parameters too
+        if not is_parameter or _has_infinity(state[first]):  # masks can be parameters too
             buffers.add(first)
     trained = TensorMemory(each for each in model.parameters() if each.requires_grad)
     still = {tensor.name for tensor in tensors if state[tensor.name] not in trained}
@@ -148,7 +149,7 @@ def describe_by_storage(
         name
         for name, tensor in buffers.items()
         if name not in ties
-        and (tensor.untyped_storage().data_ptr() not in parameters or torch.isinf(tensor).any())
+        and (tensor.untyped_storage().data_ptr() not in parameters or _has_infinity(tensor))
     )
     tensors = tuple(tensor for tensor in spec.tensors if tensor.name not in ties)
     tied = replace(spec, tensors=tensors, aliases=tuple(aliases.items()), buffers=measured)
@@ -291,6 +292,14 @@ def local_names(model: nn.Module, policy: NormPolicy) -> set[str]:
 def tensor_to_array(tensor: torch.Tensor) -> Array | None:
     """Return a tensor as ``to_arrays`` does; None if it is of a kind that cannot be exchanged."""
     return None if _unsupported(tensor) else _to_array(_on_cpu(tensor))
+
+
+def _has_infinity(tensor: torch.Tensor) -> bool:
+    """Whether any value is infinite. ``torch.isinf`` copies its argument, so it gets parts."""
+    if tensor.numel() <= CHECKED_AT_A_TIME:
+        return bool(torch.isinf(tensor).any())
+    first_divisible = next(axis for axis, length in enumerate(tensor.shape) if length > 1)
+    return any(map(_has_infinity, tensor.chunk(2, first_divisible)))
 
 
 def _storage_addresses(tensors: Iterable[torch.Tensor]) -> set[int]:

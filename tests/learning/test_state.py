@@ -527,3 +527,13 @@ def test_a_buffer_that_was_read_can_still_grow(dtype: torch.dtype, size: int) ->
     buffer.resize_(size + 1)
     with pytest.raises(ConfigError, match="run one forward pass before"):
         to_arrays(model, spec)
+
+
+@pytest.mark.parametrize("last", [0.0, -torch.inf])
+def test_a_large_parameter_is_searched_for_infinity_in_parts(last, monkeypatch) -> None:
+    values = torch.zeros(1, 3000, 3000, dtype=torch.bfloat16).transpose(1, 2)
+    values[0, -1, -1] = last
+    sizes = []
+    monkeypatch.setattr(torch, "isinf", lambda part: sizes.append(part.numel()) or part.isinf())
+    assert bool(describe(nn.ParameterList([values])).buffers) == bool(last)
+    assert max(sizes) <= values.numel() / 4
