@@ -84,7 +84,13 @@ def test_frozen_layers_come_from_the_base_and_the_base_is_never_lost(shard, tmp_
     code, note = export("part.safetensors")
     assert code == 0
     assert "The file lacks model.embed_tokens.weight" in note
-    assert export("model.safetensors", "--base", tmp_path) == (0, "")
+    code, note = export("model.safetensors", "--base", tmp_path)
+    assert code == 0
+    if len(before) == 1:
+        assert not note
+    else:
+        assert "model.safetensors.index.json still names the shards" in note
+        assert {path: path.read_bytes() for path in before} == before
     assert_same_outputs(hf.LlamaForCausalLM.from_pretrained(tmp_path, dtype=torch.float32), model)
 
 

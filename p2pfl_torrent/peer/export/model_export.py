@@ -32,6 +32,7 @@ from p2pfl_torrent.peer.export.pretrained_folder import (
     has_adapter,
     note_on_adapter,
     note_on_modules,
+    note_on_shards,
 )
 from p2pfl_torrent.store import check_format, load_genesis, replace_file
 from p2pfl_torrent.store.checkpoints import checkpoint_files, read_checkpoint
@@ -137,6 +138,7 @@ def export_model(
     if lacking:
         notes.append(_check_partial_file(output, lacking))
     notes += note_on_adapter(output, unshared, prefix)
+    notes += note_on_shards(output)
     if output.suffix in OTHER_FORMATS:
         notes.append(
             f"Despite its name, {output.name} is a safetensors file: read it with "

@@ -60,6 +60,18 @@ def check_folder(output: Path, unshared: Unshared, shapes: Shapes, prefix: str) 
     raise ExportError(f"{output} was not written, because {problems[0]}.")
 
 
+def note_on_shards(output: Path) -> list[str]:
+    """Return a note if an index beside the output names other files for the same model."""
+    index = output.with_name(f"{output.name}.index.json")
+    if not index.exists():
+        return []
+    return [
+        f"{index} still names the shards from before this export. Programs that follow this index "
+        f"load their old weights, and not {output.name}: move the index and its shards out of the "
+        "folder. Nothing was deleted."
+    ]
+
+
 def note_on_modules(output: Path, left_out: Sequence[str]) -> list[str]:
     """Return a note if a folder of sentence-transformers has further modules that were trained."""
     if not left_out or not output.with_name("modules.json").exists():
