@@ -36,6 +36,7 @@ from p2pfl_torrent.peer.joining.swarm_discovery import SwarmInfo
 from p2pfl_torrent.peer.joining.swarm_search import SwarmSearch
 from p2pfl_torrent.peer.joining.swarm_setup import make_setup
 from p2pfl_torrent.peer.local.class_check import ClassCheck
+from p2pfl_torrent.peer.local.disk_room import DiskRoom
 from p2pfl_torrent.peer.local.importance_scorer import GradientSource, choose_method
 from p2pfl_torrent.peer.local.loss_check import LossCheck
 from p2pfl_torrent.peer.local.round_work import SUM_BEFORE_EXCHANGE, RoundWork
@@ -187,6 +188,7 @@ class ArrayPeer:
             self.local, swarm, self._search, self._method, self._gradients, nursery
         )
         self._member.life.activity.sensor = self._sensor
+        self._check_disk()
         try:
             other = await self._member.join()
         except JoinError as error:
@@ -205,6 +207,13 @@ class ArrayPeer:
             if self.work.is_on:
                 nursery.start_soon(self.work.watch, self._member.connection.exchange)
         return other
+
+    def _check_disk(self) -> None:
+        room = DiskRoom(self.local.state_dir, self.member.plan, self.config)
+        self.feed.describe_room = room.describe
+        finished, *_ = self.member.store.last_round() or (0,)
+        if finished < self.config.federate.total_round_num and (warning := room.check()):
+            self.feed.emit(warning, is_urgent=True)
 
     def _begin_training(self) -> None:
         self.work.begin(self.round, trio.current_time(), is_resumed=self.member.is_round_resumed)

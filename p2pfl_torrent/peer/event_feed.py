@@ -6,13 +6,13 @@ import re
 import threading
 import time
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 
 from p2pfl_torrent.config import SiteNames
 from p2pfl_torrent.core.advice import FOR_ROUNDS
-from p2pfl_torrent.core.user_events import PeerEvent, WarningIssued
+from p2pfl_torrent.core.user_events import PeerEvent, StorageChanged, WarningIssued
 from p2pfl_torrent.peer.outputs.event_logging import log_event
 from p2pfl_torrent.peer.outputs.user_warnings import UserWarnings
 from p2pfl_torrent.wording import joined, name_order
@@ -96,12 +96,14 @@ class EventFeed:
     Attributes:
         warnings: keeps the events `WarningIssued` until the user's thread issues them.
         advice: the phrases that fit the way in which the program drives its peer.
+        describe_room: returns what to add to the report of a full disk.
     """
 
     def __init__(self, names: SiteNames | None = None) -> None:
         self._with_names = str if names is None else names.in_text
         self.warnings = UserWarnings()
         self.advice = FOR_ROUNDS
+        self.describe_room: Callable[[], str] | None = None
         self._subscriptions: list[Subscription] = []
         self._lock = threading.Lock()
         self._ended = False
@@ -128,6 +130,8 @@ class EventFeed:
             event = replace(event, message=self._with_names(message))
             if not self.warnings.add(event, is_urgent=is_urgent):
                 return
+        elif isinstance(event, StorageChanged) and event.change == "full" and self.describe_room:
+            event = replace(event, detail=f"{event.detail} {self.describe_room()}")
         self.deliver(event)
 
     def deliver(self, event: PeerEvent) -> None:

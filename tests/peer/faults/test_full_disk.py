@@ -4,11 +4,18 @@ from __future__ import annotations
 
 import errno
 import os
+import re
+import shutil
 from pathlib import Path
 
 import pytest
 
-from p2pfl_torrent.core.user_events import ChunkReceived, ManifestSeen, StorageChanged
+from p2pfl_torrent.core.user_events import (
+    ChunkReceived,
+    ManifestSeen,
+    StorageChanged,
+    WarningIssued,
+)
 from tests.peer.disks import Disk
 from tests.peer.swarms import LAYERS, Member, all_done, has_layers, swarm, until
 
@@ -40,6 +47,7 @@ async def test_a_peer_with_a_full_disk_waits_for_free_space(
     assert (full.change, usable.change) == ("full", "usable")
     assert "No space left on device" in full.detail
     assert "make room on its disk" in full.detail
+    assert re.search(r"needs about \d+ kB .* are free.* storage\.state_dir", full.detail)
     mine, other = second.reports[1], members[0].reports[1]
     assert mine.model_hash == other.model_hash
     assert {owner.status for owner in mine.owners} == {"complete"}
@@ -77,3 +85,27 @@ async def test_a_disk_without_room_for_new_folders_is_waited_for(
     assert len({report.model_hash for report in reports}) == 1
     assert {len(report.counted) for report in reports} == {3}
     assert has_layers(reports[0]) == ("progressive_share" in sections["chunk"])
+
+
+@pytest.mark.parametrize(
+    ("mode", "models", "need"),
+    [("auto", 4, 360), ("auto", 7, 0), ("swarm", 7, 590)],
+)
+async def test_a_small_disk_is_warned_of_before_the_training(
+    mode, models, need, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, recwarn
+) -> None:
+    usage = shutil.disk_usage(tmp_path)._replace(free=models * 65_536)
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: usage)
+    expected = rf"needs about {need} kB .* kB more are free.* storage\.state_dir"
+
+    async def before_exchange(member: Member, round: int) -> None:
+        messages = [
+            each.message for each in member.events_of(WarningIssued) if "disk" in each.topic
+        ]
+        assert len(messages) == bool(need)
+        assert all(re.search(expected, message) for message in messages), messages
+
+    options = {"before_exchange": before_exchange, "federate": {"mode": mode}}
+    async with swarm(2, state_dirs=tmp_path, **options) as members:
+        await all_done(members)
+    assert any("will probably fill up" in str(each.message) for each in recwarn) == bool(need)
