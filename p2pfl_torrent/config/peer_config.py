@@ -268,8 +268,14 @@ class PeerConfig(Sections):
         if self.chunk.num_chunks != ChunkSection().num_chunks:
             wanted = max(self.chunk.num_chunks, chunks_to_share_out(members, 0))
         num_chunks = max(1, min(wanted, most))
+        compression = self._compression()
+        layers = CODECS[compression.codec].layers_for_leads(compression)
         return cut_evenly(
-            spec, num_chunks=num_chunks, block_size=self.chunk.block_size, multiple=members
+            spec,
+            num_chunks=num_chunks,
+            block_size=self.chunk.block_size,
+            multiple=members,
+            files_per_chunk=layers + 1,
         )
 
     def with_stages(self, cut: Layout, *, has_thresholds: bool = True) -> Layout:

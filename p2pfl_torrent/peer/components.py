@@ -252,5 +252,5 @@ async def restore_updates(store: Store, exchange: ExchangeDriver, feed: EventFee
 
 
 def _verified_blocks(store: Store, manifest: Manifest) -> dict[int, Bitfield]:
-    chunks = manifest.sources or range(len(manifest.entries))
+    chunks = manifest.listed_files
     return {chunk: store.verified_blocks(manifest.update, chunk) for chunk in chunks}

@@ -41,6 +41,7 @@ from p2pfl_torrent.protocols.state_protocol import (
 )
 
 PROTOCOL_ID = "/p2pfl-torrent/pieces/1.0.0"
+LEAST_HASH_RATE = 20e6  # bytes a second at which a holder reads a file for its piece list
 MAX_IDLE = 600.0  # seconds until the next request; the pieces before it may be on a slow link
 
 Indices = Annotated[
@@ -246,7 +247,8 @@ async def request_file(
 ) -> tuple[FileInfo, PieceList | None] | None:
     """Open a file, with its piece list if requested; None if the peer has no file of this size."""
     await FRAMING.send(stream, request)
-    info = await FRAMING.receive(stream, decode_message, PART_TIMEOUT)  # the file is hashed first
+    hashing_seconds = max(PART_TIMEOUT, size / LEAST_HASH_RATE)
+    info = await FRAMING.receive(stream, decode_message, hashing_seconds)
     if not isinstance(info, FileInfo) or info.size != size:
         return None
     if not request.with_hashes:

@@ -19,11 +19,11 @@ import os
 import time
 import weakref
 from collections import OrderedDict
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from io import FileIO
-from itertools import accumulate, count
+from itertools import count
 from pathlib import Path
 
 from blake3 import blake3
@@ -62,7 +62,7 @@ class _UpdateFile:
     """
 
     path: str
-    entries: tuple[ChunkEntry, ...]
+    entries: Sequence[ChunkEntry]
     is_packed: bool
     offsets: dict[int, int] = field(default_factory=dict)
     size: int = 0
@@ -121,8 +121,9 @@ class UpdateFiles:
         if is_packed and not os.path.exists(path):
             file = _UpdateFile(f"{path}.packed", manifest.entries, is_packed=True)
         else:
-            *offsets, size = 0, *accumulate([entry.size for entry in manifest.entries])
-            file = _UpdateFile(path, manifest.entries, False, dict(enumerate(offsets)), size)
+            file = _UpdateFile(path, manifest.entries, is_packed=False)
+            for chunk in manifest.listed_files:
+                file.offset_of(chunk, 0, 0)
         self._files[manifest.update] = file
 
     def delete_strays(self) -> None:
@@ -253,7 +254,8 @@ class UpdateFiles:
         A file with gaps is not kept either: reused for other chunks, it would grow to full size.
         """
         file = self._files[update]
-        has_gaps = not file.is_packed and any(file.entries[k].size for k in ~complete)
+        missing = (chunk for chunk in file.offsets if chunk not in complete)
+        has_gaps = not file.is_packed and any(file.entries[chunk].size for chunk in missing)
         if has_gaps or any(mapping() is not None for mapping in file.mappings):
             self.delete(update)
             return

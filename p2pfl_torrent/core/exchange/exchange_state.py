@@ -26,6 +26,7 @@ from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.downloader import Downloader
 from p2pfl_torrent.core.transfer.gossip_scheduler import GossipScheduler
 from p2pfl_torrent.core.transfer.manifest import UpdateId
+from p2pfl_torrent.core.transfer.manifest_requests import MAX_OFFERS, OFFERS_PER_CHUNK
 from p2pfl_torrent.core.transfer.picker import Picker, PickerPolicy
 from p2pfl_torrent.core.transfer.reputation import Reputation
 from p2pfl_torrent.core.transfer.transfer_effects import TransferEffect
@@ -131,6 +132,7 @@ class ExchangeState:
             layout.block_size,
             self.num_files,
             max_update_bytes=layout.max_blocks * layout.block_size,
+            max_offers=max(MAX_OFFERS, OFFERS_PER_CHUNK * len(layout.chunks)),
         )
         self.gossip = GossipScheduler(policy.gossip_interval)
         self.restored_blocks: dict[UpdateId, Mapping[int, Bitfield]] = {}

@@ -383,18 +383,26 @@ def cut_with_limit(spec: ModelSpec, *, num_chunks: int, block_size: int) -> Layo
     return cut_model(spec, num_chunks=max(num_chunks, needed), block_size=block_size)
 
 
-def cut_evenly(spec: ModelSpec, *, num_chunks: int, block_size: int, multiple: int = 1) -> Layout:
+def cut_evenly(
+    spec: ModelSpec,
+    *,
+    num_chunks: int,
+    block_size: int,
+    multiple: int = 1,
+    files_per_chunk: int = 1,
+) -> Layout:
     """Cut a model into ``num_chunks`` chunks of equal size, as exactly as whole rows allow.
 
     Args:
         multiple: if chunks would exceed ``MAX_CHUNK_BYTES``, their number is a multiple of this.
+        files_per_chunk: chunks may exceed that size if their files would exceed ``MAX_CHUNKS``.
 
     Raises:
         ConfigError: see ``cut_model``.
     """
     needed = -(-3 * spec.nbytes // (2 * MAX_CHUNK_BYTES))
     if needed > num_chunks:
-        num_chunks = needed + -needed % multiple
+        num_chunks = min(needed + -needed % multiple, MAX_CHUNKS // files_per_chunk)
     chunks: dict[int, list[TensorSlice]] = {}
     offset, total = 0, max(1, spec.nbytes)
     for index, tensor in enumerate(spec.tensors):

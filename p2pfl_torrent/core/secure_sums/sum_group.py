@@ -12,7 +12,7 @@ from p2pfl_torrent.core.peers import PeerId
 
 MIN_SUM_MEMBERS = 3  # of two, each can subtract its own update from the sum
 MAX_SUM_MEMBERS = 48  # each member deals shares to all others, so the work grows with the square
-MAX_SUM_CHUNKS = 1024  # each chunk has secrets of its own
+MAX_SUM_CHUNKS = 1024  # that a user may choose, since each has secrets; a large model gets more
 
 Members = frozenset[int]
 """Members by their numbers: their positions in the sorted allowlist, from 0."""

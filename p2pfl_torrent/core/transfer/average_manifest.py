@@ -30,6 +30,7 @@ from p2pfl_torrent.core.transfer.manifest import (
     Manifest,
     ManifestHeader,
     SignedHeader,
+    SparseEntries,
     UpdateId,
     block_hashes,
     decode_canonical,
@@ -211,7 +212,7 @@ def _to_manifest(signed: SignedHeader, table: _Table, layout: Layout, wire: byte
         raise RemoteProtocolError("averages of chunks that are unknown, or not in order")
     if list(table.updates) != sorted(set(table.updates)):
         raise RemoteProtocolError("averages of updates that are not in order")
-    entries = [ChunkEntry((), 0, 0, b"")] * layout.num_files
+    entries = {}
     level = Level(signed.header.version)
     sources = {}
     depths = {}
@@ -226,10 +227,11 @@ def _to_manifest(signed: SignedHeader, table: _Table, layout: Layout, wire: byte
         sources[row.chunk] = tuple(UpdateId(table.updates[place]) for place in counted)
         depths[row.chunk] = _depths(layout, row, sources[row.chunk], level)
         file_depths[row.chunk] = _file_depth(layout, row, depths[row.chunk])
-    if sum(entry.size for entry in entries) != signed.header.payload_bytes:
+    if sum(entry.size for entry in entries.values()) != signed.header.payload_bytes:
         raise RemoteProtocolError("payload_bytes is not the sum of the averages")
     weights = dict(zip(chunks, table.weights, strict=True)) if isinstance(table, _CopyTable) else {}
-    return Manifest(signed, tuple(entries), wire, sources, weights, depths, file_depths)
+    sparse = SparseEntries(layout.num_files, entries)
+    return Manifest(signed, sparse, wire, sources, weights, depths, file_depths)
 
 
 def _depths(layout: Layout, row: _Row, sources: tuple[UpdateId, ...], level: Level) -> Depths:

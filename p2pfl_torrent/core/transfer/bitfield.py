@@ -105,6 +105,12 @@ class Bitfield:
         field._count -= self._count
         return field
 
+    def __sub__(self, other: Bitfield) -> Bitfield:
+        field = Bitfield(self._length)
+        field._bits = self._bits & ~other._bits
+        field._count = field._bits.bit_count()
+        return field
+
     def __contains__(self, index: int) -> bool:
         if not 0 <= index < self._length:
             raise IndexError(index)
@@ -118,7 +124,7 @@ class Bitfield:
         if self._count == self._length or not self._count:
             return iter(range(self._count))
         data = enumerate(self.to_bytes())
-        return iter([8 * index + bit for index, byte in data for bit in _BITS[byte]])
+        return iter([8 * index + bit for index, byte in data if byte for bit in _BITS[byte]])
 
     def __len__(self) -> int:
         """Number of bits, whether set or not."""

@@ -74,8 +74,8 @@ class _Scores:
         left_to_others: the chunks in the stripes of the owner's other neighbours.
     """
 
-    priority: Sequence[float]
-    tie_break: Sequence[float]
+    priority: Sequence[float] | Mapping[int, float]
+    tie_break: Sequence[float] | Mapping[int, float]
     risk: Risk = Risk.NONE
     stripes: Stripes | None = None
     left_to_others: Set[int] = frozenset()
@@ -101,10 +101,8 @@ class ChunkOrder:
             return
         entries = manifest.entries
         if manifest.has_averages:  # few of its entries have a file, and none has a rank
-            tie_breaks = [0.0] * len(entries)
-            for chunk in manifest.sources:
-                tie_breaks[chunk] = self._rng.random()
-            self._scores[manifest.update] = _Scores(tie_breaks, tie_breaks)
+            drawn = {chunk: self._rng.random() for chunk in manifest.sources}
+            self._scores[manifest.update] = _Scores(drawn, drawn)
             return
         if ages is None or not self._policy.weight_by_age:
             ages = [1] * len(entries)
@@ -156,7 +154,7 @@ class ChunkOrder:
         scores = self._scores[update]
         if (risk, stripes) == (scores.risk, scores.stripes):
             return
-        ranks = self._missing.updates[update].manifest.ranks
+        ranks = self._missing.updates[update].manifest.ranks if stripes else ()
         scores.risk = risk
         scores.stripes = stripes
         scores.left_to_others = {

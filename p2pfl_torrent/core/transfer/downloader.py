@@ -11,7 +11,7 @@ from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import HASH_BYTES, Manifest, UpdateId
-from p2pfl_torrent.core.transfer.manifest_requests import ManifestRequests
+from p2pfl_torrent.core.transfer.manifest_requests import MAX_OFFERS, ManifestRequests
 from p2pfl_torrent.core.transfer.messages import (
     MAX_DELIVERED_PIECES,
     Availability,
@@ -60,6 +60,7 @@ class Downloader:
 
     Args:
         max_update_bytes: limits what standing requests ask for.
+        max_offers: limits the unknown manifests that one holder can announce.
 
     Attributes:
         bytes_received: verified bytes by update, without duplicates.
@@ -76,13 +77,14 @@ class Downloader:
         block_size: int,
         num_chunks: int,
         max_update_bytes: int = 0,
+        max_offers: int = MAX_OFFERS,
     ) -> None:
         self._registry = registry
         self._picker = picker
         self._reputation = reputation
         self._block_size = block_size
         self._num_chunks = num_chunks
-        self._manifest_requests = ManifestRequests(num_chunks)
+        self._manifest_requests = ManifestRequests(num_chunks, max_offers)
         self._standing = StandingRequests(max_update_bytes)
         self._is_standing_stale = False
         self._holders: dict[PeerId, _Holder] = {}
@@ -236,7 +238,7 @@ class Downloader:
             self._add_announcement(peer, manifest.update, None, offer.chunks, offer.merged_in)
 
     def resume_update(
-        self, known: KnownUpdate, ages: list[int], verified: Mapping[int, Bitfield]
+        self, known: KnownUpdate, ages: list[int] | None, verified: Mapping[int, Bitfield]
     ) -> None:
         """Download chunks of a known update that were not wanted until now."""
         update = known.manifest.update

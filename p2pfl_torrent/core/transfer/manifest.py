@@ -9,13 +9,13 @@ encoding.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
 from functools import cached_property
 from itertools import cycle
 from types import MappingProxyType
-from typing import Annotated, NamedTuple, NewType, Protocol, TypeVar
+from typing import Annotated, NamedTuple, NewType, Protocol, TypeVar, overload
 
 import msgspec
 from blake3 import blake3
@@ -117,6 +117,35 @@ class ChunkEntry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
     def num_blocks(self) -> int:
         """Number of blocks."""
         return len(self.blocks) // HASH_BYTES
+
+
+NO_FILE = ChunkEntry((), 0, 0, b"")
+
+
+@dataclass(frozen=True, slots=True)
+class SparseEntries(Sequence[ChunkEntry]):
+    """Entries of which only a few have a file.
+
+    The manifests of a round's averages grow in number with the chunks. If each took memory for all
+    chunks, a round's memory would grow with the square of the model.
+    """
+
+    length: int
+    files: Mapping[int, ChunkEntry] = field(hash=False)
+
+    def __len__(self) -> int:
+        return self.length
+
+    @overload
+    def __getitem__(self, index: int) -> ChunkEntry: ...
+
+    @overload
+    def __getitem__(self, index: slice) -> Sequence[ChunkEntry]: ...
+
+    def __getitem__(self, index: int | slice) -> ChunkEntry | Sequence[ChunkEntry]:
+        if isinstance(index, slice):
+            return [self.files.get(each, NO_FILE) for each in range(self.length)[index]]
+        return self.files.get(range(self.length)[index], NO_FILE)
 
 
 class OwnerNeeds(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -266,7 +295,7 @@ class Manifest:
     """
 
     signed: SignedHeader
-    entries: tuple[ChunkEntry, ...]
+    entries: Sequence[ChunkEntry]
     wire: bytes
     sources: Mapping[int, tuple[UpdateId, ...]] = field(default_factory=dict, compare=False)
     weights: Mapping[int, float] = field(default_factory=dict, compare=False)
@@ -299,12 +328,12 @@ class Manifest:
     @cached_property
     def ranks(self) -> tuple[int, ...]:
         """The importance rank of each chunk; 0 is the least important."""
-        return self.file_ranks[: self._layer_length]
+        return tuple([entry.rank for entry in self.entries[: self._layer_length]])
 
-    @cached_property
-    def file_ranks(self) -> tuple[int, ...]:
-        """The rank of each entry, which is that of its chunk."""
-        return tuple([entry.rank for entry in self.entries])
+    @property
+    def listed_files(self) -> Collection[int]:
+        """The indices of the entries that may have a file, in order."""
+        return self.sources.keys() or range(len(self.entries))
 
     @cached_property
     def _layer_length(self) -> int:

@@ -19,6 +19,7 @@ from p2pfl_torrent.core.transfer.manifest import UpdateId
 
 MAX_OFFERS = 4096  # unknown updates announced by one peer: those of 1024 members in 4 rounds. Since
 # a peer announces each chunk once, what exceeds this is unknown until it connects again
+OFFERS_PER_CHUNK = 4  # if that gives more: the averages of a lead and a checker, in two rounds
 MAX_OPEN_REQUESTS = 16  # to one peer; a manifest can have more than a megabyte
 MANIFEST_TIMEOUT = 10.0  # seconds; many times what 3 KB take at 128 kbit/s behind a second of data
 HEDGE_AFTER = (
@@ -93,7 +94,8 @@ class ManifestRequests:
     same however many manifests are missing.
     """
 
-    def __init__(self, num_chunks: int) -> None:
+    def __init__(self, num_chunks: int, max_offers: int = MAX_OFFERS) -> None:
+        self._max_offers = max_offers
         self._num_chunks = num_chunks
         self._newest_round = 0
         self._prefetching = False
@@ -137,7 +139,7 @@ class ManifestRequests:
         manifest = self._manifests.get(update)
         offer = manifest.offers.get(peer) if manifest is not None else None
         if offer is None:
-            if self._num_offers[peer] >= MAX_OFFERS:
+            if self._num_offers[peer] >= self._max_offers:
                 return
             self._num_offers[peer] += 1
             manifest = self._manifests.setdefault(update, _WantedManifest(earliest, latest_round))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
@@ -19,7 +20,7 @@ class UpdateDownload:
     Attributes:
         complete: the chunks that are here.
         done_or_unwanted: the chunks that are here or not wanted, and so not requested.
-        holders: number of holders that announced the chunk.
+        holders: number of holders that announced the chunk; sparse for a manifest of averages.
         bytes_available: bytes that are missing here and that some holder has.
         is_early: the update belongs to a later round than the current one.
     """
@@ -28,7 +29,7 @@ class UpdateDownload:
     complete: Bitfield
     done_or_unwanted: Bitfield
     bytes_wanted: int
-    holders: list[int]
+    holders: list[int] | Counter[int]
     bytes_verified: int = 0
     bytes_available: int = 0
     is_early: bool = False
@@ -136,7 +137,7 @@ class MissingChunks:
             done,
             done_or_unwanted,
             bytes_wanted=bytes_here + missing,
-            holders=[0] * len(entries),
+            holders=Counter() if manifest.has_averages else [0] * len(entries),
             bytes_verified=bytes_here,
             is_early=manifest.round > self._round,
         )
@@ -272,10 +273,10 @@ class MissingChunks:
             if not chunk.is_early
         )
         untouched = (
-            entry.size
+            known.manifest.entries[chunk].size
             for update, known in self.updates.items()
             if not known.is_early
-            for chunk, entry in enumerate(known.manifest.entries)
+            for chunk in known.manifest.listed_files
             if chunk not in known.done_or_unwanted and (update, chunk) not in self.partial
         )
         return min((*partial, *untouched), default=0)
@@ -293,7 +294,7 @@ class MissingChunks:
             else "+"
             if (update, chunk) in self.partial
             else "."
-            for chunk in range(len(known.holders))
+            for chunk in range(len(known.complete))
         )
 
     def validate(self, max_requests: int) -> None:
@@ -308,8 +309,8 @@ class MissingChunks:
         for update, known in self.updates.items():
             assert known.bytes_available == sum(
                 self._bytes_missing((update, chunk))
-                for chunk, count in enumerate(known.holders)
-                if count and chunk not in known.done_or_unwanted
+                for chunk in known.manifest.listed_files
+                if known.holders[chunk] and chunk not in known.done_or_unwanted
             )
         downloads = self.updates.values()
         assert self.available_bytes == sum(known.bytes_available for known in downloads)

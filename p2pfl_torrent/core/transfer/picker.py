@@ -118,7 +118,7 @@ class Picker:
             wanted: the chunks to download; None for all.
             ages: for each chunk, the rounds since the owner's was last merged.
         """
-        largest = max([entry.size for entry in manifest.entries])
+        largest = max([manifest.entries[file].size for file in manifest.listed_files])
         self._largest_chunk = max(self._largest_chunk, largest)
         self._missing.add_update(manifest, verified or {}, complete, wanted)
         self._order.add_update(manifest, ages)
@@ -191,7 +191,9 @@ class Picker:
             return
         has = holder.has.get(update)
         if has is None:
-            has = holder.has[update] = Bitfield(len(known.holders))
+            has = holder.has[update] = Bitfield(len(known.complete))
+        if known.manifest.has_averages:  # a holder may announce chunks that the manifest lacks
+            chunks = [chunk for chunk in chunks if chunk in known.manifest.sources]
         for chunk in has.update(chunks):
             key = update, chunk
             self._missing.add_holder(key)
@@ -669,5 +671,6 @@ class Picker:
                 for peer, number in requesters:
                     assert self._holders[peer].pipeline.open[number].key == key
         for update, known in self._missing.updates.items():
-            for chunk, count in enumerate(known.holders):
+            for chunk in known.manifest.listed_files:
+                count = known.holders[chunk]
                 assert count == sum(h.holds((update, chunk)) for h in self._holders.values())

@@ -61,6 +61,18 @@ class KnownUpdate:
         total = len(self.critical_chunks)
         return (total - self.num_critical_missing) / total if total else 1.0
 
+    def change_wanted(self, added: Iterable[int], removed: Iterable[int]) -> None:
+        """Change a few wanted chunks without visiting all, for a route without critical chunks."""
+        entries = self.manifest.entries
+        for chunk in added:
+            if self.wanted.add(chunk):
+                self.bytes_wanted += entries[chunk].size
+                self.num_missing += chunk not in self.held
+        for chunk in removed:
+            if self.wanted.discard(chunk):
+                self.bytes_wanted -= entries[chunk].size
+                self.num_missing -= chunk not in self.held
+
 
 @dataclass(frozen=True, slots=True)
 class Equivocation:
@@ -155,7 +167,7 @@ class UpdateRegistry:
 
     def top_ranked(self, manifest: Manifest, wanted: Iterable[int]) -> frozenset[int]:
         """The critical ones of these chunks of an update."""
-        ranked = sorted(wanted, key=manifest.file_ranks.__getitem__, reverse=True)
+        ranked = sorted(wanted, key=lambda chunk: manifest.entries[chunk].rank, reverse=True)
         return frozenset(ranked[: math.ceil(self._critical_share * len(ranked))])
 
     def add_chunk(self, update: UpdateId, chunk: int) -> None:

@@ -466,7 +466,8 @@ class CommitteeRoute(Route):
             if known is not None:
                 chunks = known.manifest.sources
                 self._to_review.update(k for k in chunks if self._may_lack_holder(known, k))
-        self._to_review.update(self._duties[Level.GROUP].awaiting_layers(holder))
+                duties = self._duties[Level.GROUP]
+                self._to_review.update(duties.awaiting_layers(holder, known, item))
 
     def _may_lack_holder(self, known: KnownUpdate, chunk: int) -> bool:
         is_announced = self.exchange.downloader.is_announced(known.manifest.update, chunk)

@@ -84,14 +84,14 @@ class Downloads:
         self, known: KnownUpdate, added: Iterable[int], removed: Iterable[int]
     ) -> list[TransferEffect]:
         exchange = self._exchange
-        update, before = known.manifest.update, set(known.wanted)
-        wanted = before.union(added).difference(removed)
-        exchange.registry.set_wanted(known, Bitfield.from_indices(len(known.held), wanted))
-        if before <= wanted and exchange.picker.has_update(update):
-            exchange.picker.add_chunks(update, sorted(wanted - before))
+        update = known.manifest.update
+        new = sorted({file for file in added if file not in known.wanted})
+        dropped = [file for file in removed if file in known.wanted]
+        known.change_wanted(new, dropped)
+        if not dropped and exchange.picker.has_update(update):
+            exchange.picker.add_chunks(update, new)
             return []
         effects = exchange.downloader.stop_update(update)
         if not known.is_complete:
-            ages = [1] * len(known.held)
-            exchange.downloader.resume_update(known, ages, exchange.restored_blocks.pop(update, {}))
+            exchange.downloader.resume_update(known, None, exchange.restored_blocks.pop(update, {}))
         return effects

@@ -28,8 +28,10 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.routes.reduce.collecting import Collector, collector_type
 from p2pfl_torrent.core.routes.reduce.round_state import RoundState
 from p2pfl_torrent.core.routes.reduce.tally import Average
+from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import Depths, Level, Manifest, UpdateId
-from p2pfl_torrent.core.transfer.messages import SEED_BYTES, GetSums, Sums
+from p2pfl_torrent.core.transfer.messages import SEED_BYTES, GetSums, Have, HeldChunks, Sums
+from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
 
 GIVE_UP_AFTER = 2  # grace periods in which an average could not be checked
 
@@ -39,6 +41,7 @@ MIN_BATCH_SECONDS = 0.5
 BATCH_SECONDS_PER_MEMBER = 0.125  # up to half a grace period
 BATCH_SHARE = 1 / 16  # of the time since the round's first update
 MAX_JOB_BYTES = 64 << 20  # of averages in one job, which holds them in memory
+MAX_UNBATCHED_CHUNKS = 256  # with more, layers wait too: each manifest costs a bit for every file
 NO_SEED = bytes(SEED_BYTES)  # of a copy, for which no owner is asked
 
 
@@ -190,10 +193,17 @@ class Duties:
         is_middle = file != first and manifest.update in duty.depths
         return not is_middle or self._state.holds(manifest.update, chunk, depth)
 
-    def awaiting_layers(self, lead: PeerId) -> Iterable[int]:
-        """The chunks that this peer will check, and of which a lead is collecting layers."""
-        led = (chunk for chunk in self._upcoming if self._state.committees.of(chunk)[0] == lead)
-        return filter(self._awaits_layers, led)
+    def awaiting_layers(
+        self, lead: PeerId, known: KnownUpdate, announced: Have | HeldChunks
+    ) -> Iterable[int]:
+        """The chunks that this peer will check, and of which their lead announces new layers."""
+        if not (self.is_stepwise and self._upcoming) or known.manifest.has_averages:
+            return ()
+        files: Iterable[int] = announced.chunks
+        if isinstance(announced, HeldChunks):  # has all its files, and not only the new ones
+            files = Bitfield.from_bytes(announced.chunks, len(known.wanted)) - known.wanted
+        chunks = self._upcoming.intersection(map(known.manifest.chunk_of, files))
+        return (chunk for chunk in chunks if self._state.committees.of(chunk)[0] == lead)
 
     def _awaits_layers(self, chunk: int) -> bool:
         return self.is_stepwise and chunk in self._upcoming
@@ -403,20 +413,21 @@ class Duties:
             self._job_due = math.inf
             return None
         self._job_due = self._batch_due(self._job_due, now)
-        if now < self._job_due and self._expects_more(ready):
-            return None
-        tasks, size = [], 0
+        tasks = []
+        size = 0
         for task in ready:
             if size < MAX_JOB_BYTES:
                 tasks.append(task)
                 size += self._layout.chunks[task.chunk].payload_bytes
+        if size < MAX_JOB_BYTES and now < self._job_due and self._expects_more(ready):
+            return None
         self._running, self._job_due = tuple(tasks), math.inf
         return ev.AverageChunks(self._state.round, self._running, self._level)
 
     def _expects_more(self, ready: list[ev.ChunkTask]) -> bool:
         """Whether a job should wait for more chunks of its kind: to average, or else to check."""
-        if self.is_stepwise:  # decoding takes longer than another manifest
-            return False
+        if self.is_stepwise and len(self._layout.chunks) <= MAX_UNBATCHED_CHUNKS:
+            return False  # decoding takes longer than another manifest
         unready = [duty for duty in self._duties.values() if duty.task is None]
         if any(task.check is None for task in ready):
             return any(duty.check is None for duty in unready)

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import Counter
 
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.manifest import Level, Manifest
 
-MAX_MANIFESTS = 256  # of averages by one member in a round; a correct one needs a few dozen
 MAX_SIGNATURES = 2  # by one member in a round, times the chunks; a correct member signs each once
 MAX_SUMS = 4  # chunks summed for one member in a round, times the chunks; it checks each about once
 
@@ -18,7 +17,7 @@ class Quotas:
     def __init__(self, num_chunks: int) -> None:
         self._num_chunks = num_chunks
         self._num_summed: Counter[PeerId] = Counter()
-        self._signed: defaultdict[tuple[int, PeerId, Level], list[int]] = defaultdict(list)
+        self._signed: Counter[tuple[int, PeerId, Level]] = Counter()
 
     def begin_round(self, oldest_round: int) -> None:
         """Allow sums again, and forget the averages of rounds before the oldest that is kept."""
@@ -27,14 +26,16 @@ class Quotas:
             del self._signed[key]
 
     def allows(self, averages: Manifest) -> bool:
-        """Whether a manifest of averages is within its signer's limits."""
+        """Whether a manifest of averages is within its signer's limit.
+
+        Each manifest has at least one average, so this also limits their number.
+        """
         signed = self._signed[averages.round, averages.owner, averages.level]
-        most = MAX_SIGNATURES * self._num_chunks
-        return sum(signed) + len(averages.sources) <= most and len(signed) < MAX_MANIFESTS
+        return signed + len(averages.sources) <= MAX_SIGNATURES * self._num_chunks
 
     def charge_averages(self, averages: Manifest) -> None:
         """Count a manifest of averages."""
-        self._signed[averages.round, averages.owner, averages.level].append(len(averages.sources))
+        self._signed[averages.round, averages.owner, averages.level] += len(averages.sources)
 
     def charge_sums(self, member: PeerId, num_chunks: int) -> bool:
         """Count a request for sums, and return whether it is within the member's limit."""
