@@ -46,7 +46,16 @@ def test_no_schedule_uses_a_private_name_of_a_peer() -> None:
     assert foreign_private_names("self._peer._print(super()._text).__exit__()") == {"_print"}
     of_other_libraries = {
         "flower.py": {"_call", "_registered_funcs"},
-        "lightning_progress.py": {"_batches_that_stepped", "_data_fetcher", "_should_accumulate"},
+        "lightning_progress.py": {
+            "_batches_that_stepped",
+            "_data_fetcher",
+            "_should_accumulate",
+            "_should_check_val_fx",
+            "_every_n_train_steps",
+            "_monitor_candidates",
+            "_save_topk_checkpoint",
+            "_save_last_checkpoint",
+        },
         "logged_losses.py": {"_globalstep_last_logged", "_total_loss_scalar"},
         "program_end.py": {"_current_frames"},
         "sample_counts.py": {"_sampler"},

@@ -312,13 +312,6 @@ def taken_steps(length, taken):
         (12, 6, "step", {"max_epochs": 6, "accumulate_grad_batches": 3}),
         (24, 8, "epoch", {"max_epochs": 12, "check_val_every_n_epoch": 2}),
         (6, 2, "epoch", {"max_epochs": 3, "val_check_interval": 0.5}),
-        (12, 4, "epoch", {"max_epochs": 6, "val_check_interval": 5}),
-        (
-            12,
-            4,
-            "step",
-            {"max_steps": 72, "val_check_interval": 11, "check_val_every_n_epoch": None},
-        ),
         (
             10,
             3,
@@ -330,6 +323,13 @@ def taken_steps(length, taken):
             3,
             "epoch",
             {"max_steps": 60, "val_check_interval": 10, "check_val_every_n_epoch": None},
+        ),
+        (12, 4, "epoch", {"max_epochs": 6, "val_check_interval": 5}),
+        (
+            12,
+            4,
+            "step",
+            {"max_steps": 72, "val_check_interval": 11, "check_val_every_n_epoch": None},
         ),
     ],
 )
