@@ -55,11 +55,6 @@ def _has_new_key(sites: Sequence[Site]) -> bool:
     return any(fault.has_new_key for site in sites for fault, _ in site.suffered)
 
 
-def _doubled(sites: Sequence[Site], round: int) -> set[int]:
-    """Return the sites whose update may count in a round under an old key and under a new one."""
-    return {site.number for site in sites if round in site.rounds_with_two_keys}
-
-
 def _goes_on_after_restart(case: Case, sites: Sequence[Site]) -> Iterator[str]:
     """Check that no round stalls, and that no last line blames a site that has had no fault."""
     limit = 2 * max(case.trainings) + sum(fault.seconds for fault in case.faults) + RETURN_SECONDS
@@ -128,7 +123,7 @@ def _everybody_counts(case: Case, sites: Sequence[Site], ledger: Ledger) -> Iter
             continue
         if len(trainers) != case.settings.get("federate.sample", len(sites)):
             yield f"the sites {sorted(trainers)} have trained round {round}"
-        yield from ledger.errors(sites[0].final, round, lost=lost, doubled=_doubled(sites, round))
+        yield from ledger.errors(sites[0].final, round, lost=lost)
         # A schedule skips the steps of a site that is not drawn, and so its sums.
         callers = range(len(sites)) if case.program == "rounds" else trainers
         expected = sum(round << number for number in callers)
@@ -141,4 +136,4 @@ def _undisturbed_sites_count(sites: Sequence[Site], ledger: Ledger) -> Iterator[
     disturbed = {site.number for site in sites if site.suffered}
     final = next(site.final for site in sites if not site.suffered)
     for round in ledger.trainers:
-        yield from ledger.errors(final, round, excused=disturbed, doubled=_doubled(sites, round))
+        yield from ledger.errors(final, round, excused=disturbed)

@@ -60,7 +60,6 @@ class Ledger:
         round: int,
         excused: Collection[int] = (),
         lost: Collection[int] = (),
-        doubled: Collection[int] = (),
     ) -> Iterator[str]:
         """Describe where a model differs from FedAvg in the trainings of a round.
 
@@ -68,7 +67,6 @@ class Ledger:
             excused: sites that may be missing, which raises the shares of the others. A training
                 of an earlier round may also count in this one, which lowers them.
             lost: rounds without an average, which take no outer step.
-            doubled: sites that may count twice, which lowers the shares of the others.
         """
         starts = map(self.start_weights, range(self._sites))
         changes = (np.stack([final[name] - each[name] for name in TENSORS]) for each in starts)
@@ -80,11 +78,8 @@ class Ledger:
             least = most = 0.0
             if site in trainers:
                 own = samples_of(site)
-                again = own if site in doubled else 0
-                least = own / sum(
-                    map(samples_of, [*(trainers | set(excused)), *set(doubled) - {site}])
-                )
-                most = (own + again) / (sum(map(samples_of, trainers - set(excused))) + again)
+                least = own / sum(map(samples_of, trainers | set(excused)))
+                most = own / sum(map(samples_of, trainers - set(excused)))
                 # A short round has less training, and may have more weight. After a restart, either
                 # attempt may count.
                 work = self._work[round]

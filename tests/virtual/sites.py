@@ -62,7 +62,6 @@ class Site:
         printed: the waits and warnings that the current process has printed.
         checkpoint: the program's own, with its step.
         final: the model with which the program has first ended in order.
-        rounds_with_two_keys: those in which it has restarted without its state directory.
         sums: the round and the result of each call of ``sum``.
         suffered: the faults so far, each with the round in which it began.
         lost_secrets: the rounds in which it was started again after it had begun masking.
@@ -101,7 +100,6 @@ class Site:
         self.printed: list[str] = []
         self.checkpoint: tuple[int, Weights] | None = None
         self.final: Weights | None = None
-        self.rounds_with_two_keys: set[int] = set()
         self.sums: list[tuple[int, int]] = []
         self.suffered: list[tuple[Fault, int]] = []
         self.is_gone = False
@@ -215,8 +213,6 @@ class Site:
             else:
                 if fault.has_new_key:
                     self._lose_state()
-                if not self.config.storage.state_dir:
-                    self.rounds_with_two_keys.add(self.round)
                 self.start(nursery)
                 await trio.lowlevel.checkpoint()
 

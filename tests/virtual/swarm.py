@@ -178,4 +178,7 @@ def describe_event(event: object) -> str:
         return str(event)
     report = event.report
     owners = " ".join(f"{each.owner}:{each.status}" for each in report.owners)
-    return f"ROUND {report.round}: {report.closed_by}, model {report.model_hash[:8]}, {owners}"
+    group = "" if report.group is None else f", group {report.group}"
+    return (
+        f"ROUND {report.round}: {report.closed_by}, model {report.model_hash[:8]}, {owners}{group}"
+    )

@@ -48,6 +48,7 @@ class Absences:
 
     Attributes:
         predecessor: the member whose place this peer has taken, if any.
+        repeated: another member whose update of this round was probably this site's, if any.
         is_restored: whether this peer has been in a round before a restart.
         finished_apart: the members that have finished the run and left since this peer lost them.
             The last round still waits for them, or it would end with another model than theirs.
@@ -56,6 +57,7 @@ class Absences:
     def __init__(self, facts: Facts, *, is_open: bool) -> None:
         self._is_open = is_open
         self.predecessor: PeerId | None = None
+        self.repeated: PeerId | None = None
         self.is_restored = False
         self.finished_apart: Set[PeerId] = frozenset()
         self._facts = facts
@@ -136,6 +138,7 @@ class Absences:
             return not (is_patient or absence.is_given_up or facts.has_too_few)
 
         self._behind_since = math.inf
+        self.repeated = None
         self._dismissed.clear()
         self._forget(self.finished_apart)
         if facts.live.get(facts.local, 0) <= facts.round:
@@ -188,7 +191,7 @@ class Absences:
             absence = self._absences.pop(member, None)
             if absence is not None and other != facts.local:
                 self._absences.setdefault(other, absence)
-        elif other != facts.local and stance is not Stance.DISMISSED:
+        elif other != facts.local and stance not in (Stance.DISMISSED, Stance.REPEATED):
             is_awaited = stance.is_waiting
             self._absences.setdefault(member, Absence(now, now, 1, is_given_up=not is_awaited))
             if is_awaited:  # the other member has seen that rounds are long
@@ -221,7 +224,7 @@ class Absences:
         """
         absences = self._absences
         vacant = self.awaited(now) or [m for m in self._facts.away if absences[m].is_given_up]
-        met = {m for m in vacant if absences[m].first_round and absences[m].lost_at > joined_at}
+        met = {m for m in vacant if self.was_lost_after(m, joined_at)}
         if is_settled:
             vacant = [member for member in vacant if member not in met]
         if self.predecessor is not None or not vacant or not self._is_open:
@@ -276,6 +279,11 @@ class Absences:
     def __contains__(self, member: PeerId) -> bool:
         """Whether a member was lost, and has not counted in a round since."""
         return member in self._absences
+
+    def was_lost_after(self, member: PeerId, time: float) -> bool:
+        """Whether this peer has seen a member live, and has lost it after a time."""
+        absence = self._absences.get(member)
+        return absence is not None and absence.first_round > 0 and absence.lost_at > time
 
     def reconnects_until(self, member: PeerId) -> float:
         """Return until when an awaited member that is back may still be opening its streams."""
@@ -347,6 +355,8 @@ class Absences:
     def stances(self, now: float) -> tuple[tuple[str, Stance], ...]:
         """Return what this peer announces; the most important stances, if there are many."""
         found = {} if self.predecessor is None else {self.predecessor: Stance.REPLACED}
+        if self.repeated is not None:
+            found.setdefault(self.repeated, Stance.REPEATED)
         found |= dict.fromkeys(sorted(self._dismissed), Stance.DISMISSED)
         for member in self.awaited(now):
             is_waived = self._absences[member].is_waived

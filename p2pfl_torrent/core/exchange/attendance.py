@@ -61,11 +61,20 @@ class Attendance:
         self._members -= revoked
         self._left, self._revoked = left - revoked, revoked
 
-    def close_round(self, present: Collection[PeerId]) -> Absentees:
-        """Find the absentees of a round, given the members that its report lists already."""
+    def close_round(
+        self, present: Collection[PeerId], other_keys: Set[PeerId] = frozenset()
+    ) -> Absentees:
+        """Find the absentees of a round.
+
+        Args:
+            present: the members that its report lists already.
+            other_keys: those that the sites of these members had before a restart, or have since.
+        """
         self._members.update(present)
         remaining = self._members - self._left | set(present)
         configured = self._client_num - len(self._revoked)
+        if len((remaining | self._left) - other_keys) >= configured:  # else a claim must be false
+            remaining -= other_keys
         if len(remaining | self._left) < configured:
             remaining |= self._resting - self._revoked
         left = self._left - remaining if len(remaining) < configured else ()

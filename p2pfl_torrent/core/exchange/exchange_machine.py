@@ -499,24 +499,20 @@ class ExchangeMachine:
         if self.route.was_cut_off(contributions):
             completeness = 0.0  # not 1, although nothing was announced: this peer was cut off
             closed_by = "alone" if len(state.live) == 1 else closed_by
-        absentees = Absentees()
-        if state.draw is not None:
-            absent = tuple(sorted(state.draw.drawn - {*present, *missing}))
-            absentees = Absentees(absent, expected=len(state.draw.drawn | present))
-        elif self.route.has_common_model:
-            absentees = self.route.attendance.close_round({*present, *missing})
+        # A repeated chunk stays marked and announced as merged, so that no later round adds it.
+        counted = self._once_per_site(contributions)
         close = ev.CloseRound(
             round=state.round,
             closed_by=closed_by,
             members=len(state.live),
-            contributions=contributions,
+            contributions=counted,
             missing=missing,
             dropped=tuple(sorted(dropped)),
             completeness=completeness,
             extended=state.clock.extended,
             below_min_completion=completeness < self.round_terms.min_completion_ratio,
             viable=progress.viable,
-            absentees=absentees,
+            absentees=self._find_absentees(counted, missing),
             overtime=overtime,
         )
         reports, close = self.route.complete_close(close)
@@ -524,6 +520,31 @@ class ExchangeMachine:
         choices = map(ev.ReportEvent, state.choices.take())
         merge = self.route.announce_merge(contributions)
         return [*reports, *choices, *merge, *effects, closed, close]
+
+    def _once_per_site(
+        self, contributions: tuple[ev.Contribution, ...]
+    ) -> tuple[ev.Contribution, ...]:
+        """Return what counts of the updates, if a site has published under several keys."""
+        former_keys = self.state.pace.former_keys
+        if not self.route.has_common_model:
+            return contributions
+        if not self.route.has_committees:  # otherwise the leads have left out the repeats
+            contributions = former_keys.without_repeats(contributions, self.registry)
+        return former_keys.with_joint_status(contributions, self.registry)
+
+    def _find_absentees(
+        self, counted: tuple[ev.Contribution, ...], missing: tuple[PeerId, ...]
+    ) -> Absentees:
+        state = self.state
+        present = {each.manifest.owner for each in counted if each.status != "late"}
+        listed = {*present, *missing}
+        other_keys = state.pace.former_keys.same_sites(listed)
+        if state.draw is not None:
+            drawn = state.draw.drawn - other_keys
+            return Absentees(tuple(sorted(drawn - listed)), expected=len(drawn | present))
+        if self.route.has_common_model:
+            return self.route.attendance.close_round(listed, other_keys)
+        return Absentees()
 
     def _close_missed_round(self, event: ev.CloseMissedRound, now: float) -> list[ExchangeEffect]:
         state = self.state

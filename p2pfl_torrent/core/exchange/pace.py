@@ -8,6 +8,7 @@ from dataclasses import replace
 
 from p2pfl_torrent.core.exchange.absences import Absences
 from p2pfl_torrent.core.exchange.exchange_events import RosterUpdated
+from p2pfl_torrent.core.exchange.former_keys import FormerKeys
 from p2pfl_torrent.core.exchange.waiting import (
     ABSENT,
     LONG_ROUND,
@@ -48,6 +49,7 @@ class Pace:
         self.terms = terms
         self._facts = Facts(local, terms, NO_PATIENCE, is_open=is_open)
         self.absences = Absences(self._facts, is_open=is_open)
+        self.former_keys = FormerKeys(is_open=is_open)
         self.activities: dict[PeerId, Activity] = {}
         self.last_activities: dict[PeerId, Activity] = {}
         self.late_owners: Set[PeerId] = frozenset()
@@ -83,6 +85,7 @@ class Pace:
         facts = self._facts
         self._count_time(now)
         self.absences.end_round(is_caught_up=is_caught_up)
+        self.former_keys.end_round()
         if facts.round and not self.absences.awaited(now):
             facts.work_seconds = self._worked
         facts.round, facts.began_at, facts.owed_at, self._worked = round, now, now, 0.0
@@ -98,6 +101,7 @@ class Pace:
             self.activities.pop(member, None)
         else:
             self.activities[member] = self.last_activities[member] = activity
+            self.former_keys.read_claims({member: activity})
         if activity is None or activity.has_published or activity.task is Task.STUCK:
             self._overdue.discard(member)
         self._review(now)
@@ -123,6 +127,8 @@ class Pace:
         elif has_lost_work or (had_too_few and Reason.TOO_FEW in self.reasons):
             facts.unsettled_at = now
         self.absences.set_members(roster, self.activities, now)
+        self.former_keys.set_members(live.keys(), roster.away)
+        self.former_keys.read_claims(self.activities)
         self._review(now)
 
     def go_on(self, members: Set[PeerId] | None) -> None:
@@ -283,7 +289,7 @@ class Pace:
         """Return what the live members announce about their wait for this peer's return."""
         stances = (each.stance_on(self._facts.local) for each in self._facts.activities.values())
         # A newcomer that has taken this peer's place by mistake does not end that wait.
-        unrelated = {Stance.DISMISSED, Stance.REPLACED}
+        unrelated = {Stance.DISMISSED, Stance.REPLACED, Stance.REPEATED}
         return {stance for stance in stances if stance is not None} - unrelated
 
     def waits(self, goal: Goal, now: float) -> list[Wait]:

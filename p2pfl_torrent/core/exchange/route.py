@@ -93,6 +93,10 @@ class Route(ABC):
         """Whether this peer needs an owner's update to complete a round."""
         return True
 
+    def is_in_group(self, peer: PeerId) -> bool:
+        """Whether a peer, live or not, belongs to this peer's group. Without groups, all do."""
+        return True
+
     def observed_members(self) -> Iterable[Collection[PeerId]]:
         """Sets of members of which a quorum can leave this peer behind."""
         return (self.exchange.live,)

@@ -29,10 +29,12 @@ from p2pfl_torrent.core.lifecycle.runtime import Runtime
 from p2pfl_torrent.core.lifecycle.wait_reports import WaitReports
 from p2pfl_torrent.core.membership.activity import Activity, Task
 from p2pfl_torrent.core.membership.membership_machine import Membership
+from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import WarningIssued
 
 INTERVAL = 5.0  # seconds between two looks at the program
 NOTICE_SECONDS = LONG_ROUND + 4 * INTERVAL  # until a wait is announced, and acted on here
+NEW_SECONDS = LONG_ROUND / 2  # after joining, in which this site's old key may still seem live
 # The topics of the warnings.
 STUCK = "stuck"
 FAILING = "failing"
@@ -99,6 +101,7 @@ class OwnActivity:
         self._spent = 0.0  # outside the library, since the last exchange
         self._returned_at = self._worked_at = self._exchanged_at = runtime.now()
         self._joined_at = math.inf
+        self._entry_round = 0  # the round in progress when this peer joined with a temporary key
         self._called_at = math.inf
         self._stuck_at = -math.inf
         self._fetching_since = math.inf
@@ -153,6 +156,7 @@ class OwnActivity:
             self.was_regular = is_usual and not was_away
             if was_away and not is_usual:  # a hang or a sleep must not become the usual training
                 seconds = self.usual_seconds
+            self._claim_update(self._runtime.now())
             yield  # a call that fails may be repeated
             if has_trained:
                 self._recent.append(seconds)
@@ -175,15 +179,20 @@ class OwnActivity:
         now = self._returned_at = self._worked_at = self._exchanged_at = runtime.now()
         self._joined_at = now
         is_latecomer = self._state.joined.get(self._state.local) != 1
+        if is_latecomer and self.has_temporary_key and self._machine.route.has_common_model:
+            self._entry_round = self._state.round
         try:
             while not self._has_ended:
                 before, now = now, runtime.now()
                 if now - before > LONG_ROUND:  # the whole process was suspended
                     self.note_work()
-                is_new = now < self._joined_at + LONG_ROUND / 2
-                if is_new or not self._recent:  # the others begin to wait once the round is long
+                is_new = now < self._joined_at + NEW_SECONDS
+                # The others begin to wait once the round is long. With overlap, this peer's first
+                # call may have returned by then.
+                if is_new or not self._recent or self._state.round == self._entry_round:
                     self._take_vacant_place(now, is_new=is_new, is_latecomer=is_latecomer)
                 self._pace.absences.correct_predecessor(now)
+                self._claim_update(now)
                 if is_new:
                     self._check_if_failing()
                 if self._task is Task.TRAINING and self._pace.absences.is_dismissed():
@@ -341,6 +350,53 @@ class OwnActivity:
         has_update = state.phase == "training" or state.registry.find(state.local, state.round)
         if is_chosen and awaited and has_update:
             self._readiness.report(Ready(state.round))
+
+    def _claim_update(self, now: float) -> None:
+        """As a newcomer, name the member whose update of this round may have been this site's.
+
+        That is needed if rounds do not wait for that member, so that it has no place to take.
+        """
+        state = self._state
+        absences = self._pace.absences
+        if state.round != self._entry_round:
+            return
+        departed = self._possible_former_keys() & state.registry.publishers(state.round)
+        if absences.predecessor is not None:  # the other awaited members are then other sites
+            departed.difference_update(absences.awaited(now))
+        repeated = None
+        if absences.predecessor not in departed:
+            repeated = self._pace.former_keys.choose_repeated(state.local, departed)
+        if repeated != absences.repeated:
+            absences.repeated = repeated
+            self.announce()  # at once, so that the claim arrives before the update
+
+    def _possible_former_keys(self) -> set[PeerId]:
+        """Return the members that are away, and have not run beside this peer."""
+        settled_at = self._joined_at + NEW_SECONDS
+        away = filter(self._state.may_own_updates, self._pace.former_keys.away)
+        return {
+            member for member in away if not self._pace.absences.was_lost_after(member, settled_at)
+        }
+
+    @property
+    def may_count_in_other_group(self) -> bool:
+        """Whether another group may have an update of this round under this site's old key.
+
+        No lead sees both updates, so this peer must then publish none. If the round waits for this
+        peer, it abstains only if its predecessor has announced an update.
+        """
+        state = self._state
+        if state.round != self._entry_round:
+            return False
+        elsewhere = {
+            m for m in self._possible_former_keys() if not self._machine.route.is_in_group(m)
+        }
+        predecessor = self._pace.absences.predecessor
+        if predecessor is None:
+            return bool(elsewhere) and state.joined.get(state.local, 0) > state.round
+        last = self._pace.last_activities.get(predecessor)
+        has_published = last is not None and last.round + last.has_published > state.round
+        return predecessor in elsewhere and has_published
 
     @property
     def _goal(self) -> Goal | None:

@@ -35,6 +35,7 @@ class Stance(Enum):
     FAILING = "f"  # it has stopped waiting, and has lost that member more than once
     DISMISSED = "d"  # it asks that member, which trains, to let the others go on
     REPLACED = "r"  # it has a new key, and takes that member's place
+    REPEATED = "u"  # it has a new key, and its update repeats that member's; nobody's wait changes
 
     @property
     def is_waiting(self) -> bool:
@@ -47,7 +48,7 @@ def short_id(member: PeerId) -> str:
     return member[-SHORT_ID:]
 
 
-_STANCE = re.compile(rf"([wvgfdr])(\w{{1,{SHORT_ID}}})")
+_STANCE = re.compile(rf"([wvgfdru])(\w{{1,{SHORT_ID}}})")
 _TASKS = "|".join(task.value for task in Task)
 _ENTRY = re.compile(rf"{ACTIVITY}([0-9]{{1,10}})/({_TASKS})/([0-9]{{1,10}})/([a-z]*)")
 

@@ -173,7 +173,8 @@ class RoundRunner:
             return last
         if self._hand_in.is_pending:
             arrays = {**arrays, **self.round_tensors(num_samples)}
-        num_samples = num_samples if life.is_drawn else 0
+        if not life.is_drawn or life.activity.may_count_in_other_group:
+            num_samples = 0
         if self._reporter is None:
             await life.prepare_exchange(has_data=num_samples != 0)
             had_enough = life.can_exchange

@@ -21,10 +21,10 @@ INTERVAL = 2.0  # seconds between two looks at the absences and the directory
 
 def start_absences(local: LocalPeer, swarm: bytes, life: Lifecycle, nursery: trio.Nursery) -> None:
     """Restore the absences, save their changes, and let the user end a wait."""
+    life.activity.has_temporary_key = not local.config.storage.state_dir
     if not life.is_networked or life.round_terms.has_deadline:
         return
     life.wait_reports.go_on_file = str(local.state_dir.absolute() / GO_ON)
-    life.activity.has_temporary_key = not local.config.storage.state_dir
     if (saved := load_absences(local.state_dir, swarm)) is not None:
         life.pace.absences.restore(saved, trio.current_time())
     nursery.start_soon(_keep, local, swarm, life)

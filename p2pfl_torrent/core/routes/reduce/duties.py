@@ -277,7 +277,7 @@ class Duties:
             return False
         if len(known) < len(average.sources):
             return True  # the other manifests are probably on the way
-        lacking = set(state.awaited()) - contributors
+        lacking = set(state.awaited()) - contributors - state.former_keys.successors(contributors)
         # A masked chunk can be opened only once, so no better average could replace this one.
         if not self._is_masked and state.is_premature(average, chunk, lacking):
             return False
@@ -345,7 +345,7 @@ class Duties:
         } | depths
         ends_at = max(state.collect_end, state.after(duty.collecting_since, 1))
         if is_enough or state.poll_timer(ends_at, now):
-            here, file_depth = duty.collector.choose_depths(duty.needs)
+            here, file_depth = duty.collector.choose_depths(state.without_repeats(updates, chunk))
             depths = {update: depth for update, depth in here.items() if depth != EXACT}
             duty.task = ev.ChunkTask(chunk, self._sources(here, chunk), None, depths, file_depth)
         elif self._level is Level.GROUP and not self.is_stepwise:

@@ -62,7 +62,7 @@ class GroupRoute(CommitteeRoute):
     def group(self) -> Mapping[PeerId, int]:
         return self._group
 
-    def _is_in_group(self, peer: PeerId) -> bool:
+    def is_in_group(self, peer: PeerId) -> bool:
         return self._groups.group_of(peer) == self.group_number
 
     def _delegates(self) -> Set[PeerId]:
@@ -128,7 +128,7 @@ class GroupRoute(CommitteeRoute):
         self._neighbours = set(self._group).union(*self._groups.colleagues(self.local))
         gone = (roster.dead, roster.left, roster.revoked)
         return ev.RosterUpdated(
-            self._group, *(frozenset(filter(self._is_in_group, each)) for each in gone)
+            self._group, *(frozenset(filter(self.is_in_group, each)) for each in gone)
         )
 
     def observed_members(self) -> Iterable[Collection[PeerId]]:
@@ -150,7 +150,7 @@ class GroupRoute(CommitteeRoute):
         if manifest.level is not Level.COPY:
             return False
         # Any neighbour in another group may be a delegate: rosters differ for a moment.
-        return manifest.owner == self.local or peer == self.local or not self._is_in_group(peer)
+        return manifest.owner == self.local or peer == self.local or not self.is_in_group(peer)
 
     def share_of(self, peer: PeerId, manifest: Manifest) -> Sequence[int]:
         """Only updates are delivered, since most members need no average of their group."""
@@ -163,13 +163,13 @@ class GroupRoute(CommitteeRoute):
         exchange = self.exchange
         manifest = known.manifest
         effects = [] if manifest.has_averages else self._review_for_update(known)
-        if manifest.level is Level.TOTAL or self._is_in_group(manifest.owner):
+        if manifest.level is Level.TOTAL or self.is_in_group(manifest.owner):
             exchange.announcer.add_chunks_for(self._followers, manifest.update)
         if manifest.level is Level.TOTAL or (
             manifest.level is Level.COPY and any(map(self._is_delegate, manifest.sources))
         ):
             exchange.announcer.add_chunks_for(self._followers_outside, manifest.update)
-        if manifest.level is Level.TOTAL and via == manifest.owner and not self._is_in_group(via):
+        if manifest.level is Level.TOTAL and via == manifest.owner and not self.is_in_group(via):
             effects += exchange.announcer.send_to(self._group, manifest)
         return effects
 

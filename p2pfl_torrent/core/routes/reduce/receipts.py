@@ -25,11 +25,14 @@ def make_receipt(
 ) -> Receipt:
     """Return what has become of this peer's update. ``close`` is None if it missed the end."""
     chunks, round = set(range(exchange.num_chunks)), update.round
-    named = set(counted_depths(exchange.registry, round).get(update.update, ()))
+    # What has counted under this site's former key must not be carried into the next round.
+    keys = {exchange.local, *exchange.pace.former_keys.of(exchange.local)}
+    depths = counted_depths(exchange.registry, round)
+    named = {k for u in depths if exchange.registry.owner_of(u) in keys for k in depths[u]}
     possible = named | (chunks - confirmed_chunks(exchange.registry, round))
     if close is None:
         return Receipt(possible)
-    own = (each for each in close.contributions if each.manifest.owner == exchange.local)
+    own = (each for each in close.contributions if each.manifest.owner in keys)
     counted, taken = {k for each in own for k in each.chunks}, set(close.averages or ())
     elsewhere = taken & (
         chunks_in_totals(exchange.registry, round, update.update) if has_groups else named

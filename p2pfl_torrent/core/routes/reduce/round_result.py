@@ -130,9 +130,13 @@ class RoundResult:
     def progress(self) -> RoundProgress:
         """Measure the round by its averages. It waits for members that some of them lack."""
         chunks, registry = self._layout.chunks, self._state.registry
-        counted = {registry.owner_of(u): len(found) for u, found in self._counted().items()}
+        counted = {registry.owner_of(u): set(found) for u, found in self._counted().items()}
+        former_keys = self._state.former_keys
+        for member in former_keys.successors(counted):
+            for key in former_keys.of(member):
+                counted.setdefault(member, set()).update(counted.get(key, ()))
         needed = max(1, len(self._here))
-        lacking = (peer for peer in self._awaited_members() if counted.get(peer, 0) < needed)
+        lacking = (peer for peer in self._awaited_members() if len(counted.get(peer, ())) < needed)
         return RoundProgress(
             waiting_for=tuple(sorted(lacking)),
             unannounced=len(self._here) + len(self._missing) < len(chunks),

@@ -64,6 +64,7 @@ class RoundState:
         self.local, self.round = exchange.local, exchange.round
         self.registry, self.downloader = exchange.registry, exchange.downloader
         self.clock = exchange.clock or RoundClock(exchange.round_terms, 0, 0.0)
+        self.former_keys = exchange.pace.former_keys
         self.is_robust = is_robust
         self.spread_seconds = spread_seconds
         self.live = live
@@ -127,6 +128,12 @@ class RoundState:
         """The known updates that a lead is to average."""
         found = (self.registry.find(p, self.round) for p in self.registry.publishers(self.round))
         return {known.manifest.owner: known.manifest.update for known in found if known}
+
+    def without_repeats(self, inputs: Mapping[Contributor, UpdateId], chunk: int) -> list[UpdateId]:
+        """Return a lead's inputs, except those whose chunk is here under the site's former key."""
+        owners = {c for c in inputs if isinstance(c, str) and self.held_depths(inputs[c], chunk)}
+        repeated = owners - self.former_keys.one_per_site(owners)
+        return [update for contributor, update in inputs.items() if contributor not in repeated]
 
     def contributor_of(self, update: UpdateId, chunk: int) -> Contributor | None:
         """The member whose only update of this round has this id; None if none is known."""
@@ -195,6 +202,9 @@ class RoundState:
         It also signs an empty average if it could not open a masked sum.
         """
         if self.exchange.layout.is_masked and not average.sources:
+            return False
+        owners = set(map(self.registry.owner_of, average.sources))
+        if self.registry.owner_of(update) in self.former_keys.successors(owners):
             return False
         is_too_soon = self._watched_since <= average.seen_at < self.early_until
         involved = {self.registry.owner_of(update), *average.signatures} - {None}

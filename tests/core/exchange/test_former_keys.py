@@ -1,0 +1,64 @@
+"""A claim to a former key costs only the member that makes it."""
+
+from __future__ import annotations
+
+import pytest
+
+from p2pfl_torrent.core.exchange.attendance import Attendance
+from p2pfl_torrent.core.exchange.former_keys import FormerKeys
+from p2pfl_torrent.core.membership.activity import Activity, Stance, Task, read_activity
+
+
+def with_claims(claims, *, live, away, is_open=True, stance=Stance.REPEATED):
+    """Return what a peer knows after these announcements. Each letter is a member."""
+    keys = FormerKeys(is_open=is_open)
+    keys.set_members(set(live), set(away))
+    for new, old in claims.items():
+        entries = Activity(1, Task.TRAINING, stances=((old, stance),)).entries
+        keys.read_claims({new: read_activity(entries)})
+    return keys
+
+
+@pytest.mark.parametrize("stance", [Stance.REPLACED, Stance.REPEATED])
+def test_a_new_key_counts_only_where_the_old_one_does_not(stance):
+    keys = with_claims({"n": "o"}, live="an", away="o", stance=stance)
+    assert keys.one_per_site("aon") == set("ao")
+    assert keys.one_per_site("an") == set("an")
+
+
+def test_a_closed_swarm_ignores_claims():
+    keys = with_claims({"n": "o"}, live="an", away="o", is_open=False)
+    assert keys.one_per_site("aon") == set("aon")
+
+
+def test_a_site_that_has_restarted_twice_counts_once():
+    keys = with_claims({"c": "b", "b": "a"}, live="c", away="ab")
+    assert keys.one_per_site("abc") == keys.one_per_site("ac") == {"a"}
+    assert keys.one_per_site("bc") == {"b"}
+
+
+@pytest.mark.parametrize("claims", [{"a": "a"}, {"a": "b", "b": "a"}])
+def test_claims_in_a_circle_leave_one_update(claims):
+    assert len(with_claims(claims, live="", away="ab").one_per_site(claims)) == 1
+
+
+def test_a_claim_ends_if_the_key_returns_but_excuses_a_lead_for_that_round():
+    keys = with_claims({"n": "o"}, live="n", away="o")
+    keys.set_members(set("no"), set())
+    assert keys.one_per_site("no") == set("no")
+    assert keys.successors({"o"}) == {"n"}
+    keys.end_round()
+    assert not keys.successors({"o"})
+
+
+def test_two_newcomers_choose_different_keys():
+    keys = with_claims({"m": "a", "n": "a"}, live="mn", away="ab")
+    assert [keys.choose_repeated(new, set("ab")) for new in "mn"] == ["a", "b"]
+
+
+@pytest.mark.parametrize(("live", "absent"), [("abn", ()), ("ab", ("o",))])
+def test_a_claimed_key_is_absent_only_if_a_site_is_lacking(live, absent):
+    attendance = Attendance(client_num=3)
+    attendance.update(dict.fromkeys(live, 1), 1, dead={"o"}, left=frozenset(), revoked=frozenset())
+    absentees = attendance.close_round(set(live), other_keys={"o"})
+    assert (absentees.absent, absentees.expected) == (absent, 3)

@@ -1,0 +1,63 @@
+"""A site that has published its update, and restarts without its key, counts once in that round."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from tests.virtual.cases import PATIENCE, Case, Fault
+from tests.virtual.ledger import samples_of
+
+pytestmark = pytest.mark.slow
+
+SWARM = {"federate.mode": "swarm"}
+DEADLINE = {"bittorrent.timeout": 120}
+PATIENT = {PATIENCE: 600}
+SETTINGS = {
+    "reduce": PATIENT,
+    "swarm": PATIENT | SWARM,
+    "overlap": PATIENT | {"federate.overlap": True},
+    "short rounds": {},
+    "deadline": DEADLINE,
+    "ring": DEADLINE | {"topology.type": "ring"},
+}
+
+
+def restart_case(trainings, settings, round=2):
+    """Return a case in which the second site restarts while it waits for the last."""
+    fault = Fault("kill", 1, round, "waiting", 6, 4, has_new_key=True)
+    return Case(trainings, round + 1, (fault,), uses_init=False, settings=settings, values=4096)
+
+
+def keys_with_update(log, round):
+    """Return the keys under which the second site has published for a round."""
+    pattern = rf"ManifestSeen\(owner='(\w+)', round={round},.* num_samples={samples_of(1)},"
+    return set(re.findall(pattern, log))
+
+
+@pytest.mark.parametrize("name", SETTINGS)
+def test_a_site_with_two_updates_counts_once(name, provoke):
+    round = 1 if name == "overlap" else 2
+    case = restart_case((2, 2, 25), SETTINGS[name], round)
+    outcome = provoke(case, lambda log: len(keys_with_update(log, round)) == 2)
+    assert not outcome.problems
+    assert "the average lacks" not in "\n".join(outcome.log)
+
+
+def test_a_site_that_returns_in_another_group_publishes_no_second_update(provoke):
+    def has_changed_group(log):
+        groups = set(re.findall(r" s1 ROUND \d: .* group (\d)", log))
+        return len(groups) == 2 and keys_with_update(log, 2)
+
+    case = restart_case((2, 2, 2, 2, 25), {"topology.group_size": 3})
+    outcome = provoke(case, has_changed_group)
+    assert not outcome.problems
+    assert len(keys_with_update("\n".join(outcome.log), 2)) == 1
+
+
+def test_with_overlap_a_round_that_turns_out_long_does_not_wait_for_the_old_key(provoke):
+    case = restart_case((2, 2, 70), {"federate.overlap": True}, round=1)
+    outcome = provoke(case, lambda log: len(keys_with_update(log, 1)) == 2)
+    assert not outcome.problems
+    assert outcome.seconds < 3 * 70
