@@ -9,7 +9,7 @@ from __future__ import annotations
 import errno
 import math
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import TypeVar
 
@@ -27,6 +27,7 @@ LONGEST_PAUSE = 11.0  # seconds; the window then has two refusals, and the next 
 
 DROP_TIMEOUT = 5.0  # seconds after which a dial beyond the limit counts as dropped
 DROP_PAUSE = WINDOW + 1  # seconds after that, since TCP's own repeats have counted too
+LONGEST_REBOOT = 120.0  # seconds for which silence after refusals is not taken for a firewall
 
 EARLY_DIAL_INTERVAL = 2 * WINDOW  # seconds; a block can expire between two dials that skip a pause
 MAX_ENDPOINTS = 1024  # other peers supply addresses; the least recently dialled is forgotten
@@ -41,12 +42,14 @@ class _History:
     Attributes:
         answered_at: the times of the last dials that were accepted or refused.
         refused_since: the first of the present refusals in a row.
+        silent_since: the first dial beyond the limit since the last answer or pause.
         error_number: of the failure that has caused the pause.
         reason: the text of that failure.
     """
 
     answered_at: deque[float] = field(default_factory=lambda: deque(maxlen=ALLOWED))
     refused_since: float | None = None
+    silent_since: float = math.inf
     paused_until: float = -math.inf
     skipped_at: float = -math.inf
     error_number: int = errno.ECONNREFUSED
@@ -55,13 +58,29 @@ class _History:
     def num_recent(self, now: float) -> int:
         return sum(now - time <= WINDOW for time in self.answered_at)
 
+    def may_be_dropped(self, now: float) -> bool:
+        """Whether silence would now point to a firewall.
+
+        A machine that reboots first refuses, and is then silent. So does a restarting process
+        behind a firewall that drops, but that is rarer, and the silence then lasts.
+        """
+        if self.refused_since is None:
+            return self.num_recent(now) >= ALLOWED
+        return now >= self.silent_since + LONGEST_REBOOT
+
+    def record_dial(self, now: float) -> None:
+        if self.num_recent(now) >= ALLOWED:
+            self.silent_since = min(self.silent_since, now)
+
     def record_success(self, now: float) -> None:
+        self.silent_since = math.inf
         self.answered_at.append(now)
         self.refused_since = None
         self.paused_until = self.skipped_at = -math.inf
 
     def record_error(self, error: OSError, now: float) -> None:
         number = _error_number(error)
+        self.silent_since = math.inf
         if not self.num_recent(now):
             self.refused_since = None
         # Some firewalls answer that the host is unreachable, but so does a router in an outage.
@@ -71,13 +90,13 @@ class _History:
         if self.refused_since is None:
             self.refused_since = now
         self.answered_at.append(now)
-        pause = max(FIRST_PAUSE, PAUSE_SHARE * (now - self.refused_since))
-        self.paused_until = now + min(pause, LONGEST_PAUSE)
+        self.paused_until = now + _pause_after(now - self.refused_since)
         self.error_number = number
         self.reason = error.strerror
 
     def record_drop(self, now: float) -> None:
         self.paused_until = now + DROP_PAUSE
+        self.silent_since = self.paused_until
         self.error_number = errno.ETIMEDOUT
         self.reason = None
 
@@ -91,6 +110,7 @@ class DialBackoff:
 
     def __init__(self) -> None:
         self._histories: dict[Endpoint, _History] = {}
+        self._turns: dict[str, tuple[float, float]] = {}  # the first failure, and the last attempt
 
     async def connect(
         self, open_socket: Callable[[str, int], Awaitable[_Stream]], ip: str, port: int
@@ -100,9 +120,10 @@ class DialBackoff:
             return await open_socket(ip, port)
         history = self._history((ip, port))
         if trio.current_time() >= history.paused_until:
-            is_beyond_limit = history.num_recent(trio.current_time()) >= ALLOWED
+            history.record_dial(trio.current_time())
+            may_be_dropped = history.may_be_dropped(trio.current_time())
             try:
-                with trio.fail_after(DROP_TIMEOUT if is_beyond_limit else math.inf):
+                with trio.fail_after(DROP_TIMEOUT if may_be_dropped else math.inf):
                     socket = await open_socket(ip, port)
             except trio.TooSlowError:
                 history.record_drop(trio.current_time())
@@ -123,13 +144,32 @@ class DialBackoff:
     def skip_pause(self, addresses: Iterable[str]) -> None:
         """Allow a dial to the addresses of a member that is known to be running again."""
         now = trio.current_time()
+        for history in self._histories_of(addresses):
+            if history.skipped_at + EARLY_DIAL_INTERVAL <= now < history.paused_until:
+                history.paused_until = history.skipped_at = now
+
+    async def next_turn(self, peer: str, addresses: Iterable[str]) -> None:
+        """Wait until the next attempt at a lasting service of a peer, such as a reservation.
+
+        This also paces attempts that fail after the dial. The time of an attempt counts as part of
+        its pause, and one that has lasted long was a success. Each peer is remembered for good.
+        """
+        now = trio.current_time()
+        failing_since, began_at = self._turns.get(peer, (now, now))
+        if now - began_at > WINDOW:
+            failing_since = now
+        pause_ends = (each.paused_until for each in self._histories_of(addresses))
+        dial_at = min((end for end in pause_ends if end > now), default=math.inf)
+        due_at = max(now + FIRST_PAUSE, began_at + _pause_after(now - failing_since))
+        await trio.sleep_until(min(dial_at, due_at))
+        self._turns[peer] = failing_since, trio.current_time()
+
+    def _histories_of(self, addresses: Iterable[str]) -> Iterator[_History]:
         for address in addresses:
             known_ip = ip_of(address)  # None for a host name, of which only the port is compared
             for (ip, port), history in self._histories.items():
-                matches = f"/tcp/{port}/" in f"{address}/" and ip == str(known_ip or ip)
-                is_due = history.skipped_at + EARLY_DIAL_INTERVAL <= now < history.paused_until
-                if matches and is_due:
-                    history.paused_until = history.skipped_at = now
+                if f"/tcp/{port}/" in f"{address}/" and ip == str(known_ip or ip):
+                    yield history
 
     def _history(self, endpoint: Endpoint) -> _History:
         """Return an address's history, and make it the last to be forgotten."""
@@ -138,6 +178,10 @@ class DialBackoff:
         if len(self._histories) > MAX_ENDPOINTS:
             del self._histories[next(iter(self._histories))]
         return history
+
+
+def _pause_after(failing_seconds: float) -> float:
+    return min(max(FIRST_PAUSE, PAUSE_SHARE * failing_seconds), LONGEST_PAUSE)
 
 
 def _error_number(error: OSError) -> int:

@@ -23,7 +23,6 @@ log = logging.getLogger(__name__)
 NUM_RELAYS = 2  # so that one can fail without a pause
 MAX_ADDRESSES_PER_RELAY = 3  # in a member's record: as configured, and by IPv4 and IPv6
 CONNECT_TIMEOUT = 10.0  # seconds
-FIRST_RETRY, LAST_RETRY = 0.5, 30.0  # seconds between attempts at one relay; doubles each time
 MIN_RENEWAL, MAX_RENEWAL = 10.0, 1800.0
 """Seconds until a reservation is renewed. The relay names a time by its clock, which may be off."""
 
@@ -99,11 +98,9 @@ class RelayReservations:
             self._tried.clear()
 
     async def _keep(self, relay: str) -> None:
-        retry = FIRST_RETRY
         while True:
             while self._num_taken() >= NUM_RELAYS:
                 await self._vacancy.park()
-            began = trio.current_time()
             try:
                 await self._host.connect(relay, self._relays[relay], CONNECT_TIMEOUT)
                 if self._num_taken() >= NUM_RELAYS:
@@ -116,10 +113,7 @@ class RelayReservations:
             finally:
                 self._held.pop(relay, None)
                 self._attempt_ended(relay)
-            if trio.current_time() - began > LAST_RETRY:
-                retry = FIRST_RETRY
-            await trio.sleep(retry)
-            retry = min(LAST_RETRY, 2 * retry)
+            await self._host.network.backoff.next_turn(relay, self._relays[relay])
 
     def _num_taken(self) -> int:
         """Relays that are being tried or can carry chunks. One limited relay does not count."""

@@ -86,3 +86,44 @@ async def test_a_member_that_has_returned_is_dialled_at_once(address, is_skipped
     port.opens_at = 0
     backoff.skip_pause([address])
     assert (await connected_at(backoff, port) == 0) == is_skipped
+
+
+class RebootingPort(Port):
+    """Refuses until its machine goes down after six seconds, and is then silent until it opens."""
+
+    async def open(self, ip, port):
+        if trio.current_time() > 6:
+            await trio.sleep_until(self.opens_at)
+        await super().open(ip, port)
+
+
+async def served_at(port):
+    """Return when a caller that waits for its turns has connected."""
+    backoff = DialBackoff()
+    with trio.fail_after(400):
+        while True:
+            with suppress(OSError), trio.move_on_after(10):
+                await backoff.connect(port.open, IP, PORT)
+                return trio.current_time()
+            await backoff.next_turn("relay", [f"/ip4/{IP}/tcp/{PORT}"])
+
+
+@pytest.mark.parametrize("away", [21, 45, 100])
+async def test_a_reboot_is_not_taken_for_a_firewall(away, autojump_clock):
+    port = RebootingPort(away)
+    assert await served_at(port) <= away + 1
+    assert len(port.counted) > 5, "the refusals must have reached a firewall's limit"
+
+
+async def test_a_block_that_refusals_have_caused_expires_too(autojump_clock):
+    assert 30 < await served_at(Port(10, limit=errno.ETIMEDOUT)) < 180
+
+
+async def test_attempts_that_fail_after_the_dial_slow_down_until_one_lasts(autojump_clock):
+    backoff = DialBackoff()
+    for _ in range(20):
+        await backoff.next_turn("relay", [])
+    assert 100 < trio.current_time() < 220
+    await trio.sleep(60)
+    with trio.fail_after(1):
+        await backoff.next_turn("relay", [])
