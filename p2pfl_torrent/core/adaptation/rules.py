@@ -548,6 +548,8 @@ def _why_too_slow(chunk: ChunkArrivals, seen: Observations, allowed: float) -> s
         return ""  # most owners have left out their layers, and the rest wait behind exact files
     slack, busy = (1.0, 0.0) if seen.was_exact_slow else (QUICK_SLACK, seen.coding_seconds)
     uplink = min(seen.uplinks.get(each.manifest.owner, math.inf) for each in chunk.all)
+    if seen.uplink and seen.lowered_in == chunk.all[0].manifest.round:
+        uplink = min(uplink, seen.uplink)  # its lower report holds only from the next round on
     needed = chunk.layout.spec.nbytes / uplink * len(chunk.others) / len(chunk.all)
     if needed > allowed + busy and not is_fast(chunk.layout, uplink):
         return f"on the slowest uplink, {describe_rate(uplink)}, {_exceeds(needed, allowed)}"

@@ -80,6 +80,8 @@ class UplinkMeter:
             # The first answer follows the whole probe, and is the least delayed by its receiver.
             seconds = max(LEAST_SECONDS, min(self._answer_seconds, default=math.inf))
             measured = min(short / seconds, fastest_uplink(machine.layout))
+            if probe_protocol.FAST_SECONDS < seconds < math.inf:  # too long for a mere round trip
+                return round(measured)
             return round(max(measured, self._model_bytes / FAST_MODEL_SECONDS))
         return await self._probe(receivers, long) or long // UNKNOWN_SLOWER
 
