@@ -62,7 +62,8 @@ class RoundReporter:
     ) -> RoundReport:
         """Return the report of a round that this peer has merged."""
         machine = self._machine
-        refused = {chunk.owner for chunk in merged.result.refused}
+        # The owner of a refused average is only its signer, whose own update may be sound.
+        refused = {chunk.owner for chunk in merged.result.refused if close.averages is None}
         used = _without_refused_averages(close, {each.chunk for each in merged.result.refused})
         owners = owner_reports(used, self._plan.layout, refused, merged.baseless, merged.rebased)
         now = self._life.runtime.now()
