@@ -239,7 +239,7 @@ class Picker:
 
     def set_stripes(self, update: UpdateId, stripes: Stripes) -> None:
         """Set how the neighbours of an update's owner divide its chunks while it is at risk."""
-        if self.has_update(update) and len(stripes.fetchers) > 1:
+        if self.has_update(update):
             self._stripes[update] = stripes
             self._assess_risks([update])
 

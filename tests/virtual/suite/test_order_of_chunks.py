@@ -17,8 +17,8 @@ RATE = 16_000
 DEADLINE = 48  # seconds, in which the slow link carries 16 chunks
 
 
-@pytest.mark.parametrize("topology", ["mesh", "ring"])
-def test_a_slow_site_sends_its_important_chunks_and_each_only_once(topology, run):
+@pytest.mark.parametrize("topology", ["mesh", "ring", "star", "tree"])
+def test_a_slow_site_sends_its_important_chunks_and_each_only_once(topology, provoke):
     settings = {
         "federate.mode": "swarm",
         "topology.type": topology,
@@ -29,7 +29,12 @@ def test_a_slow_site_sends_its_important_chunks_and_each_only_once(topology, run
     values = CHUNKS * CHUNK_BYTES // (4 * len(TENSORS))
     slow = SlowLink(3, RATE, 1, None)
     case = Case((2,) * 4, rounds=1, settings=settings, values=values, slow_links=(slow,))
-    before_merge = "\n".join(run(case).log).partition("s0 ROUND 1")[0]
+
+    def can_deliver_most(log):  # an inner site of a tree must send each chunk several times
+        receivers = set(re.findall(r"(s\d) ChunkReceived.*source='s3'", log))
+        return topology in ("mesh", "ring") or len(receivers) == 1
+
+    before_merge = "\n".join(provoke(case, can_deliver_most).log).partition("s0 ROUND 1")[0]
     ranks = re.findall(r"s0 ChunkReceived\(owner='s3'.*rank=(\d+)", before_merge)
     assert len(ranks) < CHUNKS
     assert set(map(int, ranks)) >= set(range(CHUNKS // 2, CHUNKS))
