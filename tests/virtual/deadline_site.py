@@ -12,7 +12,7 @@ import trio
 from p2pfl_torrent import RoundReport, WarningIssued
 from p2pfl_torrent.config import combine_sources
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
-from p2pfl_torrent.core.user_events import DeadlineSet
+from p2pfl_torrent.core.user_events import DeadlineSet, RoundClosed
 from p2pfl_torrent.peer.array_peer import ArrayPeer
 from p2pfl_torrent.peer.peer_identity import identity_of
 from p2pfl_torrent.peer.peer_runner import run_peer
@@ -24,6 +24,7 @@ from tests.virtual.timeline import PROCESS, Process
 from tests.virtual.world import network, timeline
 
 PORT = 4001
+COLLECT_SHARE = 0.65  # the default
 STEPS = 20  # of a training
 
 
@@ -48,6 +49,7 @@ class DeadlineSite:
 
     Attributes:
         history: the peer's events, with their times.
+        led: in the mode reduce, the chunks that it has led in each round.
         fast_since: when its link has stopped being slow; infinite while it is.
         is_lost: whether it has ended a round alone, and then left the run.
         final: the model with which it has left.
@@ -61,6 +63,7 @@ class DeadlineSite:
         self.name = f"s{number}"
         self.history: list[tuple[float, object]] = []
         self.exchanges: list[Exchange] = []
+        self.led: dict[int, set[int]] = {}
         self.fast_since = 0.0
         self.is_lost = False
         self._case = case
@@ -84,7 +87,7 @@ class DeadlineSite:
         spec = ModelSpec(tuple(TensorSpec(name, "F32", (case.values,)) for name in TENSORS))
         zeros = {name: np.zeros(case.values, np.float32) for name in TENSORS}
         self.peer = ArrayPeer(combine_sources(keys, case.settings), spec, zeros)
-        self.peer.feed.subscribe().put = lambda event, t: self.history.append((timeline.now, event))
+        self.peer.feed.subscribe().put = lambda event, t: self._record(event)
         task_status.started(f"/ip4/{self._machine.ip}/tcp/{PORT}/p2p/{self.id}")
         async with run_peer(self.peer):
             self.layout = self.peer.member.layout
@@ -101,6 +104,19 @@ class DeadlineSite:
         events = ((when, each) for when, each in self.history if isinstance(each, DeadlineSet))
         deadlines = (when + each.in_seconds for when, each in events if each.round == round)
         return max(deadlines, default=math.inf)
+
+    def collecting_end(self, round: int) -> float:
+        """Return until when this site collects a round's updates as a lead."""
+        events = ((when, each) for when, each in self.history if isinstance(each, DeadlineSet))
+        opened_at = min((when for when, each in events if each.round == round), default=math.inf)
+        return opened_at + COLLECT_SHARE * self._case.settings["bittorrent.timeout"]
+
+    def _record(self, event: object) -> None:
+        self.history.append((timeline.now, event))
+        if isinstance(event, RoundClosed):
+            route = self.peer.member.life.machine.route
+            if route.has_committees:
+                self.led[event.round] = set(route.state.committees.led_by(self.id))
 
     async def _train(self) -> None:
         weights = self.peer.start_weights()

@@ -20,7 +20,6 @@ from tests.virtual.deadline_cases import (
     ONE_MODEL,
     ROUNDS_TO_REUNITE,
     SLOW_FOR_GOOD,
-    TIMELY_COUNT,
 )
 from tests.virtual.deadline_site import DeadlineSite, Exchange
 from tests.virtual.ledger import TENSORS, Ledger, Weights
@@ -143,9 +142,9 @@ class DeadlineSwarm:
                 yield f"{len(counted)} chunks of {owner.name} have counted, {reported} are reported"
             if entry.status == "dropped":
                 continue
-            if self._case.settings.get("topology.type") == "full":  # the seeds of the mode reduce
-                self._exemptions[TIMELY_COUNT] = "only a chunk's lead decides what is timely"
-            elif lost := _timely_chunks(site, call, owner.id, round) - counted:
+            if site.led and site.fast_since:
+                continue  # a lead's average may not get through a slow link in time
+            if lost := _timely_chunks(site, call, owner.id, round) - counted:
                 yield f"{len(lost)} timely chunks of {owner.name} were discarded"
 
     def _chunks_with(self, site: DeadlineSite, call: Exchange, owner: int, round: int) -> set[int]:
@@ -176,10 +175,19 @@ def _to_bytes(model: Weights) -> bytes:
 
 
 def _timely_chunks(site: DeadlineSite, call: Exchange, owner: str, round: int) -> set[int]:
-    closed_at = min(
-        call.began_at + call.report.exchange_seconds, site.deadline_of(call.report.round)
-    )
-    timely = (e for when, e in site.history if isinstance(e, ChunkReceived) and when < closed_at)
+    """Return the chunks of an update that a site had in time; in reduce, of those that it leads."""
+    closed_at = call.began_at + call.report.exchange_seconds
+    if not site.led:
+        return _received(site, owner, round, min(closed_at, site.deadline_of(call.report.round)))
+    until = min(closed_at, site.collecting_end(round))
+    led = site.led.get(round, set())
+    if owner == site.id:
+        return led if call.trained_round == round and call.began_at < until else set()
+    return led & _received(site, owner, round, until)
+
+
+def _received(site: DeadlineSite, owner: str, round: int, until: float) -> set[int]:
+    timely = (e for when, e in site.history if isinstance(e, ChunkReceived) and when < until)
     return {event.chunk for event in timely if (event.owner, event.round) == (owner, round)}
 
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.virtual.cases import SlowLink, with_holds
+from tests.virtual.cases import SlowLink, with_holds, with_slow_machines
 from tests.virtual.deadline_cases import (
     DELTA,
     LAYERS,
@@ -18,6 +18,7 @@ from tests.virtual.deadline_cases import (
     deadline_case,
     draw_deadline_case,
 )
+from tests.virtual.stepwise import with_min_work
 
 pytestmark = pytest.mark.slow
 
@@ -42,14 +43,41 @@ def test_a_seed_passes(seed, passes):
 
 
 @pytest.mark.first_level
-def test_a_tree_has_one_model_within_three_rounds_after_an_inner_site_was_slow(passes):
+def test_a_tree_has_one_model_within_three_rounds_after_an_inner_site_was_slow(provoke):
     settings = {
         "topology.type": "tree",
         "bittorrent.timeout": 4,
         "bittorrent.fill": "renormalise",
         "chunk.compression": "none",
     }
-    passes(with_holds(deadline_case(5, (SlowLink(0, 2000, 2, 2),), settings, seed=92029)))
+    case = with_holds(deadline_case(5, (SlowLink(0, 2000, 2, 2),), settings, seed=92029))
+
+    def has_cut_tree(log):
+        return re.search(r"s[1-4] ROUND 2: .* s[1-4]:missing", log)
+
+    outcome = provoke(case, has_cut_tree)
+    assert (outcome.problems, outcome.exemptions) == ([], {})
+
+
+def test_a_fast_site_that_is_a_round_behind_gets_in_step_at_once(provoke):
+    settings = {"topology.type": "tree", "bittorrent.timeout": 4, "chunk.compression": "none"}
+    case = with_holds(deadline_case(5, (SlowLink(0, 2000, 2, 2),), settings, seed=1))
+    outcome = provoke(case, lambda log: "s0 ROUND 4: late" in log)
+    assert not outcome.problems
+    log = "\n".join(outcome.log)
+    assert re.search(r"s1 ROUND 4: .* s0:late", log), "its first late update must count as such"
+    assert re.search(r"s1 ROUND 5: .* s0:complete", log)
+
+
+def test_stand_ins_do_not_replace_a_timely_average_by_a_worse_one(provoke):
+    def has_stand_in(log):
+        """Whether a site has averaged in a round in which it leads no chunk."""
+        choice = r"(s\d) ChoiceMade\(round=(\d), subject="
+        idle = re.findall(f"{choice}'leads', choice='0 of", log)
+        return set(idle) & set(re.findall(f"{choice}'averages'", log))
+
+    case = with_min_work(with_slow_machines(with_holds(draw_deadline_case(7013))), 0.1)
+    assert not provoke(case, has_stand_in).problems
 
 
 @pytest.mark.first_level

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Set
 from dataclasses import dataclass, field
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
@@ -340,18 +340,35 @@ class Duties:
         duty.collector = duty.collector or self._collector_type(state, chunk, self._layout)
         depths, is_enough = duty.collector.review(known, now, has_all=len(known) == len(awaited))
         others = (update for update in duty.needs if update not in depths)
-        duty.depths = {
-            u: state.registry[u].manifest.offered_depths(chunk)[0] for u in others
-        } | depths
+        duty.depths = {update: state.available_depth(update, chunk) for update in others} | depths
         ends_at = max(state.collect_end, state.after(duty.collecting_since, 1))
         if is_enough or state.poll_timer(ends_at, now):
             here, file_depth = duty.collector.choose_depths(state.without_repeats(updates, chunk))
+            if self._would_displace_better(chunk, duty, here.keys()):
+                return
             depths = {update: depth for update, depth in here.items() if depth != EXACT}
             duty.task = ev.ChunkTask(chunk, self._sources(here, chunk), None, depths, file_depth)
         elif self._level is Level.GROUP and not self.is_stepwise:
             here_of = {peer for peer, update in updates.items() if state.holds(update, chunk)}
             lacking = (peer for peer in state.awaited_members() if peer not in here_of)
             duty.lacking = next(lacking, None)
+
+    def _would_displace_better(self, chunk: int, duty: _Duty, sources: Set[UpdateId]) -> bool:
+        """Whether an average with these sources and more is here, and only its check is late.
+
+        Members take that average at the deadline. So a stand-in goes on collecting, and signs only
+        if it gets as much. With a robust rule, members take no average that is unchecked.
+        """
+        state = self._state
+        if state.is_robust or not state.exchange.round_terms.is_set("exchange_timeout"):
+            return False
+        return any(
+            sources < set(average.sources) <= set(duty.needs)
+            and average not in duty.failed
+            and state.is_credible(average, chunk)
+            and state.holds(state.copy_of(average, chunk), chunk)
+            for average in state.averages(chunk)
+        )
 
     def _holds_all(self, updates: Iterable[UpdateId], chunk: int) -> bool:
         return all(self._state.holds(update, chunk) for update in updates)

@@ -166,6 +166,12 @@ class RoundState:
             for file in known.manifest.files(chunk, depth)
         )
 
+    def available_depth(self, update: UpdateId, chunk: int) -> int:
+        """Return the depth of all layers that can be fetched; the least depth if none can."""
+        offered = self.registry[update].manifest.offered_depths(chunk)
+        layers = (depth for depth in offered if depth != EXACT)
+        return max((d for d in layers if self.can_get(update, chunk, d)), default=offered[0])
+
     # --- averages ----------------------------------------------------------------------------
 
     def averages(self, chunk: int) -> list[Average]:
@@ -238,7 +244,7 @@ class RoundState:
         averages = self.averages(chunk)
         eligible = [average for average in averages if average.is_confirmed]
         if averages and not eligible and self._may_take_unconfirmed(chunk, now):
-            eligible = [average for average in averages if self._is_credible(average, chunk)]
+            eligible = [average for average in averages if self.is_credible(average, chunk)]
         return min(eligible, key=lambda a: (-len(a.sources), a.blocks), default=None)
 
     def _may_take_unconfirmed(self, chunk: int, now: float) -> bool:
@@ -248,7 +254,7 @@ class RoundState:
             self.collect_end, UNCONFIRMED_AFTER, now
         )
 
-    def _is_credible(self, average: Average, chunk: int) -> bool:
+    def is_credible(self, average: Average, chunk: int) -> bool:
         """Whether nothing that this peer knows speaks against an average with one signature."""
         for other in self.tally.averages(chunk):
             is_refuted = self.local in other.signatures and other.has_inputs_of(average)
