@@ -41,7 +41,7 @@ def program(tmp_path: Path) -> Path:
     readme = blocks((ROOT / "README.md").read_text("utf-8"))
     [text] = [block.text for block in readme if block.marked("file") == "mine.py"]
     with_weights = text + (
-        "    if step % 10 == 9:\n"
+        "    if site.steps_done % 10 == 0:\n"
         "        weights = model.weight.detach().numpy().tobytes().hex()\n"
         '        print(f"model {len(site.reports)}: {weights}")\n'
     )
