@@ -32,6 +32,8 @@ if TYPE_CHECKING:
         BytesByPurpose,
         NeighbourStatistics,
         PeerStatistics,
+        SiteRow,
+        SiteTable,
         UpdateProgress,
     )
     from p2pfl_torrent.core.round_report import OwnerReport, PrivacyLoss, RoundReport
@@ -58,6 +60,7 @@ if TYPE_CHECKING:
         RoundFinished,
         RoundStarted,
         ScoresShown,
+        SitesChanged,
         SlowTraining,
         StateProgress,
         StorageChanged,
@@ -119,6 +122,8 @@ __all__ = [
     "OwnerReport",
     "PrivacyLoss",
     "PeerStatistics",
+    "SiteRow",
+    "SiteTable",
     "RoundReport",
     "SumResult",
     "UpdateProgress",
@@ -143,6 +148,7 @@ __all__ = [
     "RoundFinished",
     "RoundStarted",
     "ScoresShown",
+    "SitesChanged",
     "StateProgress",
     "StorageChanged",
     "TrainingProgress",
@@ -231,6 +237,8 @@ def _load(name: str) -> Any:
         "BytesByPurpose",
         "NeighbourStatistics",
         "PeerStatistics",
+        "SiteRow",
+        "SiteTable",
         "UpdateProgress",
     ):
         from p2pfl_torrent.core import peer_statistics as home

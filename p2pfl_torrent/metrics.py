@@ -17,7 +17,7 @@ from prometheus_client.core import (
 
 from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.core.lifecycle.phases import PeerPhase
-from p2pfl_torrent.core.peer_statistics import BytesByPurpose, PeerStatistics
+from p2pfl_torrent.core.peer_statistics import BytesByPurpose, PeerStatistics, SiteTable
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.user_events import PeerEvent, RoundFinished
 
@@ -112,6 +112,21 @@ def _snapshot_metrics(now: PeerStatistics) -> Iterator[Metric]:
         yield CounterMetricFamily(f"{PREFIX}_{name}", what, value)
     yield from _traffic_metrics("received", now.traffic_down)
     yield from _traffic_metrics("sent", now.traffic_up)
+    yield from _site_metrics(now.sites)
+
+
+def _site_metrics(table: SiteTable) -> Iterator[Metric]:
+    """Yield the sites' states. Their scores stay out: they were shown only to the members."""
+    states = GaugeMetricFamily(
+        f"{PREFIX}_site_state", "1 for each site's current state", labels=["site", "state"]
+    )
+    awaited = GaugeMetricFamily(
+        f"{PREFIX}_site_awaited", "Whether a site holds up the round", labels=["site"]
+    )
+    for row in table.rows:
+        states.add_metric([row.name or row.peer, row.state or "unknown"], 1)
+        awaited.add_metric([row.name or row.peer], row.is_awaited)
+    yield from (family for family in (states, awaited) if family.samples)
 
 
 def _traffic_metrics(verb: str, traffic: BytesByPurpose) -> Iterator[Metric]:

@@ -8,9 +8,12 @@ from p2pfl_torrent.core.peer_statistics import (
     BytesByPurpose,
     NeighbourStatistics,
     PeerStatistics,
+    SiteRow,
+    SiteTable,
     UpdateProgress,
 )
 from p2pfl_torrent.core.round_report import OwnerReport, RoundReport
+from p2pfl_torrent.core.site_table import FAULT_STATES, work_left
 from p2pfl_torrent.core.user_events import (
     AverageRejected,
     BlockRefused,
@@ -34,6 +37,7 @@ from p2pfl_torrent.core.user_events import (
     RoundFinished,
     RoundStarted,
     ScoresShown,
+    SitesChanged,
     SlowTraining,
     StateProgress,
     StorageChanged,
@@ -48,6 +52,7 @@ from p2pfl_torrent.core.user_events import (
 )
 
 __all__ = [
+    "FAULT_STATES",
     "Ban",
     "BlockRefused",
     "BytesByPurpose",
@@ -74,6 +79,9 @@ __all__ = [
     "RoundReport",
     "RoundStarted",
     "ScoresShown",
+    "SiteRow",
+    "SiteTable",
+    "SitesChanged",
     "StateProgress",
     "StorageChanged",
     "TrainingProgress",
@@ -88,4 +96,5 @@ __all__ = [
     "WaitingForData",
     "WaitingToLeave",
     "WarningIssued",
+    "work_left",
 ]

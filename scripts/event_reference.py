@@ -22,6 +22,8 @@ from p2pfl_torrent.core.peer_statistics import (
     BytesByPurpose,
     NeighbourStatistics,
     PeerStatistics,
+    SiteRow,
+    SiteTable,
     UpdateProgress,
 )
 from p2pfl_torrent.core.peers import PeerId
@@ -90,6 +92,9 @@ EXAMPLES: tuple[PeerEvent, ...] = (
         )
     ),
     user_events.ScoresShown(B, 1, {"accuracy": 0.912}),
+    user_events.SitesChanged(
+        SiteTable("ward", A, T, 4, 900.0, (SiteRow(B, "south", "failed", T, True, 20, 3, 3),))
+    ),
     user_events.StorageChanged("full", "make room on its disk"),
     user_events.WarningIssued("no average", "Round 2 has no average, because ..."),
     user_events.SlowTraining(B, 3, 751.2, 598.4),
@@ -246,6 +251,7 @@ def markdown() -> str:
     parts += [*section(RoundReport), *properties(RoundReport)]
     parts += [*section(OwnerReport), *section(PrivacyLoss)]
     parts += [SAMPLES, *field_list(Sample), "## Snapshots\n", *section(PeerStatistics)]
+    parts += [*section(SiteTable), *section(SiteRow)]
     parts += [*section(NeighbourStatistics), *section(UpdateProgress), *section(Ban)]
     parts += section(BytesByPurpose)
     lines = [line for event in EXAMPLES if (line := exchange_line(event)) is not None]

@@ -3,6 +3,7 @@
 python scripts/view_pictures.py                        # view.svg, view-wide.svg and report.png
 python scripts/view_pictures.py --run DIR --name NAME  # the view of another running swarm
 python scripts/view_pictures.py --run DIR --ring       # ring.svg, of the tutorial's running ring
+python scripts/view_pictures.py --run DIR --site       # site.svg, of a site that waits for another
 
 The first starts a fleet on slow links in network namespaces, and needs chromium for the report.
 The view shows a moment of round 4 or later in which the peers are exchanging updates.
@@ -18,6 +19,7 @@ import sys
 import tempfile
 import time
 from argparse import ArgumentParser
+from collections import deque
 from collections.abc import Callable
 from pathlib import Path
 
@@ -27,6 +29,7 @@ from rich.console import Console
 from p2pfl_torrent.cli.commands.watch_command import create_view
 from p2pfl_torrent.progress.frame import live_frame
 from p2pfl_torrent.progress.swarm_state import SwarmState
+from p2pfl_torrent.statistics import FAULT_STATES
 
 PICTURES = Path(__file__).resolve().parent.parent / "docs" / "pictures"
 FONTS = "DejaVu Sans Mono, Menlo, Consolas, monospace"
@@ -60,11 +63,12 @@ def main() -> int:
     parser.add_argument("--run", type=Path, help="directory of a running swarm (a new fleet)")
     parser.add_argument("--name", default="view", help="name of the picture, without .svg")
     parser.add_argument("--ring", action="store_true", help="draw a chunk map before a deadline")
+    parser.add_argument("--site", action="store_true", help="draw a wait for a site that is down")
     arguments = parser.parse_args()
-    if arguments.ring:
+    if arguments.ring or arguments.site:
         if arguments.run is None:
-            parser.error("--ring needs --run")
-        return draw_ring(arguments.run)
+            parser.error("--ring and --site need --run")
+        return draw_ring(arguments.run) if arguments.ring else draw_site(arguments.run)
     if arguments.run is not None:
         return draw(arguments.run, arguments.name, 1, lambda: True)
     with tempfile.TemporaryDirectory() as temporary:
@@ -110,6 +114,23 @@ def draw_ring(run: Path) -> int:
         return 1
     save(swarm, 100, 22, PICTURES / "ring.svg")
     return 0
+
+
+def draw_site(run: Path) -> int:
+    """Draw the view of a single site, once it waits for a site that is down."""
+    swarm = follow(run, 1, lambda: True, waits_for_lost_site)
+    if swarm is None:
+        return 1
+    folder = f"{run.absolute().parent}{os.sep}"  # the picture should show no path of this machine
+    swarm.latest_events = deque(line.replace(folder, "") for line in swarm.latest_events)
+    save(swarm, 80, 24, PICTURES / "site.svg")
+    return 0
+
+
+def waits_for_lost_site(swarm: SwarmState) -> bool:
+    """Whether the table of sites shows such a wait."""
+    rows = () if (table := swarm.shown_sites) is None else table.rows
+    return any(row.is_awaited and row.state in FAULT_STATES for row in rows)
 
 
 def follow(

@@ -11,7 +11,8 @@ from dataclasses import replace
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from p2pfl_torrent.core.peer_statistics import BytesByPurpose, PeerStatistics
+from p2pfl_torrent.core.peer_statistics import BytesByPurpose, PeerStatistics, SiteRow, SiteTable
+from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import RoundFinished
 from p2pfl_torrent.metrics import MetricsError, PrometheusEndpoint
 from scripts.event_reference import EXAMPLES
@@ -76,3 +77,11 @@ def test_a_taken_port_is_an_error() -> None:
         port = taken.getsockname()[1]
         with pytest.raises(MetricsError, match=r"choose another metrics\.prometheus_port"):
             PrometheusEndpoint("127.0.0.1", port, snapshot)
+
+
+def test_the_states_of_sites_are_served_without_their_scores() -> None:
+    south = SiteRow(PeerId("s"), "south", "failed", is_awaited=True, scores={"auc": 0.77})
+    statistics = replace(snapshot(), sites=SiteTable(rows=(south,)))
+    with closing(PrometheusEndpoint("127.0.0.1", 0, lambda: statistics)) as endpoint:
+        found = {key: value for key, value in scrape(endpoint).items() if "south" in key}
+    assert found == {("site_state", "south", "failed"): 1, ("site_awaited", "south"): 1}

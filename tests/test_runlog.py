@@ -10,7 +10,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pfl_torrent.core.peer_statistics import NeighbourStatistics, PeerStatistics, UpdateProgress
+from p2pfl_torrent.core.peer_statistics import (
+    NeighbourStatistics,
+    PeerStatistics,
+    SiteRow,
+    SiteTable,
+    UpdateProgress,
+)
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round_report import OwnerReport, RoundReport
 from p2pfl_torrent.core.user_events import (
@@ -36,6 +42,7 @@ from p2pfl_torrent.core.user_events import (
     RoundFinished,
     RoundStarted,
     ScoresShown,
+    SitesChanged,
     SlowTraining,
     StateProgress,
     StorageChanged,
@@ -99,6 +106,9 @@ EVERY_KIND: tuple[PeerEvent, ...] = (
     WaitingForData(2, (PeerId("b"),), 840.0, "bittorrent.timeout"),
     WaitingToLeave((PeerId("b"),), 600.0, "state/go-on"),
     SlowTraining(PeerId("b"), 3, 750.0, 600.0),
+    SitesChanged(
+        SiteTable("ward", "a", 1.5, 2, None, (SiteRow(PeerId("b"), scores={"auc": 0.5}),))
+    ),
     Participation(3, {PeerId("b"): 2}),
     JoinRefused(PeerId("b"), "it needs the swarm's current file"),
     MemberChanged(B, "dead", (A,)),

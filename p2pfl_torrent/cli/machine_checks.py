@@ -249,9 +249,16 @@ def _optional(name: str, why_not: str, what: str) -> CheckResult:
     return CheckResult(name, "missing" if why_not else "works", why_not or what)
 
 
-def check_configuration(config: PeerConfig) -> Iterator[CheckResult]:
-    """Check the addresses, directories and data that a configuration names for ``join``."""
+def check_configuration(config: PeerConfig, *, is_running: bool = False) -> Iterator[CheckResult]:
+    """Check the addresses, directories and data that a configuration names for ``join``.
+
+    Args:
+        is_running: whether the site's peer runs, and so occupies its own ports.
+    """
     for address in config.network.listen:
+        if is_running:
+            yield CheckResult("listen", "works", f"{address}: this site's peer is running")
+            continue
         host, port = _host_and_port(address)
         why = _listen_error(host, port) if host else "not an IP address with a TCP port"
         yield CheckResult(

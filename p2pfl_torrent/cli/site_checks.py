@@ -10,6 +10,15 @@ from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.wording import printable, some_of
 
 
+def is_site_running(config: PeerConfig) -> bool:
+    """Whether a peer uses the site's state directory now."""
+    try:
+        from p2pfl_torrent.peer import site_check
+    except (ImportError, OSError):
+        return False  # without libp2p, no peer runs
+    return site_check.is_running(config)
+
+
 def check_site(config: PeerConfig) -> Iterator[CheckResult]:
     """Check the key, the invitation and the stored runs, and compare settings with members."""
     try:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, fields
+from collections.abc import Mapping
+from dataclasses import dataclass, field, fields
 
 from p2pfl_torrent.core.peers import PeerId
 
@@ -107,8 +108,61 @@ class BytesByPurpose:
     other: int = 0
 
     def __add__(self, addend: BytesByPurpose) -> BytesByPurpose:
-        names = (field.name for field in fields(self))
+        names = (each.name for each in fields(self))
         return BytesByPurpose(*(getattr(self, name) + getattr(addend, name) for name in names))
+
+
+@dataclass(frozen=True, slots=True)
+class SiteRow:
+    """What a peer knows of one site.
+
+    Attributes:
+        peer: the site's id.
+        name: its name in ``swarm.sites``; else empty.
+        state: before its rounds "missing", "agreeing", "preparing", "joining" or "downloading". In
+            a round "training", "waiting", "exchanging" or "excused". Afterwards "serving",
+            "finished", "left" or "revoked". After a fault "silent", "stopped", "failed", "stuck" or
+            "full". Empty if it is unknown.
+        since: when the peer saw that state begin, in seconds since 1970; None if it did not.
+        is_awaited: whether the site holds up the peer's round, or the start of the run.
+        usual_seconds: the longest of its recent trainings; 0 if it is unknown.
+        counted: the number of rounds in which its update has counted.
+        rounds: the number of rounds for which the peer knows whether it has.
+        scores: the latest that it has shown by ``show=``. The peer's own row also has those of
+            ``evaluate``.
+    """
+
+    peer: PeerId
+    name: str = ""
+    state: str = ""
+    since: float | None = None
+    is_awaited: bool = False
+    usual_seconds: int = 0
+    counted: int = 0
+    rounds: int = 0
+    scores: Mapping[str, float] = field(default_factory=dict, hash=False)
+
+
+@dataclass(frozen=True, slots=True)
+class SiteTable:
+    """All sites of a swarm, as one peer sees them.
+
+    Attributes:
+        name: the swarm's ``swarm.name``.
+        peer: that peer's id.
+        time: when the table was made, in seconds since 1970.
+        round: the round that it is about; 0 before the first.
+        seconds_left: an estimate of the remaining work, without waits for absent sites; None before
+            the peer has finished a round, and after the last.
+        rows: one for each site that is expected or has been a member, the peer's own first.
+    """
+
+    name: str = ""
+    peer: str = ""
+    time: float = 0.0
+    round: int = 0
+    seconds_left: float | None = None
+    rows: tuple[SiteRow, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,6 +199,7 @@ class PeerStatistics:
         bytes_collected, bytes_to_collect: in the mode ``reduce``, what this peer has received of
             this round's updates to average or check them, and what it has and still wants.
         traffic_down, traffic_up: all bytes so far, by purpose; zeros in logs of older versions.
+        sites: the table of all sites. It has no rows if nothing is exchanged, and in older logs.
     """
 
     peer: PeerId
@@ -178,6 +233,7 @@ class PeerStatistics:
     bytes_to_collect: int = 0
     traffic_down: BytesByPurpose = BytesByPurpose()
     traffic_up: BytesByPurpose = BytesByPurpose()
+    sites: SiteTable = SiteTable()
 
     @property
     def exchange_share(self) -> float:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from p2pfl_torrent.core.peer_statistics import SiteTable
 from p2pfl_torrent.core.peers import PeerId
 
 # Reports that programs pickled with earlier releases name this module.
@@ -51,6 +52,7 @@ class WaitingForMembers:
         advice: what to do if the others may have finished the run without this peer; else empty.
         missing: the peers in ``swarm.sites`` or ``security.allow`` that are not here.
         refused: the peers that have tried to join and were refused, as ``JoinRefused`` reported.
+        downloading: the peers that download the model from this one, before they count as here.
     """
 
     members: int
@@ -59,6 +61,7 @@ class WaitingForMembers:
     advice: str = ""
     missing: tuple[PeerId, ...] = ()
     refused: tuple[PeerId, ...] = ()
+    downloading: tuple[PeerId, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +76,7 @@ class WaitingForWork:
         in_seconds: until this peer stops waiting, at the latest.
         go_on_file: the path of a file in which to name members to go on without. It is empty until
             they are ten minutes late, and half of the members wait.
+        are_needed: whether they are that late, but secure sums cannot do without them.
     """
 
     round: int
@@ -80,6 +84,7 @@ class WaitingForWork:
     key: str
     in_seconds: float = 0.0
     go_on_file: str = ""
+    are_needed: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +94,8 @@ class WaitingForAbsent:
     Attributes:
         round: the round.
         causes: for each of these members ``silent`` if it does not answer, ``stopped`` after a
-            signal, ``failed`` after an error, ``starting`` while it joins again, or ``stuck``.
+            signal, ``failed`` after an error, ``starting`` while it joins again, ``stuck``, or
+            ``full`` if it runs but its disk is full.
         in_seconds: until this peer stops waiting.
         go_on_file: the path of a file that ends the wait when it is created; empty if too few
             members would remain.
@@ -490,6 +496,17 @@ class ScoresShown:
 
 
 @dataclass(frozen=True, slots=True)
+class SitesChanged:
+    """Rows in this peer's table of all sites have changed. A state of a few seconds may be skipped.
+
+    Attributes:
+        table: with only these rows. The first event after each start has all rows.
+    """
+
+    table: SiteTable
+
+
+@dataclass(frozen=True, slots=True)
 class StorageChanged:
     """The state of the state directory changed.
 
@@ -599,6 +616,7 @@ PeerEvent = (
     | RoundClosed
     | RoundFinished
     | ScoresShown
+    | SitesChanged
     | StorageChanged
     | WarningIssued
     | SlowTraining

@@ -23,7 +23,7 @@ from typing import TypeVar
 import msgspec
 
 from p2pfl_torrent.core.decoding import MALFORMED, prepared
-from p2pfl_torrent.core.user_events import Joined
+from p2pfl_torrent.core.user_events import Joined, SitesChanged
 from p2pfl_torrent.core.user_input import repair_text
 from p2pfl_torrent.runlog import (
     EVENTS,
@@ -285,6 +285,8 @@ def _site_name(run_dir: Path) -> str:
         for logged in islice(read_events(run_dir), EVENTS_BEFORE_JOINING):
             if isinstance(event := logged.event, Joined):
                 return event.names.get(event.peer, "")
+            if isinstance(event, SitesChanged):  # during ``agree``
+                return next((row.name for row in event.table.rows[:1]), "")
     return ""
 
 

@@ -13,8 +13,16 @@ from functools import cache
 from itertools import chain
 from typing import Generic, TypeVar
 
+from p2pfl_torrent.core.peer_statistics import SiteRow, SiteTable
 from p2pfl_torrent.core.round_report import SOLO, TAKEN, OwnerReport, RoundReport
-from p2pfl_torrent.core.user_events import Joined, Left, PeerEvent, RoundFinished, RoundStarted
+from p2pfl_torrent.core.user_events import (
+    Joined,
+    Left,
+    PeerEvent,
+    RoundFinished,
+    RoundStarted,
+    SitesChanged,
+)
 from p2pfl_torrent.fleetlog import FleetEvent, FleetPeer
 from p2pfl_torrent.wording import byte_share, mean
 
@@ -29,6 +37,11 @@ class PeerHistory:
         round: the last round that it began.
         reports: its last report of each round, the latest report last.
         mode, settings, choice, names: as in ``Joined``.
+        sites: its latest table of all sites.
+        ending: the ``SiteRow.state`` with which its log has ended; empty while it may run.
+        ids: all PeerIds that it has had; without a state directory, each start has another.
+        known: the PeerIds of all sites that its log names.
+        most_members: the highest number of live members in its rounds.
     """
 
     label: str
@@ -39,6 +52,11 @@ class PeerHistory:
     settings: Mapping[str, str] = field(default_factory=dict)
     choice: str = ""
     names: Mapping[str, str] = field(default_factory=dict)
+    sites: SiteTable = field(default_factory=SiteTable)
+    ids: set[str] = field(default_factory=set)
+    known: set[str] = field(default_factory=set)
+    most_members: int = 0
+    ending: str = ""
 
     @property
     def is_sampled(self) -> bool:
@@ -113,10 +131,28 @@ class PeerHistory:
         if isinstance(event, Joined):
             self.peer, self.mode, self.settings = event.peer, event.mode, event.settings
             self.choice, self.names = event.choice, event.names
+            self.ids.add(event.peer)
+            self.known.update(event.names)
+        elif isinstance(event, SitesChanged):
+            before = self.sites.rows if self.sites.peer == event.table.peer else ()
+            rows = {row.peer: row for row in (*before, *event.table.rows)}
+            self.sites = replace(event.table, rows=tuple(rows.values()))
+            self.ids.add(event.table.peer)
+            self.ending = ""
+            self.known.update(rows)
+            self.names = self.names or {row.peer: row.name for row in rows.values() if row.name}
+        elif isinstance(event, Left):
+            self.ending = "failed" if event.error else "stopped"
+            if event.reason == "finished":
+                has_finished = self.sites.round > self.round  # no further round has begun
+                self.ending = "finished" if has_finished else "left"
         elif isinstance(event, RoundStarted):
             self.round = event.round
+            self.most_members = max(self.most_members, event.members)
         elif isinstance(event, RoundFinished):
             owners = tuple(map(_shared, event.report.owners))
+            self.known.update(own.owner for own in owners)
+            self.most_members = max(self.most_members, event.report.members)
             self.reports.pop(event.report.round, None)  # so that a repeated round comes last
             self.reports[event.report.round] = replace(event.report, owners=owners)
 
@@ -302,6 +338,46 @@ class RunHistory(Generic[P]):
     def trains_alone(self) -> bool:
         """Whether the exchange is switched off at all peers that have joined."""
         return {peer.trains_alone for peer in self.peers.values() if peer.peer} == {True}
+
+    @property
+    def lacks_logs(self) -> bool:
+        """Whether the logs name sites whose own logs are not here, as at a real site."""
+        peers = self.peers.values()
+        if self.trains_alone or any(seat.device for seat in self.seats.values()):
+            return False  # a fleet lists all its peers
+        logged = set().union(*(peer.ids for peer in peers))
+        unlogged = set().union(*(peer.known for peer in peers)) - logged
+        return len(unlogged) > sum(not peer.ids for peer in peers)
+
+    @property
+    def num_members(self) -> int:
+        """The number of peers that have taken part, with or without a log."""
+        if not self.lacks_logs:
+            return len(self.peers)
+        return max(len(self.peers), *(peer.most_members for peer in self.peers.values()))
+
+    @property
+    def observer(self) -> P | None:
+        """The peer whose table of sites is shown: the first that runs, else the last that ran."""
+        peers = [peer for peer in self.peers.values() if peer.sites.rows]
+        running = next((peer for peer in peers if not peer.ending), None)
+        return running or max(peers, key=lambda peer: peer.sites.time, default=None)
+
+    def site_table(self) -> SiteTable | None:
+        """Return the observer's table, with the scores and endings from the sites' own logs."""
+        if (observer := self.observer) is None:
+            return None
+        logs = {peer.sites.peer: peer for peer in self.peers.values()}
+
+        def completed(row: SiteRow) -> SiteRow:
+            if (peer := logs.get(row.peer)) is None:
+                return row
+            if peer.ending and (peer is observer or peer.ending == "finished"):
+                row = replace(row, state=peer.ending, since=None)
+            scores = peer.last_scored.scores("after") if peer.last_scored else {}
+            return replace(row, scores={**row.scores, **scores})
+
+        return replace(observer.sites, rows=tuple(map(completed, observer.sites.rows)))
 
     @property
     def mode(self) -> str:

@@ -53,7 +53,9 @@ class ProgressOutput:
         self._reported: set[str] = set()  # advice
         self._absent: set[str] = set()
         self._rounds = RoundLines(
-            lambda: inner.member.life.total, is_networked=inner.config.bittorrent.enable
+            lambda: inner.member.life.total,
+            is_networked=inner.config.bittorrent.enable,
+            exact_seconds=lambda: inner.member.sites.exact_seconds,
         )
         self._snapshot: PeerStatistics | None = None
         self._has_reported_idling = False

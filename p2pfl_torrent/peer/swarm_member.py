@@ -40,6 +40,8 @@ from p2pfl_torrent.core.user_events import (
     PeerDropped,
     PeerEvent,
     RoundFinished,
+    ScoresShown,
+    WaitingForMembers,
     WarningIssued,
 )
 from p2pfl_torrent.kernels.savings import KernelAdvice
@@ -70,6 +72,7 @@ from p2pfl_torrent.peer.outputs.departures import Departures, describe_open_roun
 from p2pfl_torrent.peer.outputs.participation import participation
 from p2pfl_torrent.peer.outputs.round_warnings import round_warnings
 from p2pfl_torrent.peer.outputs.shallow_updates import ShallowUpdates
+from p2pfl_torrent.peer.outputs.site_tracker import SiteTracker
 from p2pfl_torrent.peer.outputs.slow_training import SlowTrainings
 from p2pfl_torrent.peer.outputs.snapshot import changed_settings, take_statistics
 from p2pfl_torrent.peer.peer_runtime import PeerRuntime
@@ -211,6 +214,12 @@ class SwarmMember:
         )
         self.keeper = start_record(local, context, self.life, self.connection, nursery)
         self._earlier = start_record_download(local, genesis, self.life, self.connection, nursery)
+        self.sites = SiteTracker(
+            config, self.life, self.keeper.record, self._phase, local.feed.emit
+        )
+        self.life.activity.on_review = self.sites.report
+        if sums is not None:  # all publish together, so only activities show who has trained last
+            self.connection.on_activity = self.sites.report
 
         async def record_round(
             report: RoundReport, close: ev.CloseRound | None, merged: MergedRound | None
@@ -219,6 +228,7 @@ class SwarmMember:
                 await sharing.round_merged(context, close, merged)
             await storage.record_round(report, close, merged)
             await self.keeper.sign_round(report, close, merged)
+            self.sites.end_round(report)
 
         self.rounds = RoundRunner(context, self.life, record_round)
         self._user_rounds = choose_rounds(
@@ -260,6 +270,10 @@ class SwarmMember:
     def _emit(self, event: PeerEvent) -> None:
         is_urgent = isinstance(event, WarningIssued) and event.topic in (STUCK, FAILING, DISMISSED)
         self._local.feed.emit(self.refusals.with_absent(event), is_urgent=is_urgent)
+        if isinstance(event, ScoresShown):
+            self.sites.add_scores(event.member, event.scores)
+        elif isinstance(event, WaitingForMembers):
+            self.sites.gather(event.wanted)
 
     async def _do_jobs(self, nursery: trio.Nursery) -> None:
         """Carry out the machine's jobs. Sums, which others wait for, never wait for averages."""
@@ -333,6 +347,7 @@ class SwarmMember:
         for member in self.life.membership.left_at_start:
             self._note_member_change(MemberChanged(member, "left"))
         self.value_sums.joined()
+        self.sites.begin()
         return None
 
     def _report_joined(self, round: int) -> None:
@@ -647,6 +662,7 @@ class SwarmMember:
         if not (report.underway or is_after_end):
             self._last_report = report
             self._local.feed.emit(RoundFinished(report))
+            self.sites.add_scores(self._local.id, report.scores("after"))
 
     def statistics(self) -> PeerStatistics:
         """Return a snapshot of this peer's current state."""
@@ -661,6 +677,7 @@ class SwarmMember:
             now=trio.current_time(),
             traffic=self._local.host.traffic,
             parallel=self.connection.parallel,
+            sites=self.sites.table(),
             relayed=astuple(self._local.traversal.circuits.bytes),
             unreachable=self.connection.connectivity.unreachable,
         )
@@ -709,6 +726,7 @@ class SwarmMember:
 
     async def leave(self, error: BaseException | None = None) -> None:
         """Announce that this peer leaves, and why. Takes two seconds at most."""
+        self.sites.leave()
         self.life.set_farewell(self._farewell if error is None else farewell_after(error))
         if self.life.round and self.life.is_networked:
             with suppress(StoreError):  # after a disk has failed, which the user knows already

@@ -9,6 +9,7 @@ from p2pfl_torrent.progress.glyphs import GlyphSet
 from p2pfl_torrent.progress.graph import Canvas
 from p2pfl_torrent.progress.swarm_state import SwarmState
 from p2pfl_torrent.progress.text_lines import Line
+from p2pfl_torrent.wording import named
 
 MIN_WIDTH, MIN_HEIGHT = 24, 4  # columns and lines
 
@@ -42,6 +43,8 @@ def curve_panel(swarm: SwarmState, width: int, height: int, glyphs: GlyphSet) ->
     lines = canvas.render(dots=glyphs.has_braille)
     labels[1:1] = [""] * (len(lines) - 2)
     span = f"{what} in rounds {rounds[0]}-{rounds[-1]}" if width >= 45 else what
+    if swarm.lacks_logs and width >= 45:
+        span += f" at {named(list(swarm.peers))}"
     title = Line(
         (f"{span}: ", "dim"),
         ("merged" if after else "", "cyan"),

@@ -163,6 +163,8 @@ class EventNarrator:
             return [f"{label} is back in the swarm"]
         self._joined.add(label)
         count, total = len(self._joined), len(self._run.peers)
+        if self._run.lacks_logs:
+            return [f"{label} has joined"]
         if total <= MAX_ANNOUNCED:
             return [f"{label} has joined ({count} of {total})"]
         if count in ((total + 1) // 2, total):
@@ -249,7 +251,7 @@ class EventNarrator:
             *describe_average(average_kind(reports), [d for each in together for d in each.depths]),
             "" if complete in (1, None) else f"{complete:.0%} arrived",
             f"epsilon {rounded_up(max(epsilons))} so far" if epsilons else "",
-            counted(len(reports), "peer"),
+            counted(len(reports), "log" if self._run.lacks_logs else "peer"),
             "one model" if models <= 1 else f"{models} models",
         ]
         return f"round {round} is over: {', '.join(part for part in parts if part)}"

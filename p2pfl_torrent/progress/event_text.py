@@ -34,8 +34,9 @@ MEMBER_CHANGES = {
 }  # fmt: skip
 ABSENCE_CAUSES = {
     "silent": "does not answer", "stopped": "was stopped", "failed": "ended with an error",
-    "starting": "is starting again", "stuck": "its program is stuck",
+    "starting": "is starting again", "stuck": "its program is stuck", "full": "its disk is full",
 }  # fmt: skip
+DROP_ADVICE = "To leave a site out for good, begin a new run with `p2pfl-torrent next --drop`."
 DEADLINE_REASONS = {
     "quorum": "enough members have published their updates",
     "train_timeout": "the time for training is over",
@@ -174,6 +175,8 @@ def _describe_work(event: events.WaitingForWork, name_of: NameOf) -> str:
             f". To go on without {name_of(slowest_first[0][0])} now, write {slowest_first[0][0]} "
             f"into the file {event.go_on_file} here. Half of all sites must do so."
         )
+    if event.are_needed:
+        advice = f"too few sites would remain for a secure sum. {DROP_ADVICE}"
     limit = f" up to {duration(event.in_seconds)}" if event.in_seconds else ""
     return f"round {event.round}: waits{limit} for {some_of(members)}; {advice}"
 
@@ -208,16 +211,19 @@ def describe_absence(event: events.WaitingForAbsent, name_of: NameOf) -> str:
 
 
 def _advise_on_absence(event: events.WaitingForAbsent) -> str:
+    is_full = "full" in event.causes.values()
+    if is_full and not (event.go_on_file or event.end_file):
+        return f"Too few sites would remain for an average, so make room there. {DROP_ADVICE}"
+    limit = "Or make room on that disk" if is_full else "federate.absence_timeout limits this wait"
     if not event.go_on_file:
         file = event.end_file or "go-on in the state directory"  # older logs lack the path
         return (
             "Too few sites remain for an average, so start the others again. To end with the last "
-            f"average, create the file {file} here. To leave a site out "
-            "for good, begin a new run with `p2pfl-torrent next --drop`."
+            f"average, create the file {file} here. {DROP_ADVICE}"
         )
     return (
         f"To go on now, create the file {event.go_on_file} here. Half of the waiting sites must do "
-        "so. federate.absence_timeout limits this wait."
+        f"so. {limit}."
     )
 
 
@@ -230,6 +236,9 @@ def _describe_wait(event: events.WaitingForMembers, name_of: NameOf) -> str:
     text = f"waits up to {duration(event.in_seconds)} for {whom}: {here}"
     if 0 < len(names) < needed:  # the others are online, and still download the model
         text += f"; {some_of(names)} {'is' if len(names) == 1 else 'are'} missing"
+    if downloading := list(map(name_of, event.downloading)):
+        verb = "downloads" if len(downloading) == 1 else "download"
+        text += f"; {some_of(downloading)} {verb} the model from this site"
     if refused := list(map(name_of, event.refused)):
         text += f"; {some_of(refused)} {'was' if len(refused) == 1 else 'were'} refused"
     return f"{text}{event.advice and f'. {event.advice}'}"

@@ -104,6 +104,8 @@ class RunFollower:
         """Mark a peer that may have been killed. In a fleet, the launcher reports that itself."""
         swarm = self._display.swarm
         peer = swarm.peers[label]
-        is_running = not peer.has_ended and peer.phase not in ("starting", "joining")
+        # Between ``agree`` and joining, the program runs without a peer that would write.
+        has_peer = any(row.state != "preparing" for row in peer.sites.rows[:1])
+        is_running = not peer.has_ended and (has_peer or peer.phase not in ("starting", "joining"))
         if is_running and not isinstance(swarm, FleetState) and time.time() > written + SILENCE:
-            peer.phase = "silent"
+            peer.mark_silent()

@@ -12,6 +12,7 @@ from p2pfl_torrent.progress.glyphs import ASCII, UNICODE, GlyphSet
 from p2pfl_torrent.progress.header import describe_endings, header
 from p2pfl_torrent.progress.overlay_panel import overlay_panel, overlay_width
 from p2pfl_torrent.progress.peers_panel import peers_panel
+from p2pfl_torrent.progress.sites_panel import sites_panel
 from p2pfl_torrent.progress.swarm_state import SwarmState
 from p2pfl_torrent.progress.text_lines import Line, side_by_side
 from p2pfl_torrent.progress.updates_panel import updates_panel
@@ -21,6 +22,7 @@ FEWEST_EVENTS = 2  # lines for events if the curve would not fit otherwise
 MAX_EVENTS = 12  # most lines for events
 MIN_EVENT_WIDTH = 20  # columns below which events are cut off instead of wrapped
 MIN_PANEL_HEIGHT = 5  # smallest useful height of a panel, in lines
+FINAL_SITES = 21  # most lines of the table of sites in the last frame
 GAP = 3  # columns between panels
 MAX_OVERLAY_HEIGHT = 16  # most lines of the overlay, unless the panel beside it is higher
 CURVE_HEIGHT = 12  # lines of the curve, if there is space
@@ -32,7 +34,7 @@ MIN_CURVE_WIDTH = 30  # columns that a narrow view keeps for the curve
 def live_frame(swarm: SwarmState, width: int, height: int, *, ascii_only: bool = False) -> Group:
     """Draw the view in fewer than ``height`` lines, so that the last one stays free."""
     glyphs = ASCII if ascii_only else UNICODE
-    top = header(swarm, width)
+    top = _stack([header(swarm, width), sites_panel(swarm, width, height // 2 - 2)])
     left = height - 2 - len(top)
     events = min(MIN_EVENTS, max(0, left // 4)) + 1
     arrange = _arrange_wide if width >= WIDE_COLUMNS and overlay_width(swarm) else _arrange_narrow
@@ -94,7 +96,8 @@ def final_frame(swarm: SwarmState, width: int, *, ascii_only: bool = False) -> G
     glyphs = ASCII if ascii_only else UNICODE
     rows = peers_panel(swarm, width, len(swarm.peers) + 1, glyphs)
     endings = [Line((line, "")) for text in describe_endings(swarm) for line in _wrap(text, width)]
-    return Group(*_stack([header(swarm, width), rows, endings]), Line())
+    sites = sites_panel(swarm, width, FINAL_SITES)
+    return Group(*_stack([header(swarm, width), sites, rows, endings]), Line())
 
 
 def latest_events(swarm: SwarmState, width: int, height: int) -> list[Line]:

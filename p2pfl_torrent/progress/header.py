@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import time
 from collections import Counter, defaultdict
 
 from p2pfl_torrent.fleetlog.run_history import average_kind, count_models
+from p2pfl_torrent.fleetlog.site_text import describe_wait, describe_work_left, time_of_day
 from p2pfl_torrent.progress.peer_state import current_score
 from p2pfl_torrent.progress.swarm_state import SwarmState
 from p2pfl_torrent.progress.text_lines import Cell, Line, justified_line
+from p2pfl_torrent.statistics import SiteTable
 from p2pfl_torrent.wording import (
     NO_DEADLINE,
     counted,
@@ -60,6 +63,9 @@ def phase_name(phase: str) -> str:
 
 def header(swarm: SwarmState, width: int) -> list[Line]:
     """Return the round and the peers' phases, an explanation, and facts of the last round."""
+    facts = [Line((text, "dim"))] if (text := _last_round(swarm)) else []
+    if (table := swarm.shown_sites) is not None:
+        return [*_site_header(swarm, table, width), *facts]
     peers = swarm.peers.values()
     phases = Counter(peer.shown_phase for peer in peers)
     running = Counter(peer.shown_phase for peer in peers if not peer.has_ended) or phases
@@ -87,7 +93,31 @@ def header(swarm: SwarmState, width: int) -> list[Line]:
     return [
         justified_line(left, _swarm_summary(swarm), width),
         justified_line([(explanation, "")], [_deadline(swarm)], width),
-        *([Line((facts, "dim"))] if (facts := _last_round(swarm)) else []),
+        *facts,
+    ]
+
+
+def _site_header(swarm: SwarmState, table: SiteTable, width: int) -> list[Line]:
+    """Return whose view this is, the round, and for whom that site waits."""
+    observer = swarm.observer
+    assert observer is not None  # the table is its own
+    name = observer.label
+    title = f"{table.name}, seen from {name}" if table.name else f"Seen from {name}"
+    outlook = "" if observer.ending else describe_work_left(table)
+    left = [(f"{title}   {_round(swarm)}   ", "bold"), (outlook, "")]
+    if observer.ending and observer.ending != "finished":
+        what = "has stopped writing its logs" if observer.ending == "silent" else "has stopped"
+        when = time_of_day(table.time, time.time())
+        sentence = f"{name} {what}. This is what it knew at {when}.", "bold red"
+    elif wait := describe_wait(table, swarm.name_of):
+        sentence = wait, "yellow"
+    else:
+        phase = observer.shown_phase
+        explanation = PHASE_EXPLANATIONS.get(phase, "")
+        sentence = MODE_EXPLANATIONS.get((swarm.mode, phase), explanation), ""
+    return [
+        justified_line(left, _swarm_summary(swarm), width),
+        justified_line([sentence], [_deadline(swarm)], width),
     ]
 
 
@@ -140,7 +170,7 @@ def _swarm_summary(swarm: SwarmState) -> list[str]:
     dead: Counter[str] = Counter(peer for snapshot in snapshots for peer in snapshot.dead)
     # A peer that is cut off declares all others dead, so it takes a majority.
     live = [peer for peer in swarm.peers.values() if 2 * dead[peer.peer] <= len(snapshots)]
-    accuracy = current_score(live, "accuracy")
+    accuracy = None if swarm.lacks_logs else current_score(live, "accuracy")
     parts = [
         swarm.topology,
         swarm.mode and f"mode {'auto' if swarm.choice else swarm.mode}",

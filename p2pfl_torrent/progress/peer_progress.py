@@ -114,16 +114,25 @@ class PeerProgress:
             status = absence if self._line.is_live else ""
         elif snapshot is not None and snapshot.phase in ("exchanging", "aggregating"):
             status = f"round {snapshot.round}: {self._describe_exchange(snapshot, seconds)}"
+        elif snapshot is not None and (trainers := self._awaited_trainers(snapshot)):
+            # With secure sums, the exchange begins only when all have trained.
+            status = f"round {snapshot.round}: waits for {some_of(trainers)} to finish training"
         else:
             status = self._idle
         self._line.show(status, seconds)
+
+    def _awaited_trainers(self, snapshot: events.PeerStatistics) -> list[str]:
+        training = (row for row in snapshot.sites.rows if row.state == "training")
+        return [self._name_of(row.peer) for row in training if row.is_awaited]
 
     def _describe_absence(self, snapshot: events.PeerStatistics, seconds: float) -> str:
         """Describe the last wait for absent members; empty if that is over."""
         if self._absent is None:
             return ""
         event, until = self._absent
-        causes = {peer: why for peer, why in event.causes.items() if peer not in snapshot.members}
+        full = {row.peer for row in snapshot.sites.rows if row.state == "full"}
+        back = set(snapshot.members) - full
+        causes = {peer: why for peer, why in event.causes.items() if peer not in back}
         if not causes or seconds >= until:
             return ""
         now = replace(event, causes=causes, in_seconds=round(until - seconds))

@@ -14,6 +14,7 @@ from p2pfl_torrent.statistics import (
     RoundClosed,
     RoundFinished,
     RoundStarted,
+    SitesChanged,
     StateProgress,
     TrainingProgress,
     UpdateProgress,
@@ -78,6 +79,10 @@ class PeerState(PeerHistory):
             return "left early" if self._has_rounds_left else "left"
         if self.is_downloading and self.phase in ("exchanging", "aggregating"):
             return "downloading"
+        # A wait for members, or for the partners of a secure sum, comes before the exchange.
+        if self.phase in ("joining", "training") and self.sites.round == self.round:
+            if any(own.state == "waiting" for own in self.sites.rows[:1]):
+                return "waiting"
         shown = self.snapshot
         if self.phase != "exchanging" or shown is None:
             return self.phase
@@ -125,7 +130,8 @@ class PeerState(PeerHistory):
     def handle_event(self, event: PeerEvent) -> None:
         """Process an event."""
         super().handle_event(event)
-        if isinstance(event, Joined):
+        is_new_start = isinstance(event, SitesChanged) and self.phase in ("starting", "left")
+        if isinstance(event, Joined) or is_new_start:
             self.phase = "joining"
         elif isinstance(event, RoundStarted):
             self.phase, self.batches = "training", (0, 0)
@@ -151,10 +157,18 @@ class PeerState(PeerHistory):
         self.exchange_share = max(before, snapshot.exchange_share)
         self.snapshot = snapshot
         self.peer = snapshot.peer
+        if snapshot.sites.time >= self.sites.time:
+            self.sites = snapshot.sites
+        if self.phase == "silent":
+            self.ending = ""
         self.links = frozenset(n.peer for n in snapshot.neighbours if n.connected) or self.links
         if self.phase not in ("left", "failed"):
             self.phase = snapshot.phase
             self.round = max(self.round, min(snapshot.round, snapshot.total_rounds))
+
+    def mark_silent(self) -> None:
+        """Record that its logs have stood still for long."""
+        self.phase = self.ending = "silent"
 
     def mark_failed(self, problem: str) -> None:
         """Record that the peer has ended with an error."""

@@ -6,7 +6,6 @@ import re
 import time
 from collections import deque
 from collections.abc import Callable
-from statistics import median_low
 
 from p2pfl_torrent.progress.event_text import (
     CLOSE_REASONS,
@@ -14,7 +13,7 @@ from p2pfl_torrent.progress.event_text import (
     describe_shortcomings,
     describe_steps,
 )
-from p2pfl_torrent.statistics import RoundReport
+from p2pfl_torrent.statistics import RoundReport, work_left
 from p2pfl_torrent.wording import describe_counted_updates, duration, rounded_up, sorted_names
 
 TRL_STATISTIC = re.compile(r"^eval_.*(num_tokens$|mean_token_accuracy$|rewards/|logps/)")
@@ -29,6 +28,7 @@ class RoundLines:
     Args:
         total: returns the number of the last round, which early stopping may lower.
         is_networked: whether updates are exchanged at all. If not, a solo round is no failure.
+        exact_seconds: returns that argument of ``work_left``.
     """
 
     def __init__(
@@ -37,9 +37,11 @@ class RoundLines:
         clock: Callable[[], float] = time.monotonic,
         *,
         is_networked: bool = True,
+        exact_seconds: Callable[[], float] = lambda: 0.0,
     ) -> None:
         self._total = total
         self._clock = clock
+        self._exact_seconds = exact_seconds
         self._is_networked = is_networked
         self._described: set[tuple[int, str, float]] = set()
         self._began: float | None = None  # the current round
@@ -89,11 +91,9 @@ class RoundLines:
     def _outlook(self, report: RoundReport, total: int) -> list[str]:
         if report.next_round > total:
             return [f"model {report.model_hash[:8]}"]
-        if not self._durations:
-            return []
-        # The median, so that one long wait for an absent site does not count for all later rounds.
-        seconds = median_low(self._durations) * (total + 1 - report.next_round)
-        return [f"{duration(max(1, round(seconds)))} left"]
+        rounds_left = total + 1 - report.next_round
+        seconds = work_left(self._durations, rounds_left, 0.0, self._exact_seconds())
+        return [] if seconds is None else [f"{duration(max(1, round(seconds)))} left"]
 
 
 def _number(value: float) -> str:

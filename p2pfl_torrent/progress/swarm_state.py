@@ -11,7 +11,13 @@ from p2pfl_torrent.progress.event_narrator import EventNarrator
 from p2pfl_torrent.progress.event_text import describe_event
 from p2pfl_torrent.progress.peer_state import PeerState
 from p2pfl_torrent.progress.replication import ReplicationTracker
-from p2pfl_torrent.statistics import ChunkReceived, PeerEvent, PeerStatistics, RoundStarted
+from p2pfl_torrent.statistics import (
+    ChunkReceived,
+    PeerEvent,
+    PeerStatistics,
+    RoundStarted,
+    SiteTable,
+)
 from p2pfl_torrent.wording import printable
 
 MAX_EVENTS = 200  # most lines to keep; the view shows as many as fit
@@ -73,6 +79,11 @@ class SwarmState(RunHistory[PeerState]):
         shown = [printable(line) for line in lines]
         self.latest_events.extend(shown)
         return shown
+
+    @property
+    def shown_sites(self) -> SiteTable | None:
+        """The table of all sites; None if the view has the logs of all, which show more."""
+        return self.site_table() if self.lacks_logs else None
 
     @property
     def round(self) -> int:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
@@ -71,9 +71,24 @@ def plot_arrivals(run: RunSummary) -> Plot | None:
         "arrival",
         "Which chunks arrived first",
         f"{peer.label} in round {number}, in which {arrived}; one row per update. "
-        f"{_effect_of_importance(chunks)}",
+        f"{describe_importance(run) or _effect_of_importance(chunks)}",
         draw,
         plot_height(len(rows)),
+    )
+
+
+def describe_importance(run: RunSummary) -> str:
+    """Say which chunks of all cut updates have arrived in time; empty if no update was cut.
+
+    In other modes than these two, a peer does not fetch whole updates in the order of importance.
+    """
+    cut = sum((peer.cut_chunks for peer in run.peers.values()), Counter[bool]())
+    timely = sum((peer.timely_chunks for peer in run.peers.values()), Counter[bool]())
+    if run.mode not in ("swarm", "neighbour") or not (timely and cut[False]):
+        return ""
+    return (
+        f"In all updates that were cut short, {timely[True] / cut[True]:.0%} of the more important "
+        f"half of the chunks arrived in time, and {timely[False] / cut[False]:.0%} of the rest."
     )
 
 

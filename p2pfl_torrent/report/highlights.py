@@ -11,6 +11,7 @@ from statistics import median
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.fleetlog import SERVER, describe_congestion
 from p2pfl_torrent.fleetlog.run_history import average_kind, count_models, score
+from p2pfl_torrent.report.arrival_plot import describe_importance
 from p2pfl_torrent.report.link_findings import describe_links, describe_slowest_uplink
 from p2pfl_torrent.report.round_attendance import (
     describe_attendance,
@@ -22,6 +23,7 @@ from p2pfl_torrent.report.run_figures import (
 )
 from p2pfl_torrent.report.run_summary import PeerSummary, RunSummary
 from p2pfl_torrent.report.score_direction import direction
+from p2pfl_torrent.report.site_findings import describe_holdups, where_logged
 from p2pfl_torrent.report.site_warnings import POOR_MODEL, describe_warnings
 from p2pfl_torrent.report.slow_links import SlowLink, slow_links
 from p2pfl_torrent.report.slow_machines import describe_slow_machines
@@ -68,9 +70,11 @@ MODE_TEXTS = {
 
 def headline(run: RunSummary) -> str:
     """Describe the run in one sentence."""
-    peers = counted(len(run.peers), "peer")
+    peers = counted(run.num_members, "peer")
     if not run.reports():
-        return f"{peers}, and no round was finished."
+        return (
+            "No round was finished." if run.lacks_logs else f"{peers}, and no round was finished."
+        )
     # After a solo round, a peer repeats the same round.
     done = sum(any(r.next_round > n for r in by_peer.values()) for n, by_peer in run.reports())
     which = (
@@ -104,7 +108,9 @@ def findings(run: RunSummary) -> tuple[list[str], list[str]]:
         _attacks(run),
         describe_warnings(run, POOR_MODEL),
         _ends(run),
+        describe_holdups(run),
         describe_links(run, cutting),
+        [describe_importance(run)],
         _absent(run, links),
         describe_slow_machines(run),
         _late(run),
@@ -132,6 +138,7 @@ def highlights(run: RunSummary) -> list[str]:
         *islice(describe_warnings(run, POOR_MODEL), MAX_SENTENCES),
         *_mode(run),
         *_depths(run),
+        *filter(None, [describe_importance(run)]),
         *_why_lossy(run),
         *_privacy(run),
         *_secure_sums(run),
@@ -143,6 +150,7 @@ def highlights(run: RunSummary) -> list[str]:
         *islice(describe_slow_machines(run), MAX_SENTENCES),
         *_late(run),
         *_ends(run),
+        *describe_holdups(run),
         *_restarts(run),
         *_faults(run),
         *_not_emulated(run),
@@ -246,18 +254,17 @@ def _learning(run: RunSummary) -> Iterator[str]:
         if not after:
             continue
         first, last = min(after), max(after)
-        text = f"{score_title(what)} was {after[first]:.3f} after round {first}"
+        text = f"{score_title(what)}{where_logged(run)} was {after[first]:.3f} after round {first}"
         if last > first:
             text += f" and {after[last]:.3f} after round {last}"
         is_solo = all(report.solo for report in dict(run.reports())[last].values())
         before = None if is_solo else run.means(f"{what}_before").get(last)
-        alone = (
-            "" if before is None else f"; the peers' own models had {before:.3f} before that merge"
-        )
+        own = "its own model" if run.lacks_logs and len(run.peers) == 1 else "the peers' own models"
+        alone = "" if before is None else f"; {own} had {before:.3f} before that merge"
         yield f"{text}{alone}.{_score_range(run, what, last)}"
         yield from _harmed_sites(run, what)
     if not names and (losses := run.means("loss_before")):
-        yield f"The training loss was {_first_and_last(losses)}."
+        yield f"The training loss{where_logged(run)} was {_first_and_last(losses)}."
     for what in run.shared_names():
         means = run.means(f"{what}_shared")
         yield f"The members' shared {what} was {_first_and_last(means)}."
@@ -307,7 +314,9 @@ def _models(run: RunSummary) -> Iterator[str]:
     finals = [each for each in reports if each and max(each.round, each.next_round - 1) == last]
     hashes, count = {final.model_hash for final in finals}, len(finals)
     if count > 1 and len(hashes) == 1:
-        if count == len(run.peers):
+        if run.lacks_logs:
+            yield f"The {count} peers whose logs reach round {last} hold the same model."
+        elif count == len(run.peers):
             yield f"All {count} peers hold the same model after round {last}."
         else:
             yield f"All {count} peers that finished round {last} hold the same model."
@@ -486,7 +495,9 @@ def _ends(run: RunSummary) -> Iterator[str]:
     killed: defaultdict[int, list[str]] = defaultdict(list)
     left: defaultdict[tuple[int, str], list[str]] = defaultdict(list)
     for peer in run.peers.values():
-        if not peer.joined:
+        if not peer.joined and peer.sites.rows and peer.stopped is None:
+            yield f"{peer.label} has called agree, and has not joined yet."
+        elif not peer.joined:
             why = f": {peer.stopped[1].rstrip('.')}" if peer.stopped is not None else ""
             yield f"{peer.label} never joined{why}."
         elif peer.stopped is None and peer.label in run.down:

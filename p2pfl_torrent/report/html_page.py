@@ -15,6 +15,12 @@ from p2pfl_torrent.fleetlog.run_history import (
     average_cell,
     score,
 )
+from p2pfl_torrent.fleetlog.site_text import (
+    choose_rows,
+    describe_wait,
+    describe_work_left,
+    site_cells,
+)
 from p2pfl_torrent.report import choice_tables, connection_table, traffic_table
 from p2pfl_torrent.report.arrival_plot import plot_arrivals
 from p2pfl_torrent.report.highlights import findings, headline
@@ -38,6 +44,7 @@ from p2pfl_torrent.report.round_plots import (
 )
 from p2pfl_torrent.report.run_figures import round_costs
 from p2pfl_torrent.report.run_summary import PeerSummary, RunSummary
+from p2pfl_torrent.report.site_findings import where_logged
 from p2pfl_torrent.report.site_warnings import describe_warnings
 from p2pfl_torrent.report.timeline_plot import plot_timeline
 from p2pfl_torrent.report.traffic_plots import peer_traffic, plot_memory, plot_speeds, plot_traffic
@@ -54,6 +61,7 @@ from p2pfl_torrent.wording import (
 from p2pfl_torrent.wording import number as format_number
 
 MAX_ROWS = 500  # most rows of a table; of more rounds, only the last are listed
+MAX_SITES = 20  # most rows in the table at the top
 MAX_SCORES = 32  # most columns of scores, whose names come from other members
 
 
@@ -80,6 +88,7 @@ def html_page(run: RunSummary, drawn: Sequence[Plot]) -> str:
         f"<header><h1>{escape(run.name)}</h1><p class=when>{when}, {took}</p>",
         f"<p class=headline>{escape(opening(run))}</p>",
         f"<p>{escape(headline(run))}</p>",
+        *_sites(run),
         _html_list([*main, describe_usual_round(run)] if run.reports() else main),
         "</header><main>",
         *(html_figure(plot) for plot in drawn),
@@ -158,6 +167,24 @@ def html_table(
     )
 
 
+def _sites(run: RunSummary) -> Iterator[str]:
+    """Show the table of sites, unless all of them have a log and none has a name."""
+    observer = run.observer
+    table = run.site_table()
+    if observer is None or table is None or not (run.lacks_logs or observer.names):
+        return
+    rows, rest = choose_rows(table.rows, MAX_SITES)
+    heads, *cells = site_cells(rows, table.time, run.name_of)
+    notes = [rest]
+    if not observer.ending:
+        notes += [describe_wait(table, run.name_of).removesuffix("."), describe_work_left(table)]
+    if run.lacks_logs:
+        notes.append(f"The scores, times and bytes below were measured{where_logged(run)}")
+    when = datetime.fromtimestamp(table.time, timezone.utc).astimezone().strftime("%H:%M %Z")
+    title = f"All sites, as {observer.label} saw them at {when}"
+    yield html_table(title, heads, cells, " ".join(f"{note}." for note in notes if note))
+
+
 def _warnings(run: RunSummary, shown: Collection[str]) -> Iterator[str]:
     if others := [each for each in describe_warnings(run) if each not in shown]:
         yield f"<section><h2>Warnings</h2>{_html_list(others[:MAX_ROWS])}</section>"
@@ -185,8 +212,9 @@ def _rounds(run: RunSummary, attended: Sequence[RoundAttendance]) -> Iterator[st
     if not rounds:
         return
     heads = (
-        "round", "peers", "counted", "seconds", "to merge", "complete", "average", "received",
-        "used", "unused", "before", "after", "models", "closed by",
+        "round", "logs" if run.lacks_logs else "peers", "counted", "seconds", "to merge",
+        "complete", "average", "received", "used", "unused", "before", "after", "models",
+        "closed by",
     )  # fmt: skip
     counted = {each.round: f"{len(each.counted)} of {each.expected}" for each in attended}
     what = "accuracy" if run.means("accuracy_after") else "loss"
@@ -207,7 +235,7 @@ def _rounds(run: RunSummary, attended: Sequence[RoundAttendance]) -> Iterator[st
     )
     if len(rounds) > MAX_ROWS:
         caption += f" These are the last {MAX_ROWS} of {len(rounds)} rounds."
-    yield html_table("Rounds", heads, rows, caption)
+    yield html_table(f"Rounds{where_logged(run)}", heads, rows, caption)
 
 
 def _round(
@@ -265,7 +293,8 @@ def _scores(run: RunSummary) -> Iterator[str]:
         (str(number), *(format_number(values.get(number)) for values in columns.values()))
         for number in scored[-MAX_ROWS:]
     ]
-    yield html_table("Scores: the peers' means before and after merging", ("round", *columns), rows)
+    whose = where_logged(run) or ": the peers' means"
+    yield html_table(f"Scores{whose} before and after merging", ("round", *columns), rows)
 
 
 def _scores_by_site(run: RunSummary) -> Iterator[str]:
@@ -288,7 +317,7 @@ def _peers(run: RunSummary) -> Iterator[str]:
     heads = ("peer", *(("device",) if with_device else ()), "rounds", "received", "sent",
              "edges", "complete", *scores, "end")  # fmt: skip
     yield html_table(
-        "Peers",
+        "Peers with a log" if run.lacks_logs else "Peers",
         heads,
         [_peer(run, peer, scores, with_device=with_device) for peer in run.peers.values()],
     )
@@ -337,7 +366,7 @@ def _settings(run: RunSummary) -> Iterator[str]:
         for setting in peer.settings.items():
             labels.setdefault(setting, []).append(peer.label)
     rows = [
-        (*setting, "all" if len(where) == len(joined) else named(where))
+        (*setting, "all" if len(where) == len(joined) and not run.lacks_logs else named(where))
         for setting, where in sorted(labels.items())
     ]
     if rows:

@@ -60,7 +60,7 @@ def _name_links(run: RunSummary, links: Sequence[SlowLink]) -> str:
         return f"The links of {some_of(names)} were slow"
     [link] = links
     if not link.peer:
-        return "Most links were slow"
+        return "At least one link was slow" if run.lacks_logs else "Most links were slow"
     text = f"{run.name_of(link.peer)}'s link was slow"
     rates = [
         f"{RATES[way]} {format_bit_rate(8 * median(found))}"

@@ -5,12 +5,14 @@ from __future__ import annotations
 from array import array
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
 from p2pfl_torrent.core import user_events as events
 from p2pfl_torrent.core.round_report import RoundReport
+from p2pfl_torrent.core.site_table import FAULT_STATES, STARTING_STATES
 from p2pfl_torrent.fleetlog import (
     FAULTS,
     FLEET_EVENTS_FILE,
@@ -33,7 +35,7 @@ from p2pfl_torrent.report.run_summary import (
     PeerSummary,
     RunSummary,
 )
-from p2pfl_torrent.runlog import RunLogError, Sample, read_events, read_samples
+from p2pfl_torrent.runlog import RunLogError, Sample, read_events, read_samples, read_statistics
 
 
 def load_run(directory: Path) -> RunSummary:
@@ -62,6 +64,11 @@ def load_run(directory: Path) -> RunSummary:
                 run.shown_scores.setdefault((shown.round, shown.member), {}).update(shown.scores)
             elif isinstance(logged.event, events.MemberChanged) and logged.event.change == "dead":
                 run.declared_dead.add(logged.event.member)
+        with suppress(RunLogError):  # the events alone give a page
+            snapshot = None if peer.ending else read_statistics(run_dir)
+            if snapshot is not None and snapshot.sites.time > peer.sites.time:
+                reader.count_waits(snapshot.sites.time)
+                peer.sites = snapshot.sites
         samples = list(_accumulate_counts(read_samples(run_dir, errors.append)))
         count_received(peer, samples)
         measure_peak_rates(peer, samples)
@@ -73,6 +80,8 @@ def load_run(directory: Path) -> RunSummary:
             f"{directory} has no events yet, so there is nothing to report: try again later."
         )
     _mark_early_ends(run)
+    if run.lacks_logs and run.observer is not None:
+        run.name = run.observer.sites.name or run.name
     return run
 
 
@@ -138,6 +147,10 @@ class _UnfinishedRound:
         seconds_allowed: seconds until the deadline; None before it was set.
         arrivals: the received chunks with their times.
         arrived: for each chunk, when it last arrived from each owner before ``closed``.
+        ranks: of the chunks of each owner that arrived before ``closed``.
+        last_awaited: the last sites whose training the table of sites has marked as awaited.
+        holdups: the seconds for which it has marked a site in another state.
+        held_until: when the last of these waits ended.
     """
 
     began: float | None = None
@@ -150,6 +163,21 @@ class _UnfinishedRound:
     seconds_allowed: float | None = None
     arrivals: list[tuple[float, events.ChunkReceived]] = field(default_factory=list)
     arrived: dict[int, dict[str, float]] = field(default_factory=dict)
+    ranks: dict[str, set[int]] = field(default_factory=dict)
+    last_awaited: Sequence[str] = ()
+    holdups: Counter[str] = field(default_factory=Counter)
+    held_until: float = 0.0
+
+    def last_trainer(self, report: RoundReport, peer: PeerSummary, waited: float) -> str:
+        """Return ``PeerRound.last_trainer``, given the seconds of the wait."""
+        for site, seconds in self.holdups.most_common(1):
+            if 2 * seconds > waited:
+                return site
+        has_countdown = peer.settings.keys() & {"bittorrent.timeout", "federate.quorum"}
+        publish_together = "federate.secure_sums" in peer.settings and not has_countdown
+        if publish_together:
+            return self.last_awaited[0] if len(self.last_awaited) == 1 else ""
+        return max(report.counted, key=lambda owner: self.published.get(owner, 0.0), default="")
 
     def transfer_seconds(self, report: RoundReport, called: float, mode: str) -> Sequence[float]:
         """Return ``PeerRound.transfer_seconds``, as an array since long runs have millions."""
@@ -191,6 +219,7 @@ class _PeerLogReader:
         self._peer = peer
         self._unfinished: defaultdict[int, _UnfinishedRound] = defaultdict(_UnfinishedRound)
         self._has_trained = False
+        self._counted_until = 0.0
         self._plotted_report: RoundReport | None = None
 
     def handle_event(self, t: float, event: events.PeerEvent) -> None:
@@ -198,6 +227,10 @@ class _PeerLogReader:
         peer = self._peer
         peer.first_event = peer.first_event or t
         peer.last_event = max(peer.last_event, t)
+        if isinstance(event, events.Joined):
+            self._counted_until = t  # the peer has waited for nobody while it was down
+        elif isinstance(event, (events.SitesChanged, events.RoundClosed, events.Left)):
+            self.count_waits(t)
         peer.handle_event(event)
         match event:
             case events.ChunkReceived():
@@ -236,6 +269,26 @@ class _PeerLogReader:
             case events.WarningIssued() if len(peer.warnings) < MAX_WARNINGS:
                 peer.warnings.setdefault(event.topic, event.message)
 
+    def count_waits(self, t: float) -> None:
+        """Attribute the time until ``t`` to the sites that the latest table marks as awaited."""
+        peer = self._peer
+        seconds = max(0, round(t) - round(self._counted_until))
+        self._counted_until = t
+        awaited = [row for row in peer.sites.rows if row.is_awaited]
+        if not awaited or peer.ending:
+            return
+        unfinished = self._unfinished[peer.sites.round]
+        if trainers := [row.peer for row in awaited if row.state == "training"]:
+            unfinished.last_awaited = trainers
+        for row in awaited:
+            if (
+                row.state in FAULT_STATES | STARTING_STATES
+                and peer.sites.rows[0].state != "training"
+            ):
+                peer.holdups[row.peer, row.state] += seconds
+                unfinished.holdups[row.peer] += seconds
+                unfinished.held_until = t
+
     def _take_chunk(self, t: float, event: events.ChunkReceived) -> None:
         self._peer.bytes_by_sender[event.source] += event.size
         unfinished = self._unfinished[event.round]
@@ -243,6 +296,7 @@ class _PeerLogReader:
             unfinished.arrivals.append((t, event))
         if unfinished.closed is None:
             unfinished.last_owner = event.owner
+            unfinished.ranks.setdefault(event.owner, set()).add(event.rank)
             unfinished.arrived.setdefault(event.chunk, {})[event.owner] = t
             unfinished.late_bytes += event.size
             unfinished.owner_bytes[event.owner] += event.size
@@ -278,6 +332,8 @@ class _PeerLogReader:
         elif report.aggregate_seconds:  # the report is logged only after the program's validation
             ended = min(t, closed + report.download_seconds + report.aggregate_seconds)
         called = ended - report.seconds
+        published = (unfinished.published.get(owner, 0.0) for owner in report.counted)
+        all_published = max([unfinished.held_until, *published])
         peer.rounds[number] = PeerRound(
             training_started=None if unfinished.began is None else min(unfinished.began, called),
             exchange_started=called,
@@ -286,18 +342,21 @@ class _PeerLogReader:
             report=report,
             is_alone=peer.was_alone(number),
             all_announced=max(called, unfinished.announced),
-            all_published=max(
-                (unfinished.published.get(p, 0.0) for p in report.counted), default=0
-            ),
-            last_trainer=max(
-                report.counted, key=lambda p: unfinished.published.get(p, 0.0), default=""
-            ),
+            all_published=all_published,
+            last_trainer=unfinished.last_trainer(report, peer, all_published - called),
             transfer_seconds=unfinished.transfer_seconds(report, called, peer.mode),
             awaited_seconds=unfinished.awaited_seconds(report, called, closed, peer.peer),
             late_rate=unfinished.late_bytes / max(0.001, closed - (unfinished.announced or called)),
             owner_rates=unfinished.owner_rates(report, closed),
             seconds_allowed=unfinished.seconds_allowed,
         )
+        for own in report.owners:
+            if own.status == "partial" and own.trained_round == number:
+                middle = own.total // 2
+                peer.cut_chunks.update(rank >= middle for rank in range(own.total))
+                peer.timely_chunks.update(
+                    rank >= middle for rank in unfinished.ranks.get(own.owner, ())
+                )
         if unfinished.arrivals and _is_better_to_plot(report, self._plotted_report):
             self._plotted_report, peer.arrivals = report, unfinished.arrivals
         for early in [other for other in self._unfinished if other < number]:

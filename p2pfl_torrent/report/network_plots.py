@@ -22,7 +22,7 @@ from p2pfl_torrent.report.plotting import (
     set_log_axis,
 )
 from p2pfl_torrent.report.run_summary import RunSummary
-from p2pfl_torrent.wording import counted, duration, sorted_names
+from p2pfl_torrent.wording import counted, duration, named, sorted_names
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -41,7 +41,7 @@ def plot_topology(run: RunSummary) -> Plot | None:
         for source, size in peer.bytes_by_sender.items():
             a, b = sorted_names((peer.label, run.name_of(source)))
             load[a, b] += size
-    if not load:
+    if not load or run.lacks_logs:  # the edges of one site would look like a star
         return None
     edges = load.most_common(MAX_EDGES)
     (busiest, most), total = edges[0], sum(load.values())
@@ -97,6 +97,7 @@ def plot_connect_times(run: RunSummary) -> Plot | None:
     if len(seconds) < 2:
         return None
     median = seconds[len(seconds) // 2]
+    who = named(list(run.peers)) if run.lacks_logs else "The peers"
     edges = {frozenset((p.peer, other)) for p in run.peers.values() for other in p.neighbours}
 
     def draw(figure: Figure) -> None:
@@ -120,7 +121,7 @@ def plot_connect_times(run: RunSummary) -> Plot | None:
     return Plot(
         "connections",
         "Time to connect",
-        f"The peers opened {counted(len(edges), 'edge')} in all, also while they joined. Opening "
+        f"{who} opened {counted(len(edges), 'edge')} in all, also while joining. Opening "
         f"one took {duration(median)} in the median; the slowest took {duration(seconds[-1])}.",
         draw,
     )

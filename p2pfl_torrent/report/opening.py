@@ -6,17 +6,24 @@ from collections.abc import Iterator
 
 from p2pfl_torrent.report.link_findings import lost_seconds
 from p2pfl_torrent.report.run_summary import RunSummary
+from p2pfl_torrent.report.site_findings import describe_lost_sites
 from p2pfl_torrent.report.slow_links import slow_links
-from p2pfl_torrent.wording import counted, printable
+from p2pfl_torrent.wording import counted, named, printable
 
 NUMBERS = ("no", "one", "two", "three", "four", "five", "six", "seven", "eight", "nine", "ten")
 MIN_LINK_SHARE = 0.1  # of the rounds' time; a link that costs less is left to the findings
 
 
 def opening(run: RunSummary) -> str:
-    """Return a sentence such as "Three peers were killed; seven reached accuracy 0.856"."""
+    """Return a sentence such as "One peer stopped early; seven reached accuracy 0.856"."""
     losses = list(_losses(run))
-    text = "; ".join([*losses, _result(run, is_first=not losses), *_links(run)])
+    if run.lacks_logs:
+        parts = [*describe_lost_sites(run), *losses, _result(run, is_first=False), *_links(run)]
+        return f"Seen from {named(list(run.peers))}: {'; '.join(parts)}."
+    result = _result(run, is_first=not losses)
+    if run.down:  # these kills belong to the experiment, so they do not come first
+        result += f", with {_spelt(len(run.down))} killed on purpose"
+    text = "; ".join([*losses, result, *_links(run)])
     return f"{text[0].upper()}{text[1:]}."
 
 
@@ -26,8 +33,6 @@ def _spelt(count: int, thing: str = "") -> str:
 
 
 def _losses(run: RunSummary) -> Iterator[str]:
-    if run.down:
-        yield f"{_spelt(len(run.down), 'peer')} {'were' if len(run.down) > 1 else 'was'} killed"
     dead = run.dead_in(run.last_report.round) if run.last_report else set()
     stopped = sum(
         peer.peer in dead or (peer.stopped is not None and peer.stopped[1] != "finished")
@@ -43,6 +48,8 @@ def _result(run: RunSummary, *, is_first: bool) -> str:
         return "no round was finished"
     last = run.last_report.round
     who = _spelt(len(run.scored_in(last)), "peer" if is_first else "")
+    if run.lacks_logs:
+        who = named(list(run.scored_in(last)))
     for name in sorted(run.score_names(), key=lambda name: "loss" in name.lower()):
         if (value := run.means(f"{name}_after").get(last)) is not None:
             scores = {each.scores("after").get(name) for each in run.scored_in(last).values()}

@@ -8,6 +8,7 @@ from math import ceil
 from statistics import fmean
 from typing import TYPE_CHECKING
 
+from p2pfl_torrent.core.site_table import FAULT_STATES
 from p2pfl_torrent.fleetlog.run_history import PARTIAL_MODES, score
 from p2pfl_torrent.report.plotting import (
     MERGED,
@@ -21,8 +22,9 @@ from p2pfl_torrent.report.plotting import (
     set_round_axis,
 )
 from p2pfl_torrent.report.run_summary import PeerRound, RunSummary
+from p2pfl_torrent.report.site_findings import where_logged
 from p2pfl_torrent.report.slow_links import RECEIVED, slow_links
-from p2pfl_torrent.wording import duration, score_title
+from p2pfl_torrent.wording import duration, named, printable, score_title
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -30,6 +32,7 @@ if TYPE_CHECKING:
 PhaseSeconds = tuple[float, ...]
 MAX_LINES = 40  # most peers with a line each; with more, only the mean is drawn
 MAX_SCORES = 12  # most other scores with a plot each; the table of scores has all
+MIN_WAITING = 0.05  # of a round; at a single site, less may be only the delay of messages
 MAX_BARS = 60  # most bars that can be distinguished on a phone
 
 
@@ -86,16 +89,22 @@ def _learning_caption(run: RunSummary, what: str) -> str:
     is_weighted = all(each.test_samples for each in reports if score(each, name) is not None)
     weights = "weighted by their test samples" if is_weighted else "with equal weights"
     key = f"Bold: the mean of all peers, {weights}. Thin: each peer."
+    figure = "the mean"
+    if run.lacks_logs and len(run.peers) == 1:
+        figure = printable(what)
+        key = f"Measured only{where_logged(run)}."
+    elif run.lacks_logs:
+        key = f"Bold: the mean{where_logged(run)}, {weights}. Thin: each of them."
     if not both or run.trains_alone:
         return key
     gain = after[both[-1]] - before[both[-1]]
-    return f"In round {both[-1]} merging changed the mean by {gain:+.3f}. {key}"
+    return f"In round {both[-1]} merging changed {figure} by {gain:+.3f}. {key}"
 
 
 def _draw_learning(figure: Figure, run: RunSummary, what: str) -> None:
     axes = figure.add_subplot()
     for when, label, colour, mark in (
-        ("before", "each peer's own model", OWN, "o"),
+        ("before", "own model" if run.lacks_logs else "each peer's own model", OWN, "o"),
         ("after", "merged model", MERGED, "s"),
     ):
         if when == "after" and run.trains_alone:
@@ -147,7 +156,8 @@ def plot_completeness(run: RunSummary) -> Plot | None:
         axes.set_ylim(0, 1.04)
         axes.yaxis.set_major_formatter(lambda value, _: f"{value:.0%}")
         set_round_axis(axes, numbers)
-        add_legend(axes)
+        if len(run.peers) > 1:
+            add_legend(axes)
 
     everything = "every update completely"
     if run.mode == "reduce":
@@ -157,10 +167,11 @@ def plot_completeness(run: RunSummary) -> Plot | None:
     lacking = f"In {short} of {len(shares)} rounds, a merge lacked an update or a part of one."
     if run.down:
         lacking += " The updates of killed peers count as missing."
+    who = named(list(run.peers)) if run.lacks_logs else "Every peer"
     return Plot(
         "completeness",
         "Updates that arrived in time",
-        f"Every peer received {everything}." if not short else lacking,
+        f"{who} received {everything}." if not short else lacking,
         draw,
     )
 
@@ -172,13 +183,14 @@ def _describe_slowest_trainer(run: RunSummary) -> str:
         for done in peer.rounds.values():
             if (seconds := _phase_seconds(done)[1]) > 0 and done.last_trainer != peer.peer:
                 waits[done.last_trainer] = waits.get(done.last_trainer, 0.0) + seconds
-    if not waits:
+    if not (slowest := max(waits, key=waits.__getitem__, default="")):
         return ""
-    slowest = max(waits, key=waits.__getitem__)
     share = waits[slowest] / sum(waits.values())
     text = f" {share:.0%} of the waiting was for {run.name_with_device(slowest)}"
     if any(link.peer == slowest and RECEIVED in link.rates for link in slow_links(run)):
         text += ", partly because its link delayed the start of its training"
+    elif run.lacks_logs and not run.has_common_model:
+        text += ", or for the neighbours that it needed in turn"
     return f"{text}."
 
 
@@ -202,7 +214,8 @@ def plot_round_times(run: RunSummary) -> Plot | None:
             axes.bar(middles, heights, width, bottom, color=colour, label=name)
             bottom = [b + h for b, h in zip(bottom, heights, strict=True)]
         starts, ends = ([middle + side * width / 2 for middle in middles] for side in (-1, 1))
-        axes.hlines(slowest, starts, ends, color=QUIET, lw=1.6, label="slowest peer")
+        if len(run.peers) > 1:
+            axes.hlines(slowest, starts, ends, color=QUIET, lw=1.6, label="slowest peer")
         axes.set_ylabel("seconds")
         axes.set_ylim(0)
         set_round_axis(axes, [number for number, _ in rounds])
@@ -216,20 +229,23 @@ def describe_usual_round(run: RunSummary) -> str:
     """Give the shares of training, exchanging and waiting in a run that has finished a round."""
     rounds = ([_phase_seconds(done) for done in by_peer.values()] for _, by_peer in run.rounds())
     total = _mean_seconds([_mean_seconds(parts) for parts in rounds])
-    length = f"A round took {duration(sum(total))} on average"
+    length = f"A round took {duration(sum(total))} on average{where_logged(run)}"
     if run.trains_alone:
         return f"{length}."
     training, waiting, exchange, download, averaging = (
         part / (sum(total) or 1.0) for part in total
     )
     trainer = "a group's slowest trainer" if run.has_groups else "the slowest trainer"
+    if any(state in FAULT_STATES for peer in run.peers.values() for _, state in +peer.holdups):
+        trainer = "slow or absent sites"
     usual = (
         f"{length}: {training:.0%} training, {exchange + averaging:.0%} exchanging and averaging, "
         f"and {waiting:.0%} waiting for {trainer}."
     )
     if download >= 0.01:
         usual += f" Downloads of other peers' models took {download:.0%}."
-    usual += _describe_slowest_trainer(run)
+    if waiting >= MIN_WAITING or not run.lacks_logs:
+        usual += _describe_slowest_trainer(run)
     if any("federate.overlap" in peer.settings for peer in run.peers.values()):
         usual += " The peers trained the next round meanwhile."
     return usual

@@ -67,8 +67,9 @@ class PeerRound:
         ended: when the aggregate was complete.
         is_alone: whether no other's update was merged.
         all_announced: when all received updates had been announced, and the exchange had begun.
-        all_published: when the last update that this peer merged had been announced.
-        last_trainer: owner of that update.
+        all_published: when the last update that this peer merged had been announced, or the wait
+            for an absent site had ended.
+        last_trainer: the site for which the peer has waited until then; empty if that is unknown.
         late_rate: bytes per second received after ``all_announced``.
         owner_rates: bytes per second at which the last and the incomplete updates arrived.
         seconds_allowed: seconds until the deadline; None if not known.
@@ -141,6 +142,9 @@ class PeerSummary(PeerHistory):
         altered_blocks: number of altered blocks, by sender.
         warnings: the first message of each topic.
         participation: its last count of the rounds; None until it has ended its rounds.
+        cut_chunks, timely_chunks: the number of chunks in updates that arrived only in part, and
+            of those that did arrive. The key says whether they are in the more important half.
+        holdups: the seconds for which it has waited for a PeerId in a state other than training.
         was_restarted: whether it has joined again after it had begun a round.
         first_training: when it began its first round; 0 if it never did.
         update_bytes: of the largest update that was announced to it.
@@ -165,6 +169,9 @@ class PeerSummary(PeerHistory):
     warnings: dict[str, str] = field(default_factory=dict)
     participation: Participation | None = None
     slow_training: SlowTraining | None = None
+    cut_chunks: Counter[bool] = field(default_factory=Counter)
+    timely_chunks: Counter[bool] = field(default_factory=Counter)
+    holdups: Counter[tuple[str, str]] = field(default_factory=Counter)
     was_restarted: bool = False
     first_training: float = 0.0
     update_bytes: int = 0
@@ -200,6 +207,12 @@ class RunSummary(RunHistory[PeerSummary]):
         self.training = fleet.training
         self.congestion = fleet.congestion
         self.origin: RunOrigin | None = None
+
+    @property
+    def observer(self) -> PeerSummary | None:
+        """The peer with the latest table of sites. A log without an end may be a killed peer's."""
+        peers = (peer for peer in self.peers.values() if peer.sites.rows)
+        return max(peers, key=lambda peer: peer.sites.time, default=None)
 
     @property
     def began(self) -> float:

@@ -65,6 +65,7 @@ def slow_links(run: RunSummary) -> list[SlowLink]:
         for number, by_label in run.rounds()
     }
     links: dict[str, SlowLink] = {}
+    lacks_logs = run.lacks_logs
     has_leads = run.mode == "reduce"
     unexplained: dict[int, float] = {}  # the delays of rounds in which no link stands out
     usual_exchanges = []
@@ -73,7 +74,7 @@ def slow_links(run: RunSummary) -> list[SlowLink]:
         exchange_total += max(done.report.exchange_seconds for done in by_peer.values())
         dead = run.dead_in(number)
         if any(_lacking(done, dead) for done in by_peer.values()):
-            for peer, direction in _find_cause_of_missing_data(by_peer, dead):
+            for peer, direction in _find_cause_of_missing_data(by_peer, dead, lacks_logs):
                 links.setdefault(peer, SlowLink(peer)).add(number, direction, by_peer)
                 links[peer].cut_rounds.append(number)
             continue
@@ -112,7 +113,7 @@ def slowest_uplink(run: RunSummary) -> tuple[str, float] | None:
     Each uplink counts with its best round, since a slow receiver makes it seem slower.
     """
     rates = {peer.peer: max(peer.uplinks.values()) for peer in run.peers.values() if peer.uplinks}
-    if not rates:
+    if not rates or run.lacks_logs:  # each log has only its own uplink
         return None
     slowest = min(rates, key=rates.__getitem__)
     is_alike = len(rates) > 1 and max(rates.values()) < MIN_RATIO * rates[slowest]
@@ -134,7 +135,7 @@ def _lacking(done: PeerRound, dead: Collection[str]) -> dict[str, float]:
 
 
 def _find_cause_of_missing_data(
-    by_peer: ByPeer, dead: Collection[str]
+    by_peer: ByPeer, dead: Collection[str], lacks_logs: bool
 ) -> Iterator[tuple[str, str]]:
     """Yield the peer and the direction to blame; no peer if data is missing everywhere."""
     sent: defaultdict[str, float] = defaultdict(float)
@@ -146,6 +147,9 @@ def _find_cause_of_missing_data(
                 sent[owner] += share
                 received[receiver] += share
     if not sent:
+        return
+    if lacks_logs and len(by_peer) < MIN_PEERS:
+        yield "", RECEIVED  # the link of the sender, of the receiver or of a peer between them
         return
     is_widespread = 2 * len(received) > len(by_peer)
     blame = {peer: sent[peer] + received[peer] for peer in (*sent, *received)}

@@ -21,6 +21,7 @@ from p2pfl_torrent.report.plotting import (
     set_log_axis,
 )
 from p2pfl_torrent.report.run_summary import PeerSummary, RunSummary
+from p2pfl_torrent.wording import named
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -80,7 +81,8 @@ def plot_traffic(run: RunSummary) -> Plot | None:
     return Plot(
         "traffic",
         "Traffic by peer",
-        f"The peers received {format_bytes(total)} of chunks, {twice / max(total, 1):.1%} of it "
+        f"{named(list(run.peers)) if run.lacks_logs else 'The peers'} received "
+        f"{format_bytes(total)} of chunks, {twice / max(total, 1):.1%} of it "
         "twice or when it was no longer needed.",
         draw,
         plot_height(len(traffic)),

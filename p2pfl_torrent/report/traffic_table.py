@@ -9,7 +9,7 @@ from p2pfl_torrent.report.run_summary import RunSummary
 TITLE = "Traffic by purpose"
 HEADS = ("purpose", "sent", "share", "most by one peer", "received")
 CAPTION = (
-    "All peers together, from joining to leaving, without the headers of TCP and IP. The rest is "
+    "The sum of these logs, from joining to leaving, without TCP and IP headers. The rest is "
     "encryption, handshakes, probes of the uplink, sums, and data relayed for other members."
 )
 _LABELS = {

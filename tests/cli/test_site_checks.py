@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import socket
 from pathlib import Path
 
 import pytest
 import trio
 
 from p2pfl_torrent import WaitingForMembers
-from p2pfl_torrent.cli.site_checks import check_site
+from p2pfl_torrent.cli.machine_checks import check_configuration
+from p2pfl_torrent.cli.site_checks import check_site, is_site_running
+from p2pfl_torrent.store import locked
 from tests.peer.consortium import config_of, init, running, site
 from tests.peer.swarms import until
 
@@ -54,3 +57,17 @@ def test_a_wrong_key_invitation_or_directory_is_found(keys, sentence):
     *_, last = check_site(config_of("east", keys))
     assert (last.state, sentence in last.text) == ("broken", True)
     assert set(Path().rglob("*")) == before
+
+
+def test_a_port_is_broken_only_if_another_program_occupies_it():
+    init("north", "east")
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        address = f"/ip4/127.0.0.1/tcp/{taken.getsockname()[1]}"
+        config = config_of("north", {"network.listen": address})
+
+        def listening():
+            return next(check_configuration(config, is_running=is_site_running(config))).state
+
+        with locked(Path("state-north")):
+            assert listening() == "works"
+        assert listening() == "broken"

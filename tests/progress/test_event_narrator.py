@@ -87,7 +87,7 @@ def test_members_without_a_merged_update_are_named_once() -> None:
     ]
     assert swarm.handle_event("peer-2", RoundFinished(together)) == [
         "round 1 is over: merging took accuracy from 0.712 to 0.935, "
-        "2 of 3 counted (without ..CCCCCC), 33% arrived, 3 peers, 2 models"
+        "2 of 3 counted (without ..CCCCCC), 33% arrived, 3 logs, 2 models"
     ]
 
 

@@ -72,13 +72,11 @@ def test_a_small_terminal_shows_the_number_of_remaining_peers() -> None:
     assert any(line.startswith("3 more") for line in lines)
 
 
-def test_the_view_of_a_single_peer_shows_its_neighbours_and_downloads() -> None:
+def test_the_view_of_a_single_peer_shows_its_downloads() -> None:
     lines = drawn(live_frame(a_swarm(1), 80, 24), 80)
     text = "\n".join(lines)
     assert lines[1].startswith("This peer fetches the others' updates")
-    assert "neighbour round      down        up answers" in text
-    assert "..BBBBBB      2  1.2 MB/s  640 kB/s   20 ms" in text
-    assert "..BBBBBB ████████▒▒▒▒░░··" in text
+    assert "..BBBBBB ████████████████▒▒▒▒▒▒▒▒░░░░····" in text
 
 
 def test_the_progress_of_training_is_shown() -> None:

@@ -56,17 +56,17 @@ class RunPlan:
 
 
 @contextmanager
-def open_runner() -> Iterator[Callable[[RunPlan, Path], None]]:
+def open_runner(module: str = "tests.report.virtual_runs") -> Iterator[Callable[[Any, Path], None]]:
     """Yield a function that runs a plan, and leaves the sites' logs in a folder."""
     with subprocess.Popen(
-        [sys.executable, "-m", "tests.report.virtual_runs"],
+        [sys.executable, "-m", module],
         cwd=ROOT,
         env=ENVIRONMENT,
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
     ) as server:
 
-        def run(plan: RunPlan, folder: Path) -> None:
+        def run(plan: Any, folder: Path) -> None:
             server.stdin.write(msgspec.json.encode((plan, str(folder))) + b"\n")
             server.stdin.flush()
             assert server.stdout.readline() == b"0\n", "the run has failed: see its error output"

@@ -48,7 +48,7 @@ def test_a_view_of_80_columns_shows_the_number_of_models():
         swarm.handle_event(label, RoundFinished(each))
     lines = drawn(live_frame(swarm, 80, 24), 80)
     assert lines[2] == "Round 1: 2 models, partial average."
-    assert lines[-1].endswith("2 peers, 2 models")
+    assert lines[-1].endswith("2 logs, 2 models")
 
 
 def test_a_page_names_earlier_rounds_with_different_models(tmp_path):

@@ -56,7 +56,8 @@ def test_the_page_begins_with_the_kills_the_result_and_the_slow_link(tmp_path):
     kill = FleetEvent(15.0, "kill", "", "faults[1]", ("peer-5", "peer-6"))
     written = Written(peers=6, killed={5: 2, 6: 2}, partial=frozenset({(1, 4)}), faults=(kill,))
     assert (
-        "<p class=headline>Two peers were killed; four reached accuracy 0.816; the link of peer-4 "
+        "<p class=headline>Four peers reached accuracy 0.816, with two killed on purpose;"
+        " the link of peer-4 "
         "(iot_device) missed the deadline in one round.</p>"
     ) in html_page(load_run(write_run(tmp_path, written)), [])
 

@@ -64,7 +64,7 @@ def test_scores_shared_metrics_and_names(tmp_path):
     page = html_page(run, [])
     assert (list(run.peers), run.unreadable_lines) == (["north"], 0)
     assert "(without east)" in page
-    assert "0.750 after round 2; the peers&#x27; own models had 0.500" in page
+    assert "0.750 after round 2; its own model had 0.500" in page
     assert "shared dice was 0.250 in round 1 and 0.500 in round 2" in page
     assert "<th scope=col>f_1 after</th><th scope=col>shared dice</th>" in page
     assert {"f_1 before and after merging", "Shared dice"} < {
@@ -137,7 +137,7 @@ def test_rounds_without_a_validation_hide_no_scores_and_add_no_training_loss(tmp
     )
     assert run.means("loss_before") == {1: 0.5}
     page = html_page(run, [])
-    assert "auc was 0.750 after round 1" in page
+    assert "auc at north was 0.750 after round 1" in page
     assert "9.125" not in page
 
 

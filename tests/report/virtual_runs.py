@@ -13,6 +13,7 @@ import sys
 import tempfile
 import traceback
 import warnings
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import NoReturn
 
@@ -22,7 +23,7 @@ import trio
 from tests.report.run_plans import VALUES, RunPlan
 from tests.virtual import world
 from tests.virtual.network import Machine
-from tests.virtual.runner import CPU_LIMIT, MEMORY_DISK
+from tests.virtual.runner import LONG_CPU_LIMIT, MEMORY_DISK
 from tests.virtual.timeline import PROCESS, Process
 
 world.install()
@@ -151,7 +152,7 @@ async def run_and_exit(plan: RunPlan, logs: Path) -> NoReturn:
                 world.timeline.thaw(task.context[PROCESS])
 
 
-def serve() -> None:
+def serve(kind: type = RunPlan, main: Callable[..., Awaitable[NoReturn]] = run_and_exit) -> None:
     """Answer each line of the input, a plan and a folder, with an exit code."""
     gc.disable()  # a collection would run the handlers of killed tasks, at any time
     warnings.simplefilter("ignore")  # the logs have them
@@ -161,13 +162,13 @@ def serve() -> None:
     resource_samples.resident_memory = MEMORY.get
     parent = MEMORY_DISK if os.access(MEMORY_DISK, os.W_OK) else None
     for line in sys.stdin:
-        plan, logs = msgspec.json.decode(line, type=tuple[RunPlan, str])
+        plan, logs = msgspec.json.decode(line, type=tuple[kind, str])
         with tempfile.TemporaryDirectory(dir=parent) as folder:
             if (child := os.fork()) == 0:
                 try:
                     os.chdir(folder)
-                    resource.setrlimit(resource.RLIMIT_CPU, (CPU_LIMIT, CPU_LIMIT))
-                    trio.run(run_and_exit, plan, Path(logs), clock=world.timeline)
+                    resource.setrlimit(resource.RLIMIT_CPU, (LONG_CPU_LIMIT, LONG_CPU_LIMIT))
+                    trio.run(main, plan, Path(logs), clock=world.timeline)
                 finally:
                     traceback.print_exc()
                     os._exit(1)

@@ -19,7 +19,7 @@ from p2pfl_torrent.cli.machine_checks import (
     check_testnet,
     check_timeout,
 )
-from p2pfl_torrent.cli.site_checks import check_site
+from p2pfl_torrent.cli.site_checks import check_site, is_site_running
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.progress.display import create_console
@@ -40,7 +40,7 @@ def run(arguments: Namespace) -> int:
     if config is not None:
         size, rate = arguments.model_size, arguments.rate
         about = [
-            *check_configuration(config),
+            *check_configuration(config, is_running=is_site_running(config)),
             *check_site(config),
             *check_timeout(config, size, rate),
         ]

@@ -264,10 +264,11 @@ class Absences:
         self._give_up_members(now)
 
     def dismiss(self, members: Set[PeerId]) -> None:
-        """Record that the user wants to go on without those of these members that train."""
+        """Record that the user wants to go on without these members, if they train or are full."""
         facts = self._facts
         training = {m for m, each in facts.activities.items() if each.task is Task.TRAINING}
-        self._dismissed |= (training & members) - {facts.local}
+        dispensable = training | facts.full() if facts.can_spare_full else training - facts.full()
+        self._dismissed |= (dispensable & members) - {facts.local}
 
     def _forget(self, members: Collection[PeerId]) -> None:
         for member in members:
@@ -332,10 +333,15 @@ class Absences:
         return 2 * self._count(self._facts.local, Stance.FAILING) >= len(self._facts.live)
 
     def is_dismissed(self) -> bool:
-        """Whether half of the live members want to go on without this peer's current training."""
+        """Whether half of the live members want to go on without this peer.
+
+        If its disk is full, it counts like an absent member: half of the waiting ones are enough.
+        """
         facts = self._facts
         current = (each for each in facts.activities.values() if each.round >= facts.round)
         votes = sum(each.stance_on(facts.local) is Stance.DISMISSED for each in current)
+        if facts.local in (full := facts.full()):
+            return facts.can_spare_full and 2 * votes >= len(facts.live) - len(full)
         return 2 * votes >= max(1, len(facts.live))
 
     def _count(self, member: PeerId, *stances: Stance) -> int:

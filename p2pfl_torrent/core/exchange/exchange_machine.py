@@ -333,6 +333,7 @@ class ExchangeMachine:
         return self.state.request_all(now)
 
     def _disk_space_changed(self, event: ev.DiskSpaceChanged, now: float) -> list[TransferEffect]:
+        self.state.is_disk_full = not event.has_space
         self.downloader.set_paused(not event.has_space)
         if event.has_space:  # fetchers were refused chunks that could not be written
             self.announcer.reannounce_all()

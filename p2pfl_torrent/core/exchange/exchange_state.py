@@ -138,6 +138,7 @@ class ExchangeState:
         self.restored_blocks: dict[UpdateId, Mapping[int, Bitfield]] = {}
         self.restart_round = 0  # the first round that was not finished before a restart
         self.may_close = True
+        self.is_disk_full = False
         self.settling_since = self.piece_arrived_at = 0.0
         self._largest_chunk = max(layout.file_bounds(chunk.index)[1] for chunk in layout.chunks)
 

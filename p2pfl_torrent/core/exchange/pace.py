@@ -141,7 +141,7 @@ class Pace:
         facts = self._facts
         self.num_requests += 1  # which also ends the stay after the last round
         # A member that trains is dismissed only by name, never as one of "all missing ones".
-        self.absences.dismiss(members or frozenset())
+        self.absences.dismiss(facts.full() if members is None else members)
         waived = facts.away if members is None else facts.away & members
         self.absences.waive(waived, self._reviewed_at)
         # Counted after the waiver: these are the members for which the user still wants to wait.
@@ -252,6 +252,16 @@ class Pace:
     def has_too_few(self) -> bool:
         """Whether there are too few live members for an exchange."""
         return self._facts.has_too_few
+
+    @property
+    def full(self) -> set[PeerId]:
+        """As ``Facts.full``."""
+        return self._facts.full()
+
+    @property
+    def can_spare_full(self) -> bool:
+        """As ``Facts.can_spare_full``."""
+        return self._facts.can_spare_full
 
     @property
     def can_strand(self) -> bool:

@@ -270,6 +270,10 @@ class Route(ABC):
         """Return the receipt of this peer's update. ``close`` is None if it missed the end."""
         return Receipt(set(range(self.exchange.num_chunks)))  # a late chunk counts in a later round
 
+    def awaited_senders(self) -> Collection[PeerId]:
+        """Return the members from which the round needs data next."""
+        return self.progress().waiting_for
+
     def has_delivered(self, member: PeerId) -> bool:
         """Whether the round's result no longer depends on a member."""
         known = self.registry.find(member, self.exchange.round)

@@ -169,6 +169,15 @@ class Facts:
         """Whether this peer ends its rounds by itself if too few members are left."""
         return self.ends_if_alone and not (self.is_open or self.terms.has_deadline)
 
+    def full(self) -> set[PeerId]:
+        """Return the live members that announce a full disk."""
+        return {member for member, each in self.activities.items() if each.is_disk_full}
+
+    @property
+    def can_spare_full(self) -> bool:
+        """Whether enough members remain for an average, or a secure sum, without the full ones."""
+        return len(self.live) - len(self.full()) >= self.terms.min_members
+
     def owing(self) -> set[PeerId]:
         """Return the awaited members that announce that their update is yet to come."""
         return {

@@ -18,6 +18,7 @@ from p2pfl_torrent.core.lifecycle.runtime import Runtime
 from p2pfl_torrent.core.lifecycle.wait_reports import MISSED_THE_END, ModelWaitNotice
 from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.model_votes import MAX_ASKED, quorum_round
+from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import WaitingForMembers
 
 PAUSE = 0.2  # seconds between two checks of the members
@@ -25,6 +26,7 @@ ASK_PAUSE = 1.0  # seconds between two requests for the round that the members a
 HURRIED_PATIENCE = 2.0  # seconds for their answers while a round's deadline is running
 ANSWER_LIFETIME = 3.0  # seconds; members that began without this peer are soon in a later round
 REMINDER = 30.0  # seconds after which an unchanged number of members is reported again
+LONG_DOWNLOAD = 3.0  # seconds after which a download from this peer is worth a line
 LATER_REMINDER = 600.0  # seconds between further reports of a long wait
 RECENT_ROUNDS = 3  # finished rounds that show how many members a run had before it stopped
 
@@ -172,6 +174,8 @@ class Gatherer:
         self._none_has_begun = False  # whether all that were last asked are in no round
         self._sent = runtime.bytes_sent(), -math.inf  # and when that number last grew
         self._reported = (0, -math.inf)  # number of members in the last report; the next one's time
+        self._download_began: dict[PeerId, float] = {}
+        self._reported_downloads: set[PeerId] = set()
 
     @property
     def needed(self) -> int:
@@ -272,8 +276,13 @@ class Gatherer:
         """Report the number of members when it changes, and again from time to time."""
         members = gathering.here
         previous, remind_at = self._reported
-        if members == previous and now < remind_at:
+        peers = sorted(self._runtime.downloaders())
+        began = self._download_began = {peer: self._download_began.get(peer, now) for peer in peers}
+        downloading = tuple(peer for peer in peers if now >= began[peer] + LONG_DOWNLOAD)
+        is_known = members == previous and self._reported_downloads.issuperset(downloading)
+        if is_known and now < remind_at:
             return
+        self._reported_downloads.update(downloading)
         is_long = members == previous and seconds_left > LATER_REMINDER
         self._reported = members, now + (LATER_REMINDER if is_long else REMINDER)
         has_run_ended = bool(self._membership.finished())
@@ -290,7 +299,11 @@ class Gatherer:
                 advice = f"{advice} {GO_ON.format(file=self._go_on_file)}"
             until = self._pace.absences.timeout_at(self._membership.joining())
             seconds_left = min(seconds_left, max(0.0, until - now))
-        self._runtime.emit(WaitingForMembers(members, self.needed, round(seconds_left, 1), advice))
+        self._runtime.emit(
+            WaitingForMembers(
+                members, self.needed, round(seconds_left, 1), advice, downloading=downloading
+            )
+        )
 
 
 def _median(rounds: Iterable[int]) -> int:

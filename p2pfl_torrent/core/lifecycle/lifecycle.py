@@ -383,11 +383,19 @@ class Lifecycle:
         return Pending([wait.member for wait in waits], until, "federate.train_timeout")
 
     async def _wait_for_absent(self) -> bool:
-        """Wait while the round waits for a member that is away; return whether it has had to."""
+        """Wait while the round waits for a member that is away; return whether it has had to.
+
+        A member with a full disk cannot deal, so masking without it would cost the round's sum.
+        """
         round = self.round
+        state = self.machine.state
+        trained_at = state.opened_at + self.activity.training_seconds
 
         def is_awaited() -> bool:
-            return self.round == round and self._absent_until() > self.runtime.now()
+            until = self._absent_until()
+            if self.needs_update and (state.is_disk_full or self.pace.full):
+                until = max(until, trained_at + self.pace.longest_wait(Reason.TRANSFER))
+            return self.round == round and until > self.runtime.now()
 
         has_to_wait = is_awaited()
         with self.activity.waiting():
@@ -613,7 +621,7 @@ class Lifecycle:
         assert clock is not None  # the round has begun
         key = "bittorrent.timeout" if clock.opened_at < math.inf else "federate.train_timeout"
         until = self.machine.state.latest_close()
-        return Pending(self.machine.route.progress().waiting_for, until, key)
+        return Pending(self.machine.route.awaited_senders(), until, key)
 
     def finish(self, derivation: Derivation) -> None:
         """Begin the next round with the weights that this peer has computed and stored."""

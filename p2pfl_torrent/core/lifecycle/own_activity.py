@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Protocol
 
@@ -59,6 +59,7 @@ class OwnActivity:
     Attributes:
         has_temporary_key: whether this peer would return from a restart as a newcomer.
         sensor: is asked only when the program has been silent for long.
+        on_review: is called each time that the activity and the waits have been reviewed.
         has_late_weights: as in ``Activity``.
         repeated_round: the last round that this peer has left open for lack of members.
         training_seconds: that the program has spent outside the library before its last exchange.
@@ -77,6 +78,7 @@ class OwnActivity:
         self._reports = reports
         self._readiness = readiness
         self.sensor: WorkSensor | None = None
+        self.on_review: Callable[[], None] = lambda: None
         self.has_late_weights = False
         self.repeated_round = 0
         self.training_seconds, self.was_regular = 0.0, True
@@ -93,6 +95,7 @@ class OwnActivity:
         self._long_after = LONG_ROUND if is_set else min(LONG_ROUND, collecting / 6)
         self._task = Task.TRAINING
         self._has_ended = False
+        self._is_out_until_space = False  # whether it has left the roster for its full disk
         self._has_taken_place = False
         self._waits = 0  # with overlap, an exchange also waits while the program trains
         self._announced: Activity | None = None
@@ -111,6 +114,16 @@ class OwnActivity:
     def usual_seconds(self) -> float:
         """The longest of the recent trainings; 0 until one was finished."""
         return max(self._recent, default=0.0)
+
+    @property
+    def is_in_call(self) -> bool:
+        """Whether the program is in an exchange or a sum."""
+        return self._task in (Task.COMPUTING, Task.WAITING)
+
+    @property
+    def is_in_sum(self) -> bool:
+        """Whether the program waits outside an exchange, as it does in a sum."""
+        return self._task is Task.WAITING
 
     def was_away_since(self, time: float) -> bool:
         """Whether the others have taken this peer for dead or stuck since a time."""
@@ -133,7 +146,8 @@ class OwnActivity:
         if was_stuck:
             self._stuck_at = self._runtime.now()
             self.announce()
-            self._readiness.report(Ready(self._state.round))
+            if not self._is_out_until_space:
+                self._readiness.report(Ready(self._state.round))
         if task is Task.LEAVING and self._announced is not None:
             self.announce()  # or an earlier activity would stand for good after a quick handover
         self._announce_if_prompt()
@@ -195,7 +209,9 @@ class OwnActivity:
                 self._claim_update(now)
                 if is_new:
                     self._check_if_failing()
-                if self._task is Task.TRAINING and self._pace.absences.is_dismissed():
+                if self._state.is_disk_full or self._is_out_until_space:
+                    self._follow_full_disk(now)
+                elif self._task is Task.TRAINING and self._pace.absences.is_dismissed():
                     self._step_aside(DISMISSED, "half of the sites have named it in a file go-on")
                 if self._task is Task.TRAINING:
                     self._excuse_if_too_late(now)
@@ -205,6 +221,7 @@ class OwnActivity:
                 if not self._announced_downlink:  # a change can wait for the next round
                     self.announce_downlink()
                 self._reports.report(self._goal, is_long_round=self._is_long_wait(now))
+                self.on_review()
                 self._membership.keeps_position = self._pace.patience_seconds > 0
                 await self._check_if_left_behind()
                 await runtime.sleep(INTERVAL)
@@ -237,27 +254,30 @@ class OwnActivity:
         if now >= state.opened_at + self._long_after:
             self._long_round = state.round
         is_long = self._long_round >= state.round - 1 or usual >= self._terms.exchange_timeout
-        absences, is_stuck = self._pace.absences, self._task is Task.STUCK
+        absences = self._pace.absences
+        task = Task.STUCK if self._is_out_until_space else self._task
         if not (
             is_long
             or self._is_prompt
             or self.has_late_weights
-            or is_stuck
+            or task is Task.STUCK
+            or state.is_disk_full
             or absences.needs_announcing(now)
         ):
             return None
         # Nobody should wait for the training of a peer that repeats a round, and cannot publish it.
         is_repeating = self.repeated_round == state.round and state.has_too_few_members
-        is_waiting = self._task is Task.COMPUTING and self._waits > 0
-        is_waiting |= self._task is Task.TRAINING and is_repeating
+        is_waiting = task is Task.COMPUTING and self._waits > 0
+        is_waiting |= task is Task.TRAINING and is_repeating
         return Activity(
             state.round,
-            Task.WAITING if is_waiting else self._task,
+            Task.WAITING if is_waiting else task,
             math.ceil(usual),
             has_published=state.phase != "training" or is_repeating,
             is_transferring=self._is_transferring(now),
             has_late_weights=self.has_late_weights,
             stances=absences.stances(now),
+            is_disk_full=state.is_disk_full,
         )
 
     def _is_transferring(self, now: float) -> bool:
@@ -275,6 +295,23 @@ class OwnActivity:
         return now >= state.clock.after(state.opened_at, 2 * self._long_after)
 
     # --- when the others should not wait -----------------------------------------------------
+
+    def _follow_full_disk(self, now: float) -> None:
+        """Leave the roster if the others ask for that, and return to it when there is space."""
+        state = self._state
+        if not state.is_disk_full:
+            self._is_out_until_space = False
+            self._stuck_at = now
+            self.announce()
+            if self._task is not Task.STUCK:
+                self._readiness.report(Ready(state.round))
+        elif not self._is_out_until_space and self._pace.absences.is_dismissed():
+            self._is_out_until_space = True
+            message = (
+                f"In round {state.round}, the others go on without this site, because its disk is "
+                "full. Make room in its state directory, and it takes part again."
+            )
+            self._runtime.emit(WarningIssued(DISMISSED, message))
 
     def _excuse_if_too_late(self, now: float) -> None:
         """Let the others go on, if this peer is back from an outage after collecting has ended."""
@@ -402,5 +439,6 @@ class OwnActivity:
     def _goal(self) -> Goal | None:
         """What the program waits for; None if it does not wait."""
         if self._task is Task.COMPUTING:
-            return Goal.CLOSE if self._waits else None
+            # Masking is no wait, unless a partner cannot store that it has drawn its secrets.
+            return Goal.CLOSE if self._waits or (self._is_prompt and self._pace.full) else None
         return {Task.WAITING: Goal.SUM, Task.LEAVING: Goal.LEAVE}.get(self._task)

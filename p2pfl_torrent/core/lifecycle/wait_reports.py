@@ -88,16 +88,35 @@ class WaitReports:
             yield
         finally:
             self._pending.pop(goal, None)
+            self._reported_data = None
 
     def report(self, goal: Goal | None, *, is_long_round: bool) -> None:
         """Report what keeps the program from a goal; None if the program does not wait."""
         waits = [] if goal is None else self._state.pace.waits(goal, self._runtime.now())
         has_work = self._report_work(waits if is_long_round else [], goal)
-        has_absent = self._report_absent([] if goal is Goal.LEAVE else waits)
-        if goal is None or goal not in self._pending or has_work or has_absent:
+        has_absent = self._report_absent(waits, goal)
+        is_explained = has_work or has_absent or self._state.is_disk_full
+        if goal is None or goal not in self._pending or is_explained:
+            self._reported_data = None
             self._explained_at = self._runtime.now()
         else:
             self._report_standstill(self._pending[goal], waits)
+
+    def full_members(self) -> set[PeerId]:
+        """Return the members whose full disks hold up the round; this peer may be among them."""
+        state = self._state
+        if state.terms.mode == "reduce":  # each member also averages chunks for the others
+            return state.pace.full
+        return {
+            m
+            for m in state.pace.full
+            if m == state.local or not state.registry.find(m, state.round)
+        }
+
+    def stalled_members(self) -> set[PeerId]:
+        """Return the members of the last ``WaitingForData``, while that wait lasts."""
+        members = () if self._reported_data is None else self._reported_data.members
+        return set(members) - {self._state.local}
 
     @property
     def _round(self) -> int:
@@ -107,9 +126,13 @@ class WaitReports:
         """Report the members that train, unless that was done; return whether there are any."""
         state, activities = self._state, self._state.pace.activities
         awaited = {wait.member for wait in waits if wait.reason is Reason.TRAINING} - {state.local}
+        if not state.round_terms.has_deadline:
+            awaited -= state.pace.full  # they are reported like absent members
         tasks = {member: activities[member].task for member in awaited & activities.keys()}
         computing = {member for member, task in tasks.items() if task is Task.COMPUTING}
-        # Encoding an update is worth a line only if it lasts, as it does on a full disk.
+        if state.layout.is_masked and state.pace.full:
+            computing = set()  # they only wait for the secrets of that member
+        # Encoding an update is worth a line only if it lasts.
         members, self._computing = computing & self._computing, computing
         members.update(member for member, task in tasks.items() if task is Task.TRAINING)
         usual = {member: activities[member].usual_seconds for member in sorted(members)}
@@ -118,6 +141,8 @@ class WaitReports:
         overdue_at = state.opened_at + max(usual.values(), default=0) + REMINDER
         do_half_wait = 2 * len(members) <= len(state.live)
         file = self.go_on_file if now >= overdue_at and do_half_wait else ""
+        too_few_remain = len(state.live) - len(members) < state.round_terms.min_members
+        are_needed = bool(file) and state.layout.is_masked and too_few_remain
         before = self._reported_work
         self._reported_work = state.round, members, file
         if members and before != self._reported_work:
@@ -128,26 +153,33 @@ class WaitReports:
             seconds = min(until - now, state.pace.longest_wait(Reason.TRAINING))
             if goal is Goal.CLOSE and state.clock is not None and state.round_terms.has_deadline:
                 seconds = max(0.0, state.latest_close(now + seconds) - now)
-            self._runtime.emit(WaitingForWork(self._round, usual, key, round(seconds), file))
+            file = "" if are_needed else file
+            event = WaitingForWork(self._round, usual, key, round(seconds), file, are_needed)
+            self._runtime.emit(event)
         return bool(members)
 
-    def _report_absent(self, waits: Sequence[Wait]) -> bool:
-        """Likewise for the members that are away."""
-        state, now = self._state, self._runtime.now()
+    def _report_absent(self, waits: Sequence[Wait], goal: Goal | None) -> bool:
+        """Likewise for the members that are away, or whose disks are full."""
+        state = self._state
+        now = self._runtime.now()
         is_needed = state.has_too_few_members
         if state.round_terms.has_deadline:
             return False  # the deadline ends the wait
         reasons = ABSENT if is_needed else {Reason.AWAY}
-        waits = [wait for wait in waits if wait.reason in reasons]
+        waits = [wait for wait in waits if wait.reason in reasons and goal is not Goal.LEAVE]
         # The wait for a member that has left for good is over within seconds.
         waits = [wait for wait in waits if wait.member not in self._membership.left_for_good()]
-        causes = {wait.member: self._cause(wait.member) for wait in waits}
+        if goal in (Goal.CLOSE, Goal.SUM) and (full := self.full_members() - {state.local}):
+            is_needed |= not state.pace.can_spare_full
+            until = min(now, state.pace.waited_since) + state.pace.longest_wait(Reason.TRANSFER)
+            waits += [Wait(member, Reason.AWAY, until) for member in sorted(full) if now < until]
+        causes = {wait.member: self.cause_of(wait.member) for wait in waits}
         before, self._reported_absent = self._reported_absent, (state.round, causes, is_needed)
         if causes and (before != self._reported_absent or now >= self._remind_at):
             self._remind_at = now + REMINDER
             seconds = round(max(wait.until for wait in waits) - now)
             go_on_file = "" if is_needed else self.go_on_file
-            end_file = self.go_on_file if is_needed else ""
+            end_file = self.go_on_file if state.has_too_few_members else ""
             self._runtime.emit(WaitingForAbsent(self._round, causes, seconds, go_on_file, end_file))
         return bool(causes)
 
@@ -165,7 +197,12 @@ class WaitReports:
                 others = tuple(sorted(set(members) - {self._state.local}))
                 self._runtime.emit(WaitingForData(self._round, others, round(until - now), key))
 
-    def _cause(self, member: PeerId) -> str:
+    def cause_of(self, member: PeerId) -> str:
+        """Return why a member takes no part, as in ``WaitingForAbsent.causes``."""
+        activity = self._state.pace.activities.get(member)
+        is_running = member in self._state.live or member in self._membership.stuck()
+        if is_running and activity is not None and activity.is_disk_full:
+            return "full"
         if member in self._membership.joining():
             return "starting"
         if member in self._membership.stuck():

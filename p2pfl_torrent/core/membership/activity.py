@@ -33,7 +33,7 @@ class Stance(Enum):
     WAIVED = "v"  # it waits only until half of the live members want to go on too
     GIVEN_UP = "g"  # it has stopped waiting
     FAILING = "f"  # it has stopped waiting, and has lost that member more than once
-    DISMISSED = "d"  # it asks that member, which trains, to let the others go on
+    DISMISSED = "d"  # it asks that member, which trains or has a full disk, to let the others go on
     REPLACED = "r"  # it has a new key, and takes that member's place
     REPEATED = "u"  # it has a new key, and its update repeats that member's; nobody's wait changes
 
@@ -64,6 +64,7 @@ class Activity:
         is_transferring: whether it is downloading or averaging chunks, and makes progress.
         has_late_weights: whether it hands in weights that it trained for an earlier round.
         stances: on other members, each with its ``short_id``.
+        is_disk_full: whether it waits for space in its state directory.
     """
 
     round: int
@@ -73,6 +74,7 @@ class Activity:
     is_transferring: bool = False
     has_late_weights: bool = False
     stances: tuple[tuple[str, Stance], ...] = ()
+    is_disk_full: bool = False
 
     @property
     def is_working(self) -> bool:
@@ -103,7 +105,12 @@ class Activity:
     @property
     def entry(self) -> str:
         """The first of the ``entries``."""
-        letters = {"p": self.has_published, "t": self.is_transferring, "e": self.has_late_weights}
+        letters = {
+            "p": self.has_published,
+            "t": self.is_transferring,
+            "e": self.has_late_weights,
+            "f": self.is_disk_full,
+        }
         flags = "".join(letter for letter, applies in letters.items() if applies)
         return f"{ACTIVITY}{self.round}/{self.task.value}/{self.usual_seconds}/{flags}"
 
@@ -117,5 +124,12 @@ def read_activity(addrs: Sequence[str]) -> Activity | None:
     parts = filter(None, map(_STANCE.fullmatch, listed[STANCES.count("/") :][:MAX_STANCES]))
     stances = tuple((part[2], Stance(part[1])) for part in parts)
     return Activity(
-        int(round), Task(task), int(seconds), "p" in flags, "t" in flags, "e" in flags, stances
+        int(round),
+        Task(task),
+        int(seconds),
+        has_published="p" in flags,
+        is_transferring="t" in flags,
+        has_late_weights="e" in flags,
+        stances=stances,
+        is_disk_full="f" in flags,
     )

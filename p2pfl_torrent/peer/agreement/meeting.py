@@ -20,6 +20,7 @@ from p2pfl_torrent.overlay.reach.relay_server import serve_relay
 from p2pfl_torrent.peer.agreement import requests
 from p2pfl_torrent.peer.agreement.collecting import Attempt, Contribution
 from p2pfl_torrent.peer.agreement.directory import CALL_AGREE, Directory
+from p2pfl_torrent.peer.agreement.meeting_log import MeetingLog
 from p2pfl_torrent.peer.agreement.wait_notices import WaitNotices
 from p2pfl_torrent.peer.joining.refusals import other_swarm_reason
 from p2pfl_torrent.peer.joining.swarm_discovery import (
@@ -78,6 +79,7 @@ class Meeting:
         self._show = show
         self._directory = Directory(local)
         self._notices = WaitNotices(local.config, local.id, own.offer.expected if own else 0, show)
+        self._log = MeetingLog(local)
         self._entries = {
             **load_known_members(local.state_dir),
             **parse_nodes(local.config.network.bootstrap),
@@ -99,6 +101,10 @@ class Meeting:
             JoinError: too few sites came in time, or the run has begun without an agreement.
             SumError: the sites' calls do not fit together.
         """
+        async with self._log.recording():
+            return await self._meet()
+
+    async def _meet(self) -> Result:
         self._serve()
         async with trio.open_nursery() as self._nursery:
             self._nursery.start_soon(self._local.admission.run, self)
@@ -171,6 +177,7 @@ class Meeting:
             if self._local.lan is not None:
                 self._add_contacts(parse_nodes(await self._local.lan.first_addresses()))
             self._notices.show_news(self._present())
+            self._log.note_present(self._present())
             if self._own is None or not self._should_lead():
                 await self._wait_for_change()
             elif not await self._collect(self._own):

@@ -15,6 +15,7 @@ from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.store import StoreError
 from p2pfl_torrent.store.absence_files import GO_ON, load_absences, save_absences, take_go_on
+from p2pfl_torrent.wording import some_of
 
 INTERVAL = 2.0  # seconds between two looks at the absences and the directory
 
@@ -45,7 +46,9 @@ async def _keep(local: LocalPeer, swarm: bytes, life: Lifecycle) -> None:
             )
             local.feed.emit(WarningIssued(message, message), is_urgent=True)
         elif request is not None:
-            if request.members is None and life.pace.reasons == {Reason.TRAINING}:
+            if life.pace.full:
+                _warn_if_full_sites_are_needed(local, life)
+            elif request.members is None and life.pace.reasons == {Reason.TRAINING}:
                 _warn_that_none_is_away(local, life)
             life.pace.go_on(request.members)
             life.runtime.feed(Tick())
@@ -61,5 +64,16 @@ def _warn_that_none_is_away(local: LocalPeer, life: Lifecycle) -> None:
         message = (
             f"In round {life.round}, the file go-on was ignored: no awaited site is away. To go on "
             "without a site that still trains, write its name or PeerId into the file."
+        )
+        local.feed.emit(WarningIssued(message, message), is_urgent=True)
+
+
+def _warn_if_full_sites_are_needed(local: LocalPeer, life: Lifecycle) -> None:
+    if not (life.pace.can_spare_full or life.pace.has_too_few):
+        full = some_of(sorted(life.pace.full))
+        message = (
+            f"In round {life.round}, the file go-on cannot leave out {full}, "
+            f"because an average needs {life.round_terms.min_members} sites. Make room on the "
+            "full disk, or begin a new run with `p2pfl-torrent next --drop`."
         )
         local.feed.emit(WarningIssued(message, message), is_urgent=True)

@@ -13,7 +13,11 @@ from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.membership.member_messages import Welcome
-from p2pfl_torrent.core.membership.membership_effects import Member
+from p2pfl_torrent.core.membership.membership_effects import (
+    ActivityChanged,
+    DownlinkChanged,
+    Member,
+)
 from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.codecs import CODECS
@@ -62,6 +66,9 @@ class SwarmConnection:
         nursery: runs all tasks. Cancel it to stop.
         on_other_swarm, on_shared_identity: as for `MembershipDriver`.
         on_member_change: called after each such event was emitted.
+
+    Attributes:
+        on_activity: called after the exchange has got a change of a member's activity.
     """
 
     def __init__(
@@ -103,7 +110,8 @@ class SwarmConnection:
             on_other_swarm=on_other_swarm,
             on_shared_identity=on_shared_identity,
         )
-        self.membership.on_activity = self.exchange.feed
+        self.on_activity: Callable[[], None] = lambda: None
+        self.membership.on_activity = self._take_activity
         self.neighbourhood = Neighbourhood(local, self.exchange, self.membership, self._topics)
         self.connectivity = Connectivity(
             local, self.exchange, self.membership, dialer, local.feed.emit
@@ -225,6 +233,10 @@ class SwarmConnection:
         elif event.change in ("joined", "returned"):
             self._local.host.network.backoff.skip_pause(self.membership.machine.addrs(event.member))
         self._on_member_change(event)
+
+    def _take_activity(self, change: ActivityChanged | DownlinkChanged) -> None:
+        self.exchange.feed(change)
+        self.on_activity()
 
     def _update_roster(self, roster: tuple[Member, ...]) -> None:
         self.neighbourhood.update_roster(roster)

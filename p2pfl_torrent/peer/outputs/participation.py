@@ -1,8 +1,8 @@
-"""Says at the end of a run in how many rounds each member has counted, and how well."""
+"""Says in how many rounds each member has counted, and how well."""
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator
 
 from p2pfl_torrent.core.advice import FOR_ROUNDS
@@ -64,6 +64,58 @@ def participation(
             f"{FOR_ROUNDS.add_round}, and with time-outs that the slowest site can meet."
         )
         yield WarningIssued("last round", message)
+
+
+class RoundCounts:
+    """Counts each member's rounds in a growing record, and reads only the rounds that have changed.
+
+    Args:
+        is_shared: whether the members have a common model.
+    """
+
+    def __init__(self, record: Record, *, is_shared: bool) -> None:
+        self._record = record
+        self._is_shared = is_shared
+        self._size = 0
+        self._digests: dict[int, int] = {}
+        # These hold sets of rounds as the bits of an integer, since a run can have very many.
+        self._counted: defaultdict[PeerId, int] = defaultdict(int)
+        self._signed: defaultdict[PeerId, int] = defaultdict(int)
+        self._known = 0
+        self._places: dict[int, int] = {}  # of each round's bit
+
+    def count(
+        self, members: Iterable[PeerId], unsettled: Collection[PeerId]
+    ) -> dict[PeerId, tuple[int, int]]:
+        """Return in how many rounds each member has counted, and for how many that is known.
+
+        Args:
+            unsettled: the members that may have counted in entries which have yet to arrive.
+        """
+        if self._size != self._record.size:
+            self._size = self._record.size
+            digests = self._record.digests()
+            for round, _ in digests.items() - self._digests.items():
+                self._read(round)
+            self._digests = digests
+        counts = {}
+        for member in members:
+            counted = self._counted[member]
+            known = counted | (self._signed[member] if member in unsettled else self._known)
+            counts[member] = counted.bit_count(), known.bit_count()
+        return counts
+
+    def _read(self, round: int) -> None:
+        if not any(each.entry.start_hash for each in self._record.entries(round)):
+            return  # its signers have only taken the model over
+        bit = 1 << self._places.setdefault(round, len(self._places))
+        self._known |= bit
+        for member in self._counted:
+            self._counted[member] &= ~bit
+        for member in _counted(self._record, round, self._is_shared):
+            self._counted[member] |= bit
+        for member in self._record.signers(round, None):
+            self._signed[member] |= bit
 
 
 def _counted(record: Record, round: int, is_shared: bool) -> set[PeerId]:

@@ -35,7 +35,7 @@ def round_warnings(
     for member in sorted(stuck):
         message = (
             f"In round {report.round}, the swarm goes on without {member}, whose program is stuck "
-            "or keeps failing. That site's output has the details."
+            "or keeps failing, or whose disk is full. That site's output has the details."
         )
         yield WarningIssued(f"{member} is stuck", message)
     report = replace(report, owners=tuple(o for o in report.owners if o.owner not in stuck))

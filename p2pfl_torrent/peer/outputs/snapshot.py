@@ -14,6 +14,7 @@ from p2pfl_torrent.core.peer_statistics import (
     Ban,
     NeighbourStatistics,
     PeerStatistics,
+    SiteTable,
     UpdateProgress,
 )
 from p2pfl_torrent.core.peers import PeerId
@@ -51,6 +52,7 @@ def take_statistics(
     now: float,
     traffic: TrafficMeter,
     parallel: ParallelConnections,
+    sites: SiteTable,
     relayed: tuple[int, int] = (0, 0),
     unreachable: Collection[PeerId] = (),
 ) -> PeerStatistics:
@@ -104,6 +106,7 @@ def take_statistics(
         bytes_to_collect=collected + lacking,
         traffic_down=bytes_by_purpose(traffic, all_edges, "down"),
         traffic_up=bytes_by_purpose(traffic, all_edges, "up"),
+        sites=sites,
     )
 
 

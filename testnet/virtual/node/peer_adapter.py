@@ -139,12 +139,15 @@ def _is_recursive(frame: FrameType) -> bool:
 def adapt_logs(date: Callable[[], float], processor: Processor, *, will_be_killed: bool) -> None:
     """Write a peer's logs with the simulation's date, even if that of its device is wrong."""
     from p2pfl_torrent.peer import event_feed, peer_runner
+    from p2pfl_torrent.peer.agreement import meeting_log
+    from p2pfl_torrent.peer.outputs import site_tracker
     from p2pfl_torrent.runlog import resource_samples
     from testnet.virtual.node import run_log
 
     record_run = partial(run_log.record_run, processor=processor, will_be_killed=will_be_killed)
-    replace(peer_runner, "record_run", record_run)
-    for module in (event_feed, resource_samples):
+    for module in (peer_runner, meeting_log):
+        replace(module, "record_run", record_run)
+    for module in (event_feed, resource_samples, site_tracker):
         replace(module, "time", SimpleNamespace(**{**vars(time), "time": date}))
 
 

@@ -53,6 +53,9 @@ class FakeRuntime:
         self.events: list[PeerEvent] = []
         self.members: Callable[[], list[PeerId]] = lambda: OTHERS
 
+    def downloaders(self) -> set[PeerId]:
+        return set()
+
     def bytes_sent(self) -> int:
         return 0
 
@@ -154,6 +157,14 @@ async def test_a_long_wait_is_reported_every_ten_minutes() -> None:
     await lifecycle(runtime).gatherer(1240.0).wait(own_round=1)
     seconds = [event.in_seconds for event in runtime.events]
     assert seconds == pytest.approx([1240, 1210, 610, 10], abs=1.0)
+
+
+async def test_a_long_download_from_a_waiting_peer_is_reported_once() -> None:
+    runtime: Any = FakeRuntime()
+    runtime.members = list
+    runtime.downloaders = lambda: {"south"}
+    await lifecycle(runtime).gatherer(20.0).wait(own_round=1)
+    assert [event.downloading for event in runtime.events] == [(), ("south",)]
 
 
 async def test_members_that_leave_while_they_are_asked_do_not_count() -> None:

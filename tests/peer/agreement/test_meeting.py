@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -18,6 +19,7 @@ from p2pfl_torrent.peer.agreement.collecting import Contribution
 from p2pfl_torrent.peer.agreement.site_input import SiteInput
 from p2pfl_torrent.peer.event_feed import EventFeed
 from p2pfl_torrent.peer.local_peer import open_local_peer
+from p2pfl_torrent.report.load_run import load_run
 from tests.peer.agreement.studies import KINDS, open_study, until
 from tests.peer.consortium import config_of, init
 
@@ -321,3 +323,15 @@ async def test_agree_cannot_be_added_to_a_trained_model(request):
             await study.ended(a)
             assert "was trained without agree" in a.error
             assert "next --fresh" in a.error
+
+
+async def test_the_run_directory_names_the_sites_that_did_not_come_to_agree(request):
+    async with open_study(request, "files") as study:
+        first, second, _ = study.sites
+        first.keys |= {"storage.run_dir": "logs", "federate.join_timeout": 20}
+        await study.start(first, second)
+        await study.ended(first)
+    run = load_run(Path("logs"))
+    assert [
+        (run.name_of(row.peer), row.state, row.is_awaited) for row in run.site_table().rows
+    ] == [("a", "failed", False), ("b", "agreeing", False), ("c", "missing", True)]

@@ -3,10 +3,11 @@
 import re
 import subprocess
 import sys
+from collections import defaultdict
 
 import pytest
 
-from p2pfl_torrent.core.user_events import RoundFinished
+from p2pfl_torrent.core.user_events import ChunkReceived, RoundClosed, RoundFinished
 from p2pfl_torrent.fleetlog import RUNS_VARIABLE
 from p2pfl_torrent.report.html_page import html_page
 from p2pfl_torrent.report.load_run import load_run
@@ -27,7 +28,35 @@ def test_seven_of_ten_devices_learn_and_the_page_says_so(tmp_path, monkeypatch):
     [accuracy] = {report.accuracy_after for report in finals}
     assert accuracy > 0.9
     page = html_page(load_run(tmp_path / "edge"), [])
-    assert f"Three peers were killed; seven reached accuracy {accuracy:.3f}; the link of " in page
+    assert (
+        f"Seven peers reached accuracy {accuracy:.3f}, with three killed on purpose; the link"
+        in page
+    )
     assert "peer-2, peer-5 and peer-8 were killed in round 3" in page
     assert "<td>bittorrent.timeout</td><td>600" in page
     assert not re.search("(?i)(raise|set) bittorrent.timeout|too late", page)
+
+
+def ranks_of_cut_updates(folder):
+    """Yield the ranks that had arrived of each incomplete update when its round closed."""
+    ranks = defaultdict(lambda: defaultdict(set))
+    for event in (logged.event for logged in read_events(folder)):
+        if isinstance(event, ChunkReceived):
+            ranks[event.round][event.owner].add(event.rank)
+        elif isinstance(event, RoundClosed):
+            yield from (each for each in ranks.pop(event.round, {}).values() if len(each) < 20)
+
+
+@pytest.mark.slow
+def test_with_a_short_deadline_the_page_says_which_chunks_arrived(tmp_path, monkeypatch):
+    monkeypatch.setenv(RUNS_VARIABLE, str(tmp_path))
+    command = ["testnet", "up", "edge", "--set", "deadline=10s", "--plain"]
+    subprocess.run([sys.executable, "-m", *command], check=True)
+    page = html_page(load_run(tmp_path / "edge"), [])
+    assert "Seven peers reached accuracy 0.9" in page
+    assert "The average was partial in every round" in page
+    cut = [each for run in tmp_path.glob("edge/peers/*/run") for each in ranks_of_cut_updates(run)]
+    halves = range(10, 20), range(10)
+    true = [10 * sum(len(each.intersection(half)) for each in cut) / len(cut) for half in halves]
+    shown = re.search(r"(\d+)% of the more important half .*? and (\d+)% of", page).groups()
+    assert list(map(int, shown)) == pytest.approx(true, abs=3)

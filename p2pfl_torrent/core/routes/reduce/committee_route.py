@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence, Set
+from collections.abc import Collection, Iterable, Sequence, Set
 from types import MappingProxyType
 from typing import ClassVar
 
@@ -547,6 +547,16 @@ class CommitteeRoute(Route):
 
     def progress(self) -> RoundProgress:
         return self._result.progress()
+
+    def awaited_senders(self) -> Collection[PeerId]:
+        """Return the members that owe their updates, or else the next step of any chunk."""
+        publishers = self.registry.publishers(self.state.round)
+        if unpublished := set(self.state.awaited_members()) - publishers:
+            return unpublished
+        # Leads cannot sign while an update stalls, so its owner comes first.
+        updates = filter(None, (self.registry.find(m, self.state.round) for m in self.group))
+        owners = {known.manifest.owner for known in updates if known.num_missing}
+        return owners or self._result.awaited_signers()
 
     def contributions(self, *, without_late: bool) -> tuple[ev.Contribution, ...]:
         return self._result.contributions(self.exchange.dead)

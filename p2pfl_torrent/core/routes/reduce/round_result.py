@@ -147,6 +147,16 @@ class RoundResult:
             viable=self.is_complete,
         )
 
+    def awaited_signers(self) -> set[PeerId]:
+        """Return the members whose turn it is to sign an average, or to send one."""
+        awaited: set[PeerId] = set()
+        for chunk in set(range(len(self._layout.chunks))) - self._final:
+            if chunk in self._missing:
+                awaited.update(self._state.tally.signers(chunk))
+            else:
+                awaited.update(self._state.next_signers(chunk)[:1])
+        return awaited
+
     def lacks_nothing(self) -> bool:
         """Whether the averages that are here have the updates of all members."""
         return not self.progress().waiting_for
