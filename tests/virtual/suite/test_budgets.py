@@ -40,7 +40,7 @@ FLEETS = {
     "sixteen": HealthyCase((DEVICE,) * 16),
 }
 BUDGETS = {
-    "reduce": Budget(875_000, 1900, 1_050_000, 49),
+    "reduce": Budget(685_000, 1760, 940_000, 44),
     "mesh": Budget(337_000, 940, 365_000, 17),
     "neighbour": Budget(1_190_000, 1335, 1_213_000, 42),
     "sixteen": Budget(1_140_000, 2200, 1_410_000, 46),
