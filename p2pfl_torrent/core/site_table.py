@@ -30,7 +30,7 @@ class SiteFacts:
         blocking: the sites for which this peer is known to wait, apart from those that train.
         is_waiting: whether this peer's program is in an exchange or a sum.
         has_groups: whether the round also needs the members of other groups.
-        overlaps: whether members train on after they have published.
+        may_run_ahead: whether a member that has published may go on before this peer does.
         counts: for each member, ``SiteRow.counted`` and ``SiteRow.rounds``.
     """
 
@@ -45,7 +45,7 @@ class SiteFacts:
     blocking: Set[PeerId] = frozenset()
     is_waiting: bool = False
     has_groups: bool = False
-    overlaps: bool = False
+    may_run_ahead: bool = False
     usual_seconds: Mapping[PeerId, int] = field(default_factory=dict)
     counts: Mapping[PeerId, tuple[int, int]] = field(default_factory=dict)
     scores: Mapping[PeerId, Mapping[str, float]] = field(default_factory=dict)
@@ -108,7 +108,7 @@ def _state(facts: SiteFacts, site: PeerId) -> str:
         return "excused"
     # Activities are announced some seconds late, so a manifest can be the later news.
     if site in facts.published and (activity is None or activity.owes_update(facts.round)):
-        return "" if facts.overlaps else "exchanging"
+        return "" if facts.may_run_ahead else "exchanging"
     if activity is not None:
         return "training" if activity.task is Task.TRAINING else "exchanging"
     return "training" if site in facts.partners else ""

@@ -34,8 +34,8 @@ def test_a_manifest_overrules_an_older_activity():
 
 def test_with_overlap_a_site_that_has_published_trains_on_and_is_not_awaited():
     activities = {"b": Activity(4, Task.TRAINING, has_published=True)}
-    assert states(overlaps=True, activities=activities)[1] == "training"
-    assert states(overlaps=True)[1] == ""
+    assert states(may_run_ahead=True, activities=activities)[1] == "training"
+    assert states(may_run_ahead=True)[1] == ""
 
 
 def test_a_site_that_is_not_drawn_is_not_awaited():

@@ -97,7 +97,7 @@ def check_time_left(plan, notes):
         assert look.table.seconds_left == pytest.approx(left, rel=1 / 3)
 
 
-def check_page(plan, site, folder):
+def check_page(plan, site, folder, *, has_waited):
     run = load_run(folder)
     page = html.unescape(html_page(run, []))
     assert f"Seen from {site}: {site} reached accuracy 0.{1 + NAMES.index(site)}00." in page
@@ -109,7 +109,8 @@ def check_page(plan, site, folder):
     held_up = set(re.findall(r"The run waited .*? for (\w+), which", page))
     assert held_up <= {plan.victim}
     if plan.fate in ("late", "killed", "full") and site != plan.victim:
-        assert held_up
+        # Among neighbours, a distant site can finish before the fault holds it up.
+        assert held_up or not (has_waited or run.has_common_model or plan.fate == "late")
     blamed = set(re.findall(r"of the waiting was for (\w+)\.", page))
     longest = max(plan.trainings.values())
     slowest = {name for name, seconds in plan.trainings.items() if seconds > longest - TIE_SECONDS}
@@ -124,12 +125,12 @@ def test_table_and_page_of_each_site_are_true(run, tmp_path, seed):
     notes = run(plan)
     for look in notes.looks:
         check_rows(plan, look)
-    long_waits = sum(map(check_long_wait, notes.looks))
-    assert long_waits or plan.fate not in ("killed", "full")
+    waiting = {look.site for look in notes.looks if check_long_wait(look)}
+    assert waiting or plan.fate not in ("killed", "full")
     if not plan.fate:
         check_time_left(plan, notes)
     for site in plan.trainings:
-        check_page(plan, site, tmp_path / site)
+        check_page(plan, site, tmp_path / site, has_waited=site in waiting)
 
 
 @pytest.mark.parametrize(

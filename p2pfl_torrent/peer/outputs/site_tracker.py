@@ -174,7 +174,7 @@ class SiteTracker:
             blocking=blocking,
             is_waiting=life.activity.is_in_call,
             has_groups=self._route.group_number is not None,
-            overlaps=self._overlaps,
+            may_run_ahead=self._overlaps or not self._route.has_common_model,
             usual_seconds=usual,
             counts=self._counts.count(sites, unsettled),
             scores=self._scores,
