@@ -283,8 +283,14 @@ class Duties:
             return False
         if state.is_robust and known and len(lacking) >= len(known):
             return False  # the lead may have chosen them so that dishonest owners are most
+        return self._can_be_checked(average, chunk)
+
+    def _can_be_checked(self, average: Average, chunk: int) -> bool:
+        """Whether a signer of an average, or other members, can still send all its sources."""
+        state = self._state
         return any(signer in state.live for signer in average.signatures) or all(
-            state.can_get(update, chunk, depth) for update, depth in depths.items()
+            state.can_get(update, chunk, average.depths.get(update, EXACT))
+            for update in average.sources
         )
 
     def _check(self, chunk: int, duty: _Duty, average: Average, now: float) -> None:
@@ -367,6 +373,7 @@ class Duties:
             and average not in duty.failed
             and state.is_credible(average, chunk)
             and state.holds(state.copy_of(average, chunk), chunk)
+            and self._can_be_checked(average, chunk)
             for average in state.averages(chunk)
         )
 
