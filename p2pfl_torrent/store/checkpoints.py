@@ -37,6 +37,7 @@ from p2pfl_torrent.system.files import (
     read_at,
     remove,
     remove_without_waiting,
+    wait_for_room,
 )
 from p2pfl_torrent.system.processes import worker_threads
 
@@ -204,6 +205,7 @@ class Checkpoints:
         if self._saves_space:
             for old in [each for each in self.rounds() if each < round][:-1]:
                 self._delete(old)
+        wait_for_room(self.directory, 2 * self._layout.spec.nbytes)  # chunks may arrive meanwhile
         with atomic_file(self.path(round), is_durable=self._is_durable) as file:
             writer = CheckpointWriter(self._layout, file, will_sync=self._is_durable)
             yield writer

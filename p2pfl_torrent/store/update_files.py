@@ -292,14 +292,17 @@ class UpdateFiles:
                 return
             size = file.size
             sizes = self._spares
-            most = 2 * size if size < SLOW_TO_FREE else size  # a larger spare must be shortened
             self._growth += size
-            if fitting := [spare for spare in sizes if size / 2 <= sizes[spare] <= most]:
+            if fitting := [spare for spare in sizes if size / 2 <= sizes[spare] <= 2 * size]:
                 spare = min(fitting, key=lambda spare: abs(sizes[spare] - size))
                 self._growth -= sizes.pop(spare)
-                if os.stat(spare).st_size > size:
-                    os.truncate(spare, size)
-                replace(spare, file.path)
+                excess = os.stat(spare).st_size - size
+                if excess >= SLOW_TO_FREE:  # shortening it would hold up the round
+                    _discard(spare)
+                else:
+                    if excess > 0:
+                        os.truncate(spare, size)
+                    replace(spare, file.path)
             for spare in sorted(sizes, key=sizes.__getitem__):
                 if sizes[spare] <= self._growth:
                     self._growth -= sizes.pop(spare)

@@ -49,6 +49,10 @@ MAX_WRITE = 1 << 30
 SLOW_TO_FREE = 8 << 20
 """Bytes of a file from which deleting or shortening it may hold up a thread noticeably."""
 
+MAX_FREEING = 64
+"""Files whose space is freed in the background at a time. Each takes a thread and a descriptor."""
+
+_FREEING = "p2pfl-torrent freeing"  # the name of those threads
 _USUAL_TEMPORARY, _LARGE_TEMPORARY = "/tmp", "/var/tmp"
 MAX_READ_BYTES = 256 << 20  # far more than any file that is read whole; weights are mapped
 _SYNC_FILE_RANGE_WRITE = 2
@@ -222,16 +226,30 @@ def remove_without_waiting(path: AnyPath) -> None:
     """
     held = None
     with suppress(OSError):
-        if sys.platform != "win32" and os.stat(path).st_size >= SLOW_TO_FREE:
+        is_slow = sys.platform != "win32" and os.stat(path).st_size >= SLOW_TO_FREE
+        if is_slow and len(_freeing_threads()) < MAX_FREEING:
             held = open_file(path)  # the space is freed when the file is closed
     try:
         remove(path)
     finally:
         if held is not None:
             try:
-                threading.Thread(target=held.close, name="p2pfl-torrent deleting").start()
+                threading.Thread(target=held.close, name=_FREEING).start()
             except RuntimeError:  # no further thread is allowed, or Python is exiting
                 held.close()
+
+
+def wait_for_room(directory: AnyPath, size: int) -> None:
+    """Wait for the space of files that were removed without waiting, until a size is free."""
+    for thread in _freeing_threads():
+        with suppress(OSError):
+            if shutil.disk_usage(directory).free >= size:
+                return
+        thread.join()
+
+
+def _freeing_threads() -> list[threading.Thread]:
+    return [each for each in threading.enumerate() if each.name == _FREEING and each.is_alive()]
 
 
 def temporary_root() -> str:

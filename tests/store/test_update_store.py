@@ -527,6 +527,18 @@ def test_a_reused_file_is_truncated(tmp_path: Path) -> None:
         assert (tmp_path / "updates" / new.id.hex()).stat().st_size == whole
 
 
+def test_a_spare_that_is_slow_to_truncate_makes_room_at_once(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("p2pfl_torrent.store.update_files.SLOW_TO_FREE", 100)
+    monkeypatch.delattr(os, "truncate")
+    with opened(tmp_path, keep_rounds=1, fill_max_age=0) as store:
+        old = Update("anna", 1).put(store)
+        with (tmp_path / "updates" / old.id.hex()).open("ab") as file:
+            file.write(bytes(100))
+        store.prune(3)
+        new = Update("berta", 3).put(store)
+        assert files_in(tmp_path) == {new.id.hex()}
+
+
 def test_a_file_that_is_still_mapped_is_not_reused(tmp_path: Path) -> None:
     with opened(tmp_path, keep_rounds=1, fill_max_age=0) as store:
         old = Update("anna", 1).put(store)

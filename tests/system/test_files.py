@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import os
 import subprocess
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -114,3 +116,26 @@ def test_a_file_is_extended_and_shortened(path: Path) -> None:
         assert files.read_at(file.fileno(), 200, 0) == DATA.ljust(100, b"\0")
         files.resize(file.fileno(), 2)
     assert path.read_bytes() == DATA[:2]
+
+
+@pytest.mark.skipif(os.name == "nt", reason="Windows frees the space at once")
+def test_a_tight_disk_is_awaited_until_removed_files_are_freed(path: Path, monkeypatch) -> None:
+    is_asked = threading.Event()
+    closed = []
+
+    def close() -> None:
+        is_asked.wait(10)
+        closed.append(path)
+
+    def disk_usage(directory: Path) -> SimpleNamespace:
+        is_asked.set()
+        return SimpleNamespace(free=0)
+
+    monkeypatch.setattr(files, "SLOW_TO_FREE", 1)
+    monkeypatch.setattr(files, "open_file", lambda path: SimpleNamespace(close=close))
+    monkeypatch.setattr(files.shutil, "disk_usage", disk_usage)
+
+    files.remove_without_waiting(path)
+    assert (path.exists(), closed) == (False, [])
+    files.wait_for_room(path.parent, 1)
+    assert closed == [path]

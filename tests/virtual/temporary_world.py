@@ -83,7 +83,7 @@ class TemporaryWorld(World):
         start = threading.Thread.start
 
         def start_unless_ours(thread: threading.Thread) -> None:
-            if getattr(thread._target, "__module__", "").startswith("p2pfl_torrent"):
+            if str(getattr(thread._target, "__module__", "")).startswith("p2pfl_torrent"):
                 pytest.fail(f"the thread {thread.name!r} needs the mark real_time on this test")
             start(thread)
 

@@ -21,6 +21,7 @@ WITHOUT_INFLUENCE = {
     "kernels/compiler.py",
     "peer/local/peer_storage.py",  # the peer waits for these
     "peer/outputs/run_outputs.py",  # only reads events
+    "system/files.py",  # only closes files that are deleted
 }
 
 
