@@ -15,7 +15,7 @@ from __future__ import annotations
 import copy
 import math
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import numpy as np
 
@@ -42,6 +42,7 @@ from p2pfl_torrent.core.transfer.manifest import UpdateId
 
 MATRIX = 1 << 21  # elements given to ``Aggregator.combine`` at a time: 16 MiB of float64
 MAX_WEIGHT = float(1 << 53)  # largest num_samples; its product with any float32 fits into float64
+MAX_THREADED_SOURCES = 8  # of a chunk. Each thread may keep the files of all its sources open
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +60,15 @@ class AggregateResult:
     refused: tuple[RefusedChunk, ...]
     unmerged_chunks: int
     below_guarantee: bool = False
+
+
+def suits_threads(aggregator: Aggregator, clip_norm: float, num_sources: int) -> bool:
+    """Whether several chunks without layers may be merged at once.
+
+    Clipping and rules other than the mean hold all owners' values of a chunk in memory, and a
+    user's rule need not be safe in threads.
+    """
+    return aggregator.combine is None and not clip_norm and num_sources <= MAX_THREADED_SOURCES
 
 
 def staleness_factor(staleness: int) -> float:
@@ -85,7 +95,7 @@ class AggregationPlan:
         clip_norm: how many times the median change an owner may change a chunk, see ``clipping``;
             0 for no limit.
         has_averages: whether the sources are files of averages, not updates.
-        round: whose thresholds apply, if the layout has any.
+        round: the round that is merged. It selects the thresholds, if the layout has any.
     """
 
     layout: Layout
@@ -159,9 +169,8 @@ class Combiner:
         for chunk_sources in plan.sources.values():
             _check_sources(chunk_sources)
         layout = plan.layout
-        is_wide = needs_wide_means(layout, plan.aggregator.optimizer)
-        if is_wide and not layout.has_wide_means:
-            layout = replace(layout, has_wide_means=True)
+        if needs_wide_means(layout, plan.aggregator.optimizer):
+            layout = layout.with_wide_means
         self._plan = plan
         self._layout = layout.averages if plan.has_averages else layout
         self._aggregator = plan.aggregator

@@ -166,6 +166,11 @@ class Layout:
         )
 
     @cached_property
+    def with_wide_means(self) -> Layout:
+        """This layout with ``has_wide_means``."""
+        return self if self.has_wide_means else replace(self, has_wide_means=True)
+
+    @cached_property
     def means(self) -> Layout:
         """The layout of averages that are not rounded yet, such as those of a group."""
         spec = self.spec

@@ -15,7 +15,7 @@ from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.chunk_sources import plan_merge
 from p2pfl_torrent.core.exchange.round_closing import common_start
 from p2pfl_torrent.core.lifecycle.model_check import CommonStart
-from p2pfl_torrent.core.model.aggregation import AggregateResult, AggregationPlan
+from p2pfl_torrent.core.model.aggregation import AggregateResult, AggregationPlan, suits_threads
 from p2pfl_torrent.core.model.chunk_files import files_of
 from p2pfl_torrent.core.model.chunk_values import ChunkSource, RefusedChunk
 from p2pfl_torrent.core.model.chunking import Layout
@@ -120,8 +120,12 @@ class RoundMerger:
         plan = replace(plan, sources=sources)
         sources_hash = self._hash_sources(plan, bases.rebased)
         merge = partial(plan.merge, self._storage.read, bases.start)
-        # A registered rule need not be safe in threads.
-        threads = self._storage.map_chunks if plan.aggregator.combine is None else None
+        has_layers = self._layout.compression.is_layered and not is_exact(
+            close, self._layout, self._registry
+        )
+        most = max(map(len, sources.values()), default=0)
+        in_threads = has_layers or suits_threads(plan.aggregator, plan.clip_norm, most)
+        threads = self._storage.map_chunks if in_threads else None
         result, new_hash = await self._storage.write_checkpoint(
             close.round, lambda write: merge(write, bases.base_of, threads)
         )

@@ -5,12 +5,12 @@ from __future__ import annotations
 import functools
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 from p2pfl_torrent.core.errors import CompressionError, RemoteProtocolError
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.genesis import Terms
-from p2pfl_torrent.core.model.aggregation import AggregationPlan, Combiner
+from p2pfl_torrent.core.model.aggregation import AggregationPlan, Combiner, suits_threads
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunk_files import decode_chunk_file, encode_average
 from p2pfl_torrent.core.model.chunk_values import ChunkReader, RefusedChunk
@@ -67,7 +67,7 @@ def average_chunks(
     has_averages = job.level is Level.TOTAL
     outputs = layout_at(layout, job.level)
     if has_averages and layout.has_thresholds:  # the averages of groups are not rounded
-        layout = replace(layout, has_wide_means=True)
+        layout = layout.with_wide_means
     inputs = layout.averages if has_averages else layout
     sums_for = functools.cache(functools.partial(RandomSums, layout))
 
@@ -104,8 +104,10 @@ def average_chunks(
         file = read(task.check.average, task.chunk)
         return JobResult({task.chunk: AveragedChunk(file, tuple(updates_of(task)))})
 
-    # A registered rule need not be safe in threads.
-    for part in (map_chunks if rule.combine is None else map)(carry_out, job.tasks):
+    most = max((len(task.sources) for task in job.tasks), default=0)
+    has_layers = any(task.depths for task in job.tasks)
+    in_threads = has_layers or suits_threads(rule, terms.clip_norm, most)
+    for part in (map_chunks if in_threads else map)(carry_out, job.tasks):
         result.averages |= part.averages
         result.refused += part.refused
     return result
@@ -139,7 +141,7 @@ def averaged_chunk(
     """Encode the average of some updates; that of none if it has no values that can be encoded.
 
     Args:
-        layout: of averages.
+        layout: the layout of the average's file.
     """
     if slices is not None:
         with suppress(CompressionError):
