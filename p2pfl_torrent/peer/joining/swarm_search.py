@@ -296,7 +296,8 @@ class SwarmSearch:
         if not ours.is_compatible(upgraded.terms) and not self._adapt_to(upgraded.terms):
             if not self._has_rounds:
                 return None
-            differences = explain_stored_differences(ours, upgraded.terms)
+            adopted = terms_as_adopted(self._config, self.setup, upgraded.terms)
+            differences = explain_stored_differences(adopted, upgraded.terms)
             raise StoreError(
                 f"{local.state_dir} holds the state of another swarm or an earlier run, which had "
                 f"other terms: {differences}. To continue that run, use its values. For a new run, "

@@ -159,7 +159,7 @@ def terms_as_adopted(config: PeerConfig, setup: SwarmSetup, theirs: Terms) -> Te
 
 
 def terms_with_earlier_cut(config: PeerConfig, setup: SwarmSetup) -> Terms:
-    """Return the terms that a swarm has if it was started without ``EVEN_CUT``."""
+    """Return the terms that a swarm has if it was started without ``EVEN_CUT`` and thresholds."""
     if not setup.layout.is_even and not setup.layout.has_thresholds:
         return setup.terms
     return _terms(config, setup.model, setup.architecture, False, True, False, 0, False)[0]

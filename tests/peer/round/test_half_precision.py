@@ -14,6 +14,7 @@ from p2pfl_torrent.peer import array_peer
 from p2pfl_torrent.peer.export.model_export import export_model
 from p2pfl_torrent.peer.joining.swarm_setup import make_setup
 from p2pfl_torrent.peer.weights.weight_sharing import WeightSharing
+from p2pfl_torrent.store.store_errors import StoreError
 from tests.peer.sites import OVERLAP, REDUCE, SECURE, Sites, are_equal
 
 ROUNDS = {"federate": {"total_round_num": 3}, "swarm": {"seed": 5}}
@@ -146,3 +147,15 @@ async def test_sites_round_as_an_older_founder_does(
     assert [float(steps(each["weight"]).unique()) for each in site.after.values()] == expected
     export_model(sites.state_dir(1), tmp_path / "model.safetensors")
     assert load_file(tmp_path / "model.safetensors").keys() == site.final.keys()
+
+
+async def test_an_older_run_names_the_key_that_has_changed(tmp_path, monkeypatch):
+    sites = Sites(tmp_path, 2, ROUNDS)
+    with monkeypatch.context() as patch:
+        patch.setattr(array_peer, "make_setup", partial(make_setup, has_thresholds=False))
+        await run(sites, make_model(BF16))
+
+    sites.settings["chunk"] = {"block_size": 1 << 15}
+    refusal = pytest.RaisesExc(StoreError, match=r"chunk\.block_size differs")
+    with pytest.RaisesGroup(refusal, flatten_subgroups=True):
+        await sites.run(make_model(BF16), only=[0])
