@@ -26,6 +26,7 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.plan import Plan
 from p2pfl_torrent.core.round.round_merger import MergedRound
 from p2pfl_torrent.core.round.round_runner import ExchangeResult
+from p2pfl_torrent.core.transfer.average_manifest import layout_at
 from p2pfl_torrent.core.transfer.manifest import Level, Manifest, UpdateId
 from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry
 from p2pfl_torrent.simulation.simulated_storage import StoredWeights
@@ -236,14 +237,16 @@ class Arithmetic:
         Args:
             has_liars: whether delegates may have cheated. A total is then compared with its copies.
         """
-        manifest, files = self._averages[average], self._layout.averages
+        manifest = self._averages[average]
+        files = layout_at(self._layout, manifest.level)
         start = self._states[manifest.header.base_hash]
         before = self._values(start, chunk)
         try:
             found = decoded(files, chunk, disk.read(average, chunk), start)
             if (has_liars or self._totals_follow_copies) and manifest.level is Level.TOTAL:
                 copies = manifest.sources[chunk]
-                rows = [decoded(files, chunk, self._copies[c, chunk], start) for c in copies]
+                of_copies = layout_at(self._layout, Level.COPY)
+                rows = [decoded(of_copies, chunk, self._copies[c, chunk], start) for c in copies]
                 weights = [self._averages[copy].weights[chunk] for copy in copies]
             else:
                 rows, weights = self._rows(average, chunk, before)

@@ -14,7 +14,7 @@ from p2pfl_torrent.core.model.chunk_files import decode_chunk_file, encode_avera
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.round.round_merger import RoundMerger
-from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk
+from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk, layout_at
 from p2pfl_torrent.core.transfer.manifest import Level
 from p2pfl_torrent.simulation.simulated_node import SimulatedNode
 
@@ -39,15 +39,15 @@ async def do_job(job: ev.Job, node: SimulatedNode, merger: RoundMerger) -> list[
     averages, start_hash = await merger.average(job, node.start_hash)
     versions = [averages] if node.cheat != "shift" or not averages else []
     if node.cheat in ("shift", "double") and averages:
-        versions.insert(0, shifted(averages, node.machine.layout, start))
+        versions.insert(0, shifted(averages, layout_at(node.machine.layout, job.level), start))
     return [await merger.sign(job, version, start_hash) for version in versions]
 
 
 def shifted(
-    averages: Mapping[int, AveragedChunk], layout: Layout, start: Arrays
+    averages: Mapping[int, AveragedChunk], files: Layout, start: Arrays
 ) -> dict[int, AveragedChunk]:
     """Return averages of float tensors that are further from the start by ``SHIFT``."""
-    result, files = dict(averages), layout.averages
+    result = dict(averages)
     for chunk, average in averages.items():
         with suppress(RemoteProtocolError):  # it changes other weights than these
             means = decode_chunk_file(files, chunk, average.file, start)

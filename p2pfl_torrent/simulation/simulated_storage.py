@@ -199,7 +199,7 @@ def _empty(spec: ModelSpec) -> tuple[dict[str, Array], SliceWriter]:
 
 @dataclass
 class FunctionRanker:
-    """A ``Ranker`` that calls a function with the trained weights and the last delivered ones."""
+    """A ``Ranker`` that calls a function with the trained weights and a ``MeasureChanges``."""
 
     rank: Callable[[Arrays, MeasureChanges], list[int]]
     method: str = "simulated"

@@ -11,6 +11,7 @@ import torch
 import trio
 
 from p2pfl_torrent import AsyncPeer, PeerConfig
+from p2pfl_torrent.core.model.thresholds import make_thresholds, round_by_thresholds
 from tests.peer.swarms import TEST_TIMEOUT, identities
 
 REDUCE = {"federate": {"mode": "reduce"}, "topology": {"type": "full"}}
@@ -177,3 +178,12 @@ async def _take_part(site, train, samples):
             site.reports[round] = await peer.exchange(count)
             site.after[round] = weights(site.model)
     site.has_left.set()
+
+
+def rounded(values, dtype, name, *, round):
+    """Return a round's result for a parameter, as a swarm with the default seed stores it."""
+    if dtype != torch.bfloat16:
+        return values.to(dtype)
+    thresholds = make_thresholds(PeerConfig().swarm.seed, round, name, 0)
+    bits = round_by_thresholds("BF16", values.float().numpy(), thresholds)
+    return torch.from_numpy(bits).view(dtype)

@@ -14,7 +14,7 @@ from torch.nn.utils import parametrize
 
 from p2pfl_torrent import P2PFLWarning, Peer, PeerConfig
 from p2pfl_torrent.learning.state import describe
-from tests.peer.sites import Sites, are_equal, mean, nudge
+from tests.peer.sites import Sites, are_equal, mean, nudge, rounded
 
 AUTO = {"federate": {"mode": "auto"}}
 
@@ -87,8 +87,9 @@ async def test_a_moving_average_that_is_sent_gets_the_plain_mean(settings, dtype
     sites = await run.run(with_teacher(dtype), train)
     means = mean([site.trained[2] for site in sites], [1, 1])
     assert are_equal(sites[0].final, sites[1].final)
-    assert torch.equal(sites[0].final["teacher.weight"], means["teacher.weight"].to(dtype))
-    assert not torch.equal(sites[0].final["student.weight"], means["student.weight"].to(dtype))
+    expected = {name: rounded(each, dtype, name, round=2) for name, each in means.items()}
+    assert torch.equal(sites[0].final["teacher.weight"], expected["teacher.weight"])
+    assert not torch.equal(sites[0].final["student.weight"], expected["student.weight"])
 
 
 def test_a_copy_that_needs_gradients_and_has_no_optimizer_is_named():

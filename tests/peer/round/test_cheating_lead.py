@@ -16,7 +16,8 @@ from tests.peer.swarms import all_done, swarm
 
 async def shift(merger, job, base_hash):
     averages, start_hash = await COMPUTE(merger, job, base_hash)
-    return shifted(averages, merger._layout, merger._storage.checkpoint(job.round - 1)), start_hash
+    start = merger._storage.checkpoint(job.round - 1)
+    return shifted(averages, merger._layout.averages, start), start_hash
 
 
 async def omit(merger, job, base_hash):

@@ -5,7 +5,17 @@ import torch
 from torch import nn
 
 from p2pfl_torrent import UpdateError
-from tests.peer.sites import NOISE, REDUCE, SECURE, Sites, are_equal, merged, nudge, weights
+from tests.peer.sites import (
+    NOISE,
+    REDUCE,
+    SECURE,
+    Sites,
+    are_equal,
+    merged,
+    nudge,
+    rounded,
+    weights,
+)
 
 INT8, FEDADAM = {"chunk": {"compression": "int8"}}, {"federate": {"aggregator": "fedadam"}}
 
@@ -94,8 +104,8 @@ async def test_a_server_optimizer_steps_from_the_exact_mean_of_bfloat16(tmp_path
     first, *_ = await Sites(tmp_path, 4, mode, FEDADAM, settings).run(model, train, samples=1000)
 
     change = 2**-7 / 4
-    expected = torch.tensor(1 + 0.1 * 0.1 * change / (0.1 * change + 0.001)).bfloat16()
-    assert (first.model.weight == expected).all()
+    stepped = torch.full((400, 16), 1 + 0.1 * 0.1 * change / (0.1 * change + 0.001))
+    assert torch.equal(first.model.weight, rounded(stepped, torch.bfloat16, "weight", round=1))
 
 
 def with_buffer(values):
