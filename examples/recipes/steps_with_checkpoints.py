@@ -45,7 +45,7 @@ site = p2pfl_torrent.attach(
     storage__state_dir=f"state-{number}",
 )
 step = site.steps_done  # the swarm may be in another round than the checkpoint
-while step < STEPS:
+while not site.is_finished:
     optimizer.param_groups[0]["lr"] = 0.5 * (1 - step / STEPS)
     batch = torch.randint(len(x), (32,))
     loss = torch.nn.functional.cross_entropy(model(x[batch]), y[batch])

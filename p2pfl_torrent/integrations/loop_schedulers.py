@@ -41,6 +41,8 @@ class LoopScheduler:
         self._round_steps = plan.end_of(1)
         self._owed = 0  # steps of missed rounds, past which it is still to be advanced
         self._owed_for = 0  # steps that the loop has taken meanwhile
+        self._made_up = 0  # steps that were owed, and past which it has been advanced
+        self._made_up_moves = 0  # the scheduler's moves in these
         self._assumed = 0  # steps by which it was advanced before its rhythm was known
 
     def record_step(self, *, begins_round: bool) -> None:
@@ -67,10 +69,16 @@ class LoopScheduler:
             self._catch_up()
 
     def _catch_up(self) -> None:
-        if self._owed and self._rhythm.period and not self._scheduler.needs_argument:
-            moves, self._owed = divmod(self._owed, self._rhythm.period)
-            self._scheduler.advance(moves * self._rhythm.stride)
-            self._owed_for = 0
+        period = self._rhythm.period
+        if not period or self._scheduler.needs_argument:
+            return
+        # While gradients overflow, the period seems longer. So earlier steps are divided again.
+        moves, self._owed = divmod(self._made_up + self._owed, period)
+        if moves > self._made_up_moves:
+            self._scheduler.advance((moves - self._made_up_moves) * self._rhythm.stride)
+        self._made_up = moves * period
+        self._made_up_moves = moves
+        self._owed_for = 0
 
     @property
     def lags(self) -> bool:

@@ -22,7 +22,8 @@ OVERLOOKED = (
     "This site has ended a round early, but its loop does not ask where rounds end. If it "
     "validates, saves or lowers its learning rate after each pass over its data, it now uses this "
     "site's own training, and its rate lags. After each site.step(), end the epoch if "
-    "site.is_between_rounds: see docs/how-to/deadline.md."
+    "site.is_between_rounds: see docs/how-to/deadline.md. A loop without epochs avoids this "
+    "warning with `while not site.is_finished`."
 )
 
 

@@ -299,6 +299,20 @@ def test_schedulers_catch_up_after_a_late_start(period, right_from):
             rates.step(done + 1)
 
 
+def test_overflows_after_a_late_start_cost_only_their_own_steps():
+    optimizer = torch.optim.SGD([torch.zeros(1, requires_grad=True)], lr=1.0)
+    scheduler = lr.ExponentialLR(optimizer, 0.9)
+    optimizer.step()
+    watched = LoopScheduler(scheduler, StepPlan(TOTAL, ROUNDS, None, 10))
+    watched.miss(2 * EPOCH)
+    overflows = {0, 1, 3}  # the first two moves then suggest a period of two steps
+    for step in range(2 * EPOCH):
+        if step not in overflows:
+            scheduler.step()
+        watched.record_step(begins_round=step % EPOCH == 0)
+    assert scheduler.last_epoch == 4 * EPOCH - len(overflows)
+
+
 def taken_steps(length, taken):
     return [step for step in range(ROUNDS * length) if step % length < taken]
 
