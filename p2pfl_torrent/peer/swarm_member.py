@@ -217,9 +217,9 @@ class SwarmMember:
         self.sites = SiteTracker(
             config, self.life, self.keeper.record, self._phase, local.feed.emit
         )
-        self.life.activity.on_review = self.sites.report
+        self.life.activity.on_review = self.sites.review
         if sums is not None:  # all publish together, so only activities show who has trained last
-            self.connection.on_activity = self.sites.report
+            self.connection.on_activity = self.sites.follow_activity
 
         async def record_round(
             report: RoundReport, close: ev.CloseRound | None, merged: MergedRound | None

@@ -15,6 +15,8 @@ from p2pfl_torrent.core.membership.activity import Activity, Stance, short_id
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry
 
+MAX_FORMER_KEYS = 8  # of one member. Only its restarts within a round matter
+
 
 class FormerKeys:
     """The key that each newcomer claims to have had before a restart.
@@ -58,7 +60,10 @@ class FormerKeys:
     def of(self, member: PeerId) -> list[PeerId]:
         """Return a member's former keys, the latest first. A site may restart several times."""
         keys = [member]
-        while (old := self._claims.get(keys[-1])) is not None and old not in keys:
+        for _ in range(MAX_FORMER_KEYS):
+            old = self._claims.get(keys[-1])
+            if old is None or old in keys:
+                break
             keys.append(old)
         return keys[1:]
 

@@ -393,7 +393,8 @@ class Lifecycle:
 
         def is_awaited() -> bool:
             until = self._absent_until()
-            if self.needs_update and (state.is_disk_full or self.pace.full):
+            lacks_room = any(state.live.get(each, math.inf) <= round for each in self.pace.full)
+            if self.needs_update and (state.is_disk_full or lacks_room):
                 until = max(until, trained_at + self.pace.longest_wait(Reason.TRANSFER))
             return self.round == round and until > self.runtime.now()
 

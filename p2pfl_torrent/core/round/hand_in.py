@@ -16,7 +16,7 @@ from p2pfl_torrent.core.model_votes import MAX_ASKED, quorum_round
 
 MAX_FIRST_ROUNDS = 64  # a first training that takes more rounds of the others has probably hung
 UNSEEN_LEAD = 2  # rounds that the others can be ahead before their updates show it
-TRAINING_SLACK = 1.25  # times a training that was in time; a longer one may itself be too slow
+TRAINING_SLACK = 1.25  # a training is quick up to this multiple of the last timely one
 
 
 class HandIn:

@@ -21,7 +21,7 @@ from p2pfl_torrent.core.transfer.update_aliases import ALIAS_BYTES, UpdateAliase
 PROTOCOL_ID = "/p2pfl-torrent/chunk/2.0.0"
 # Sent in a Hello; 1 adds StandingRequest and Delivery, 2 UplinkReport, 4 Received, 5 stances,
 # 8 the marks of signatures in the record.
-REVISION = 8
+REVISION = 9
 FINAL_TIE_REVISION = 8  # the first that prefers the final model with more updates
 # The first whose members announce their downlinks and their merges, and accept a second probe.
 SLOW_LINK_REVISION = 7

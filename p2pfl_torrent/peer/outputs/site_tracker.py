@@ -24,6 +24,7 @@ from p2pfl_torrent.progress.round_lines import RECENT_ROUNDS
 from p2pfl_torrent.wording import mean
 
 MAX_SCORES = 8  # of one site; their names come from that site, and no table is wider
+MAX_FOLLOWED = 10  # activities for each member that are reported between two reviews
 
 
 class TableLog:
@@ -85,6 +86,7 @@ class SiteTracker:
         self._round_began = 0.0
         self._has_left = False
         self._members_wanted = 0
+        self._followed = 0  # activities since the last review
 
     def table(self) -> SiteTable:
         """Return the current table; after this peer has left, its last one."""
@@ -100,6 +102,17 @@ class SiteTracker:
         """Emit what has changed since the last call."""
         self.table()
         self._log.emit_changes()
+
+    def review(self) -> None:
+        """As ``report``. Call this every few seconds."""
+        self._followed = 0
+        self.report()
+
+    def follow_activity(self) -> None:
+        """As ``report``, but with a limit, so that no member's announcements can fill the log."""
+        self._followed += 1
+        if self._followed <= MAX_FOLLOWED * len(self._state.live):
+            self.report()
 
     def gather(self, wanted: int) -> None:
         """Record that this peer waits until the swarm has a number of members."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
+
 import pytest
 
 from p2pfl_torrent.core.exchange.attendance import Attendance
@@ -24,6 +26,11 @@ def test_a_new_key_counts_only_where_the_old_one_does_not(stance):
     keys = with_claims({"n": "o"}, live="an", away="o", stance=stance)
     assert keys.one_per_site("aon") == set("ao")
     assert keys.one_per_site("an") == set("an")
+
+
+def test_a_long_chain_of_claims_is_followed_for_eight_keys():
+    keys = with_claims(dict(pairwise("abcdefghijkl")), live="a", away="bcdefghijkl")
+    assert keys.of("a") == list("bcdefghi")
 
 
 def test_a_closed_swarm_ignores_claims():
