@@ -212,6 +212,13 @@ class _UnfinishedRound:
         }
 
 
+def _begins_agreement(event: events.PeerEvent) -> bool:
+    """Whether an event is the first table that a call of ``agree`` has logged."""
+    return isinstance(event, events.SitesChanged) and any(
+        (row.peer, row.state) == (event.table.peer, "agreeing") for row in event.table.rows
+    )
+
+
 class _PeerLogReader:
     """Collects the data of one peer from its events."""
 
@@ -227,7 +234,7 @@ class _PeerLogReader:
         peer = self._peer
         peer.first_event = peer.first_event or t
         peer.last_event = max(peer.last_event, t)
-        if isinstance(event, events.Joined):
+        if isinstance(event, events.Joined) or _begins_agreement(event):
             self._counted_until = t  # the peer has waited for nobody while it was down
         elif isinstance(event, (events.SitesChanged, events.RoundClosed, events.Left)):
             self.count_waits(t)

@@ -22,7 +22,7 @@ from p2pfl_torrent.report.round_attendance import (
 from p2pfl_torrent.report.run_summary import MAX_POINTS, DownsampledSeries
 from p2pfl_torrent.report.traffic_table import traffic_rows
 from p2pfl_torrent.runlog import EVENTS, RunLogError, RunLogWriter, Sample
-from p2pfl_torrent.statistics import BytesByPurpose
+from p2pfl_torrent.statistics import BytesByPurpose, SiteRow, SitesChanged, SiteTable
 from p2pfl_torrent.wording import in_rounds, ranges
 from tests.report.written_runs import BEGAN, Written, peer_id, write_demo, write_run
 
@@ -385,3 +385,22 @@ def test_a_page_opens_with_the_result_and_a_few_findings_of_different_kinds(tmp_
     assert 3 <= len(main) <= 5
     assert details
     assert sorted(main + details) == sorted(highlights(run))
+
+
+def test_a_site_that_was_down_during_agree_has_waited_for_nobody_meanwhile(tmp_path: Path) -> None:
+    write_demo(tmp_path, Written(peers=2))
+    folder = tmp_path / "peer-1"
+    rounds = (folder / EVENTS).read_bytes()
+    (folder / EVENTS).unlink()
+    own = SiteRow(peer_id(1), state="agreeing")
+    missing = SiteRow(peer_id(2), state="missing", is_awaited=True)
+    present = SiteRow(peer_id(2), state="agreeing")
+    with RunLogWriter(folder, clock=lambda: BEGAN) as log:
+        for earlier, rows in (50_000, (own, missing)), (100, (own, missing)), (10, (present,)):
+            log.write(SitesChanged(SiteTable(peer=own.peer, rows=rows)), BEGAN - earlier)
+    with (folder / EVENTS).open("ab") as file:
+        file.write(rounds)
+
+    (peer,) = load_run(folder).peers.values()
+
+    assert peer.holdups == {(peer_id(2), "missing"): 90}
