@@ -31,6 +31,7 @@ from benchmarks.__main__ import BENCHMARKS, load
 from p2pfl_torrent import runlog, statistics
 from p2pfl_torrent.cli import arguments as product
 from p2pfl_torrent.config import list_keys
+from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.fleetlog import FleetEvent, FleetFile
 from p2pfl_torrent.learning.tensorboard import curve_points
 from p2pfl_torrent.metrics import PrometheusEndpoint
@@ -274,6 +275,8 @@ def figures() -> Entries:
     }
     hints = get_type_hints(statistics.PeerStatistics)
     snapshot = statistics.PeerStatistics(**{name: zeros.get(hints[name], ()) for name in hints})
+    row = statistics.SiteRow(PeerId("peer"), "north", "training")
+    snapshot = dataclasses.replace(snapshot, sites=statistics.SiteTable(rows=(row,)))
     with closing(PrometheusEndpoint("127.0.0.1", 0, lambda: snapshot)) as endpoint:
         for event in EXAMPLES:
             endpoint.handle_event(event)

@@ -13,6 +13,7 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.exchange import exchange_events as ev
+from p2pfl_torrent.core.peer_statistics import SiteTable
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer import messages as m
 from p2pfl_torrent.core.transfer.manifest import UpdateId
@@ -217,6 +218,7 @@ def total_control_bytes(exchange: ExchangeDriver) -> int:
         phase="training",
         topology="full",
         members=(),
+        sites=SiteTable(),
         now=trio.current_time(),
     )
     return statistics.bytes_control_down
