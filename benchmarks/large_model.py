@@ -24,6 +24,7 @@ from argparse import Namespace
 from collections.abc import Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import redirect_stdout, suppress
+from datetime import timedelta
 from io import StringIO
 from pathlib import Path
 from queue import Queue
@@ -114,9 +115,7 @@ def run_peer(
     size = sum(each.nbytes for each in model.parameters())
     optimizer = torch.optim.SGD(model.parameters(), lr=3e-4 if files else 0.05)
     state_dir = Path(config.storage.state_dir)
-    os.environ["GLOO_SOCKET_IFNAME"] = "lo"
-    store = dist.FileStore(str(state_dir.with_name("gloo")), args.peers)
-    gloo = dist.ProcessGroupGloo(store, number, args.peers)  # no default group: peers are no ranks
+    gloo = join_gloo(state_dir.with_name("gloo"), number, args.peers)
     if number:
         config = config.with_values(network__bootstrap=[addresses.get()])
     stages = time_stages()
@@ -158,6 +157,13 @@ def run_peer(
             for stage, times in stages.items()
         ],
     }
+
+
+def join_gloo(file: Path, rank: int, count: int) -> Any:
+    """Return a group of gloo. It is not the default group, whose ranks would form a single site."""
+    os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+    store = dist.FileStore(str(file), count)  # type: ignore[attr-defined]
+    return dist.ProcessGroupGloo(store, rank, count, timedelta(hours=1))
 
 
 def time_gloo(gloo: Any, model: torch.nn.Module, directory: Path) -> float:
@@ -227,6 +233,6 @@ def main(argv: Sequence[str]) -> int:
         peers = [run.result() for run in runs]
     result = {key: max(peer[key] for peer in peers) for key in peers[0] if key != "stages"}
     stages = max(peers, key=lambda peer: peer["seconds_per_round"])["stages"]
-    text = f"{format_table([result])}\n\n{format_table(stages)}"
-    write(args.json, {**result, "stages": stages}, text)
+    lines = [*format_table([result]), "", *format_table(stages)]
+    write(args.json, {**result, "stages": stages}, lines)
     return 0
