@@ -35,6 +35,7 @@ class Exchange:
     Attributes:
         trained_round: the round whose values the site had changed before it.
         model: the weights that it has returned.
+        average: the same without the changes that the site carries over into its next round.
     """
 
     trained_round: int
@@ -42,6 +43,7 @@ class Exchange:
     ended_at: float
     report: RoundReport
     model: Weights
+    average: Weights
 
 
 class DeadlineSite:
@@ -131,7 +133,9 @@ class DeadlineSite:
                 self.is_lost = True
                 return
             weights = {name: np.array((result.weights or weights)[name]) for name in TENSORS}
-            self.exchanges.append(Exchange(round, began_at, timeline.now, result.report, weights))
+            average = {name: np.array((result.aggregate or weights)[name]) for name in TENSORS}
+            call = Exchange(round, began_at, timeline.now, result.report, weights, average)
+            self.exchanges.append(call)
 
     def _set_rate(self, round: int) -> None:
         machine = self._machine

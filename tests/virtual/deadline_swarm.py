@@ -148,13 +148,13 @@ class DeadlineSwarm:
                 yield f"{len(lost)} timely chunks of {owner.name} were discarded"
 
     def _chunks_with(self, site: DeadlineSite, call: Exchange, owner: int, round: int) -> set[int]:
-        """Return the chunks in which a call's model has some of a training."""
+        """Return the chunks in which a call's average has some of a training."""
         zeros = {name: np.zeros(self._case.values) for name in TENSORS}
         change = self._ledger.train(zeros, owner, round)
         found = set()
         for chunk in site.layout.chunks:
             trained = np.concatenate(site.layout.slices(change, chunk.index))
-            merged = np.concatenate(site.layout.slices(call.model, chunk.index))
+            merged = np.concatenate(site.layout.slices(call.average, chunk.index))
             if merged @ trained > LEAST_SHARE * (trained @ trained):
                 found.add(chunk.index)
         return found
