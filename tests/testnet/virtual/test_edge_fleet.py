@@ -4,6 +4,7 @@ import re
 import subprocess
 import sys
 from collections import defaultdict
+from statistics import fmean
 
 import pytest
 
@@ -37,14 +38,14 @@ def test_seven_of_ten_devices_learn_and_the_page_says_so(tmp_path, monkeypatch):
     assert not re.search("(?i)(raise|set) bittorrent.timeout|too late", page)
 
 
-def ranks_of_cut_updates(folder):
-    """Yield the ranks that had arrived of each incomplete update when its round closed."""
+def arrived_ranks(folder):
+    """Yield the ranks that had arrived of each update when its round closed."""
     ranks = defaultdict(lambda: defaultdict(set))
     for event in (logged.event for logged in read_events(folder)):
         if isinstance(event, ChunkReceived):
             ranks[event.round][event.owner].add(event.rank)
         elif isinstance(event, RoundClosed):
-            yield from (each for each in ranks.pop(event.round, {}).values() if len(each) < 20)
+            yield from ranks.pop(event.round, {}).values()
 
 
 @pytest.mark.slow
@@ -55,8 +56,10 @@ def test_with_a_short_deadline_the_page_says_which_chunks_arrived(tmp_path, monk
     page = html_page(load_run(tmp_path / "edge"), [])
     assert "Seven peers reached accuracy 0.9" in page
     assert "The average was partial in every round" in page
-    cut = [each for run in tmp_path.glob("edge/peers/*/run") for each in ranks_of_cut_updates(run)]
-    halves = range(10, 20), range(10)
-    true = [10 * sum(len(each.intersection(half)) for each in cut) / len(cut) for half in halves]
+    updates = [each for run in tmp_path.glob("edge/peers/*/run") for each in arrived_ranks(run)]
+    chunks = max(map(len, updates))
+    cut = [each for each in updates if len(each) < chunks]
+    halves = range(chunks // 2, chunks), range(chunks // 2)
+    true = [100 * fmean(rank in each for each in cut for rank in half) for half in halves]
     shown = re.search(r"(\d+)% of the more important half .*? and (\d+)% of", page).groups()
     assert list(map(int, shown)) == pytest.approx(true, abs=3)
