@@ -90,19 +90,22 @@ def measure_peak_rates(peer: PeerSummary, samples: Sequence[Sample]) -> None:
     """Set a peer's ``peak_up`` and ``peak_down``.
 
     A link that misses a deadline is busy for most of it, so these are then the link's rates.
+    In the mode ``reduce``, a downlink is busy for less, since averages come only after collecting.
     """
     window = max(MIN_RATE_SECONDS, BUSY_SHARE * peer.deadline)
     times = list(accumulate((sample.t for sample in samples), max))
 
-    def peak(counts: Sequence[int]) -> float:
+    def peak(counts: Sequence[int], window: float) -> float:
         ends = (_interpolate(times, counts, start + window) for start in times)
         return (
             max((end - start for start, end in zip(counts, ends, strict=True)), default=0) / window
         )
 
     # The counts of chunks jump with each message, but older logs have no others.
-    peer.peak_up = peak([sample.traffic_up.total or sample.bytes_up for sample in samples])
-    peer.peak_down = peak([sample.traffic_down.total or sample.bytes_down for sample in samples])
+    sent = [sample.traffic_up.total or sample.bytes_up for sample in samples]
+    received = [sample.traffic_down.total or sample.bytes_down for sample in samples]
+    peer.peak_up = peak(sent, window)
+    peer.peak_down = peak(received, window / 2 if peer.mode == "reduce" else window)
 
 
 def _interpolate(times: Sequence[float], counts: Sequence[int], when: float) -> int:

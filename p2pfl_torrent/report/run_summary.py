@@ -149,7 +149,7 @@ class PeerSummary(PeerHistory):
         first_training: when it began its first round; 0 if it never did.
         update_bytes: of the largest update that was announced to it.
         deadline: the longest time that a round was given, before any extension; 0 if unknown.
-        peak_up, peak_down: its highest bytes per second over most of a deadline.
+        peak_up, peak_down: its highest bytes per second over a part of a deadline.
         received, received_until: its bytes in the whole run, and until the end of each round.
     """
 
