@@ -158,7 +158,8 @@ def _cut_off(record: Record, round: int) -> set[PeerId]:
         if signed.entry.counted and holders & connected:
             connected |= holders
     # If nobody has averaged anything, the cause may be another, such as a round without data.
-    return signers - connected if connected else set()
+    has_average = any(signed.entry.counted for signed in record.entries(round))
+    return signers - connected if connected and has_average else set()
 
 
 def _silent_rounds(record: Record, member: PeerId) -> int:

@@ -50,6 +50,11 @@ def test_three_like_rounds(entries, from_other_model, cut_off):
     assert bool(event.advice) == bool(from_other_model)
 
 
+def test_a_site_that_was_alone_is_not_blamed_once_another_takes_its_model():
+    event = count([[("ab", COMMON, "ab")], [("a", COMMON, ""), ("b", TAKEN, "")]])
+    assert event.cut_off == {}
+
+
 def test_a_lost_site_is_silent_from_the_round_after_its_last():
     event = count([[("abc", COMMON, "abc")], *[[("ab", COMMON, "ab")]] * 2], dead="c")
     assert event.silent == {"c": 2}
