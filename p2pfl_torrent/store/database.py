@@ -19,6 +19,11 @@ from p2pfl_torrent.system.files import remove, replace
 DATABASE_NAME = "chunks.sqlite"
 QUARANTINED_NAME = "chunks.sqlite.damaged"
 
+# SQLite waits for the disk when it moves its log into the database. While chunks of a large model
+# are written, that stops the network's thread for up to a second, so it is put off.
+USUAL_LOG_PAGES = 1000  # of 4 kB; SQLite's default
+MAX_LOG_PAGES = 16_000
+
 
 class Database:
     """The database of one state directory; created if it does not exist.
@@ -53,6 +58,7 @@ class Database:
         db.execute("PRAGMA journal_mode = WAL")
         db.execute("PRAGMA synchronous = NORMAL")
         db.execute("PRAGMA fullfsync = ON")  # macOS's fsync leaves data in the drive's cache
+        db.execute(f"PRAGMA wal_autocheckpoint = {MAX_LOG_PAGES}")
         _check_integrity(db)
         version = _version(db)
         check_version(version, state_dir)
@@ -116,6 +122,15 @@ class Database:
         except sqlite3.Error as error:
             raise self._to_store_error(error) from error
         self._queue.clear()
+
+    @contextmanager
+    def between_rounds(self) -> Iterator[None]:
+        """Let transactions in the block move a log of the usual size into the database."""
+        self.query(f"PRAGMA wal_autocheckpoint = {USUAL_LOG_PAGES}")
+        try:
+            yield
+        finally:
+            self.query(f"PRAGMA wal_autocheckpoint = {MAX_LOG_PAGES}")
 
     def close(self) -> None:
         """Close the files. Queued statements are lost."""

@@ -12,7 +12,7 @@ from pathlib import Path
 from p2pfl_torrent.core.round.context import File
 from p2pfl_torrent.core.round.patches import HEADER, MAX_PATCHES, Patch, read_header
 from p2pfl_torrent.store.mapped import write_all
-from p2pfl_torrent.system.files import open_file, remove, replace
+from p2pfl_torrent.system.files import open_file, remove, remove_without_waiting, replace
 
 
 class PatchFiles:
@@ -60,5 +60,5 @@ class PatchFiles:
             if len(kept) >= MAX_PATCHES or sum(each.size for each in kept.values()) > max_bytes:
                 del kept[path]
                 with suppress(OSError):
-                    remove(path)
+                    remove_without_waiting(path)
         self.stored = kept

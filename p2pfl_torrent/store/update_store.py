@@ -293,7 +293,8 @@ class Store:
         """Record a finished round, whose checkpoint must have been written. Its row stays."""
         row = (round, closed_by, model_hash, report)
         self._db.enqueue("INSERT OR REPLACE INTO rounds VALUES (?, ?, ?, ?)", *row)
-        self.record_merged(dict.fromkeys(merged_updates, round))
+        with self._db.between_rounds():
+            self.record_merged(dict.fromkeys(merged_updates, round))
         remove(self._dir / QUARANTINED_NAME)
 
     def record_merged(self, merged_updates: Mapping[UpdateId, int]) -> None:

@@ -184,6 +184,17 @@ def test_complete_chunks_are_recorded_in_batches(tmp_path: Path) -> None:
         assert recorded(store) == owners * CHUNKS
 
 
+def test_the_log_of_the_database_waits_for_the_end_of_a_round(store, tmp_path) -> None:
+    """Moving it into the database waits for the disk, which a large model keeps busy."""
+    database = tmp_path / "chunks.sqlite"
+    before = database.stat().st_size
+    for round in range(1, 1500):  # each transaction adds at least a page to the log
+        store.record_merged({UpdateId(bytes(32)): round})
+    assert database.stat().st_size == before
+    store.finish_round(1, "complete", bytes(32), b"{}", [])
+    assert database.stat().st_size > before
+
+
 def test_a_mapped_chunk_outlives_its_file(store: Store) -> None:
     update = Update("a", 1).put(store)
     arrays = decode_plain_chunk(LAYOUT, 0, store.chunk(update.id, 0))
