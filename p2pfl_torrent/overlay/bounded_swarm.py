@@ -128,6 +128,13 @@ class BoundedSwarm(Swarm):
         ]
         return min(usable, key=lambda conn: bool(path_of(conn).relay), default=None)
 
+    def _best_connection(self, connections: list[INetConn]) -> INetConn:
+        """Return the newest of the connections with the most streams, for py-libp2p's own streams.
+
+        py-libp2p breaks a tie by addresses in memory, so a seed would not always repeat its run.
+        """
+        return max(reversed(connections), key=lambda conn: len(conn.get_streams()))
+
     def is_full(self) -> bool:
         """Whether the limit of connections is reached."""
         return len(self.get_connections()) + self._handshaking >= self.limits.connections

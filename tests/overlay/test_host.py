@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -446,6 +447,12 @@ async def test_oldest_connection_is_closed_if_a_peer_has_too_many() -> None:
             await until(lambda: one.connected_peers() == set())
             assert await ask_echo(three, host.peer_id, b"newest") == b"newest"
             await until(lambda: len(host.network.get_connections()) == 2)
+
+
+async def test_libp2p_opens_its_streams_on_the_newest_of_equal_connections() -> None:
+    older, newer = sorted((Mock(get_streams=tuple), Mock(get_streams=tuple)), key=id, reverse=True)
+    async with a_host() as host:
+        assert host.network._select_connection([older, newer], host.network.self_id) is newer
 
 
 async def test_identify_is_answered_but_not_requested() -> None:
