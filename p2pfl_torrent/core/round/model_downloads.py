@@ -84,6 +84,17 @@ class ModelDownloads:
         needed = self._size + sum(manifest.header.payload_bytes for manifest in current)
         return needed <= self._rate() * self._share_of_timeout(1.0)
 
+    def can_send_in_time(self, holders: Collection[PeerId]) -> bool:
+        """Whether these members together seem to send this peer a model within the deadline.
+
+        Their measured rates reflect both their uplinks and this peer's downlink.
+        """
+        if not self._life.round_terms.has_deadline:
+            return True
+        picker = self._life.machine.state.picker
+        rate = sum(picker.rate_of(peer) for peer in holders if peer != self._context.local)
+        return self._size <= rate * self._share_of_timeout(1.0)
+
     async def fetch_start(
         self, close: ev.CloseRound, start_hash: bytes, holders: Collection[PeerId]
     ) -> Arrays | None:

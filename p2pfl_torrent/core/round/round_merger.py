@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence, Set, Sized
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set, Sized
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
@@ -73,11 +73,18 @@ class RoundMerger:
 
     Args:
         live: returns the live members, whose updates vote on a round's start weights.
+        can_send_in_time: as in ``ModelDownloads``.
     """
 
-    def __init__(self, context: Context, live: Callable[[], Iterable[PeerId]] = tuple) -> None:
+    def __init__(
+        self,
+        context: Context,
+        live: Callable[[], Iterable[PeerId]] = tuple,
+        can_send_in_time: Callable[[Collection[PeerId]], bool] = lambda holders: True,
+    ) -> None:
         self._context = context
         self._live = live
+        self._can_send_in_time = can_send_in_time
         self._plan = context.plan
         self._layout = context.plan.layout
         self._registry = context.registry
@@ -244,7 +251,7 @@ class RoundMerger:
         """Return the start weights that most manifests name, or else this peer's, with the hash."""
         own, wanted = self._storage.checkpoint(round - 1), common_start(m.header for m in deciding)
         if wanted is None and common is not None:
-            found = await self._storage.fetch_start(*common, is_patient=True)
+            found = await self._fetch_start(*common, is_patient=True)
             return (base_hash, own) if found is None else (common.base_hash, found)
         if wanted is None or wanted == base_hash:
             return base_hash, own
@@ -254,11 +261,22 @@ class RoundMerger:
             named = (*of_round, *deciding)
             owners = sorted({each.owner for each in named if each.header.base_hash == wanted})
             is_patient = self._plan.averages_need_start  # without them, no average can be read
-            found = await self._storage.fetch_start(wanted, owners, is_patient=is_patient)
+            found = await self._fetch_start(wanted, owners, is_patient=is_patient)
             if found is None:
                 return base_hash, own
             self._fetched = {wanted: found}
         return wanted, self._fetched[wanted]
+
+    async def _fetch_start(
+        self, start_hash: bytes, holders: Collection[PeerId], *, is_patient: bool
+    ) -> Arrays | None:
+        """Download start weights; None if that fails, or would outlast the deadline.
+
+        An unfinished download is discarded, and its requests still fill the slow link afterwards.
+        """
+        if is_patient and not self._can_send_in_time(holders):
+            return None
+        return await self._storage.fetch_start(start_hash, holders, is_patient=is_patient)
 
     def _updates_of(self, round: int) -> list[Manifest]:
         found = (self._registry.find(owner, round) for owner in self._registry.publishers(round))

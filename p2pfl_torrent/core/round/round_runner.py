@@ -64,7 +64,10 @@ class RoundRunner:
         self.context = context
         self.life = life
         self.updates = UpdateMaker(context)
-        self.merger = RoundMerger(context, lambda: life.machine.live)
+        self._downloads = ModelDownloads(context, life)
+        self.merger = RoundMerger(
+            context, lambda: life.machine.live, self._downloads.can_send_in_time
+        )
         self.now = life.runtime.now
         self.on_skip: Callable[[RoundReport], object] = lambda report: None
         self.round_tensors: Callable[[int], Arrays] = lambda num_samples: {}
@@ -75,7 +78,6 @@ class RoundRunner:
         self._machine = life.machine
         self._record_round = record_round
         self._model_check = ModelCheck(life)
-        self._downloads = ModelDownloads(context, life)
         self._is_called = False
         self._spare_calls = 0  # a loop of fixed length has one left for each round that was skipped
         self._lacked_averages = False  # in the round before

@@ -604,6 +604,11 @@ class Picker:
         summary = self._summarize_rates()
         return math.inf if summary.unmeasured else summary.rate
 
+    def rate_of(self, peer: PeerId) -> float:
+        """Return a holder's bytes per second; infinite if it is not connected, or not measured."""
+        holder = self._holders.get(peer)
+        return math.inf if holder is None or holder.pipeline.rate is None else holder.pipeline.rate
+
     @property
     def bytes_missing(self) -> int:
         """Bytes that are missing of all updates."""

@@ -1,5 +1,6 @@
-"""After a costly download of a start, a peer risks the next one only if no transfer was cut."""
+"""A peer does not wait for downloads of start weights that would probably be in vain."""
 
+import math
 from itertools import count
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
@@ -28,3 +29,27 @@ async def test_only_a_cut_transfer_pauses_downloads(completeness, attempts, monk
         await downloads.fetch_start(close, b"start", ["a"])
 
     assert context.storage.fetch_start.await_count == attempts
+
+
+@pytest.mark.parametrize(
+    ("holders", "has_deadline", "expected"),
+    [
+        (["slow"], True, False),
+        (["slow", "local"], True, False),
+        (["slow", "also slow"], True, True),
+        (["slow", "unmeasured"], True, True),
+        (["slow"], False, True),
+    ],
+)
+def test_holders_must_together_send_a_model_within_the_deadline(
+    holders, has_deadline, expected, monkeypatch
+):
+    monkeypatch.setattr(model_downloads, "transfer_seconds", lambda _, size, share: TIMEOUT * share)
+    context = Mock(local="local")
+    context.plan.state.nbytes = 1000
+    life = Mock()
+    life.round_terms.has_deadline = has_deadline
+    rates = {"slow": 200, "also slow": 100}
+    life.machine.state.picker.rate_of = lambda peer: rates.get(peer, math.inf)
+
+    assert model_downloads.ModelDownloads(context, life).can_send_in_time(holders) == expected
