@@ -18,12 +18,13 @@ BEFORE_STEP = (
     "those scores and checkpoints come from this site's own training, not from the swarm's model. "
     "Call site.step() right after the training, and validate if site.is_between_rounds."
 )
+# A loop's use of the result of site.step() cannot be observed, so this must be true of both kinds.
 OVERLOOKED = (
-    "This site has ended a round early, but its loop does not ask where rounds end. If it "
-    "validates, saves or lowers its learning rate after each pass over its data, it now uses this "
-    "site's own training, and its rate lags. After each site.step(), end the epoch if "
-    "site.is_between_rounds: see docs/how-to/deadline.md. A loop without epochs avoids this "
-    "warning with `while not site.is_finished`."
+    "This site has ended a round early, and its loop has not read site.is_between_rounds. If the "
+    "loop validates, saves or lowers its learning rate after each pass over its data, it now uses "
+    "this site's own training, and its rate lags. After each site.step(), end the epoch if "
+    "site.is_between_rounds: see docs/how-to/deadline.md. If the loop has no epochs, or goes by "
+    "the result of site.step(), it is right, and `while not site.is_finished` avoids this warning."
 )
 
 
@@ -60,7 +61,7 @@ class ValidationCheck:
 
 
 class ShortRoundCheck:
-    """Notices a loop that goes on after its first short round as if it had skipped nothing."""
+    """Notices a loop that shows no sign of having noticed its first short round."""
 
     def __init__(self) -> None:
         self._has_read_position = False  # since the last step
@@ -77,7 +78,7 @@ class ShortRoundCheck:
         self._has_read_end = True
 
     def check_step(self, *, has_shortened: bool) -> str | None:
-        """Record a step, and return a warning if the loop has overlooked a short round."""
+        """Record a step, and return a warning if the loop may have overlooked a short round."""
         self._runs_until_finished &= self._has_read_end
         is_first = has_shortened and not self._is_over
         is_aware = self._has_read_position or self._runs_until_finished

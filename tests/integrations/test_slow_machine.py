@@ -107,7 +107,7 @@ def test_a_loop_of_fixed_length_does_not_overrun_one_cycle():
             scheduler.step()
             site.step()
 
-    with pytest.warns(P2PFLWarning, match="does not ask where rounds end"):
+    with pytest.warns(P2PFLWarning, match="has not read site.is_between_rounds"):
         assert beside_a_fast_site(program) == model.value
 
 
@@ -129,6 +129,22 @@ def test_a_loop_over_epochs_is_warned_unless_it_ends_them_with_the_rounds(questi
     is_right = question == "is_between_rounds"
     assert (validated == list(range(EPOCH, TOTAL + 1, EPOCH))) == is_right
     assert sum("site.is_between_rounds" in str(each.message) for each in recwarn) == (not is_right)
+
+
+def test_the_warning_is_true_of_a_loop_that_goes_by_the_result_of_step():
+    validated = []
+
+    def program(options):
+        site = attach(Counter(), num_samples=10, steps_per_round=EPOCH, **options)
+        done = 0
+        while done < TOTAL:
+            done = site.step()
+            if done % EPOCH == 0:
+                validated.append(done)
+
+    with pytest.warns(P2PFLWarning, match=r"goes by the result of site\.step\(\), it is right"):
+        beside_a_fast_site(program)
+    assert validated == list(range(EPOCH, TOTAL + 1, EPOCH))
 
 
 class Noam:
