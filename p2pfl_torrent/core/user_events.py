@@ -77,6 +77,8 @@ class WaitingForWork:
         go_on_file: the path of a file in which to name members to go on without. It is empty until
             they are ten minutes late, and half of the members wait.
         are_needed: whether they are that late, but secure sums cannot do without them.
+        advises_min_work: whether ``federate.min_work`` fits the swarm's settings, and is not set at
+            this peer.
     """
 
     round: int
@@ -85,6 +87,7 @@ class WaitingForWork:
     in_seconds: float = 0.0
     go_on_file: str = ""
     are_needed: bool = False
+    advises_min_work: bool = False
 
 
 @dataclass(frozen=True, slots=True)

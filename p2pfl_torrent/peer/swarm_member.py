@@ -193,6 +193,7 @@ class SwarmMember:
             self._reviews.append(secure_sums.review)
             sums = secure_sums.rounds
         self.life = make_lifecycle(local, genesis, self.store, self.connection, self.runtime, sums)
+        self.life.wait_reports.advises_min_work = may_advise
         self.refusals.is_between_runs = lambda: self.life.round > self.life.total
         start_absences(local, genesis.swarm_id, self.life, nursery)
         self.value_sums = start_value_sums(local, genesis, self.life, self.connection, nursery)

@@ -167,7 +167,9 @@ def _describe_participation(event: events.Participation, name_of: NameOf) -> str
 def _describe_work(event: events.WaitingForWork, name_of: NameOf) -> str:
     slowest_first = sorted(event.usual_seconds.items(), key=lambda item: -item[1])
     members = [f"{name_of(member)} ({_usual_time(seconds)})" for member, seconds in slowest_first]
-    advice = "a slow machine can set federate.min_work (docs/how-to/deadline.md)"
+    advice = f"{event.key} can limit this wait"
+    if event.advises_min_work:  # "lower", because the slow site may have set the key for itself
+        advice = "a slow machine can lower federate.min_work (docs/how-to/deadline.md)"
     if event.key == "bittorrent.linger":
         advice = f"with {event.key}: 0, it would leave them without the final model"
     if event.go_on_file:

@@ -125,9 +125,9 @@ def test_those_that_wait_learn_for_whom_and_how_long():
     run.run()
     waits = [event for event in run.world.nodes["0"].events if isinstance(event, WaitingForWork)]
     assert [describe_event(event, "site {}".format) for event in waits] == [
-        "round 1: waits up to 24 h for site 1 (still training); a slow machine can set "
+        "round 1: waits up to 24 h for site 1 (still training); a slow machine can lower "
         "federate.min_work (docs/how-to/deadline.md)",
-        "round 2: waits up to 23 h 59 min for site 1 (usually 30 min); a slow machine can set "
+        "round 2: waits up to 23 h 59 min for site 1 (usually 30 min); a slow machine can lower "
         "federate.min_work (docs/how-to/deadline.md)",
     ]
 

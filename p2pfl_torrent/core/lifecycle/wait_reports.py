@@ -64,10 +64,12 @@ class WaitReports:
 
     Attributes:
         go_on_file: the path of the file by which the user can end the patience.
+        advises_min_work: as in ``WaitingForWork``.
     """
 
     def __init__(self, runtime: Runtime, state: ExchangeState, membership: Membership) -> None:
         self.go_on_file = ""
+        self.advises_min_work = True
         self._runtime = runtime
         self._state = state
         self._membership = membership
@@ -154,7 +156,9 @@ class WaitReports:
             if goal is Goal.CLOSE and state.clock is not None and state.round_terms.has_deadline:
                 seconds = max(0.0, state.latest_close(now + seconds) - now)
             file = "" if are_needed else file
-            event = WaitingForWork(self._round, usual, key, round(seconds), file, are_needed)
+            event = WaitingForWork(
+                self._round, usual, key, round(seconds), file, are_needed, self.advises_min_work
+            )
             self._runtime.emit(event)
         return bool(members)
 

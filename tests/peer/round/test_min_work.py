@@ -6,7 +6,8 @@ import pytest
 import torch
 import trio
 
-from p2pfl_torrent import ConfigError, PeerConfig, SlowTraining
+from p2pfl_torrent import ConfigError, PeerConfig, Scaffold, SlowTraining, WaitingForWork
+from p2pfl_torrent.progress.event_text import describe_event
 from tests.peer.sites import NOISE, REDUCE, SECURE, STOP, Sites, are_equal, mean, merged, nudge
 from tests.peer.swarms import LAYERS
 
@@ -201,3 +202,33 @@ async def test_warnings_of_a_missed_deadline_name_the_key(tmp_path):
 def test_what_cannot_work_is_refused(keys, reason):
     with pytest.raises(ConfigError, match=f"federate.min_work.*{reason}"):
         PeerConfig.from_mapping(merged(KEY, {"federate": {"mode": "auto", **keys}}))
+
+
+@pytest.mark.parametrize(
+    ("keys", "advice"),
+    [
+        ({}, "a slow machine can lower federate.min_work (docs/how-to/deadline.md)"),
+        ({"min_work": 0.9}, "federate.train_timeout can limit this wait"),
+        ({"overlap": True}, "federate.train_timeout can limit this wait"),
+        ({"drift_correction": "auto"}, "federate.train_timeout can limit this wait"),
+        ({"aggregator": "scaffold"}, "federate.train_timeout can limit this wait"),
+    ],
+)
+async def test_the_waiting_line_advises_the_key_only_if_it_fits_and_is_unset(
+    tmp_path, keys, advice
+):
+    feeds = {}
+
+    async def train(site, round):
+        feeds[site.number] = site.peer.events()
+        await training(1, 90)(site, round)
+
+    def options(site):
+        optimizer = torch.optim.SGD(site.model.parameters())
+        return {"controls": Scaffold(site.model, optimizer)} if "aggregator" in keys else {}
+
+    sites = Sites(tmp_path, 2, {"federate": {"total_round_num": 1, **keys}})
+    await sites.run(MODEL, train, options=options)
+
+    waits = [event for event in feeds[0].drain() if isinstance(event, WaitingForWork)]
+    assert describe_event(waits[0], str).endswith(f"; {advice}")
