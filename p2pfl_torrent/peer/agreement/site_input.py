@@ -50,6 +50,7 @@ class SiteInput:
         column_names, columns, statistics: of the numeric columns, in sorted order.
         left_out: the other columns, of which nothing is sent.
         values: all numbers that are summed.
+        normalized: the keys of the lists with a text that the result has in another form.
 
     Raises:
         SumError: an argument is wrong, or too large.
@@ -58,7 +59,7 @@ class SiteInput:
     def __init__(self, names: object, sums: object, table: object, label: object) -> None:
         if names is None and sums is None and table is None:
             raise SumError("agree has nothing to agree on: pass names=, sums= or table=.")
-        self.names, boolean_lists = _read_lists(
+        self.names, boolean_lists, self.normalized = _read_lists(
             _named(names, "names", "{'classes': ['cat', 'dog']}")
         )
         self.sums = _read_sums(_named(sums, "sums", "{'n': 120}"))
@@ -137,12 +138,13 @@ def _read_sums(given: Mapping[str, Any]) -> SumArguments:
     return SumArguments(given, None, Origin())
 
 
-def _read_lists(given: Mapping[str, Any]) -> tuple[Names, tuple[str, ...]]:
-    """Return the lists, and the keys of those that have booleans."""
+def _read_lists(given: Mapping[str, Any]) -> tuple[Names, tuple[str, ...], list[str]]:
+    """Return the lists, the keys of those with booleans, and of those with texts not in NFC."""
     if len(given) > messages.MAX_LISTS:
         raise SumError(f"names has {len(given)} lists: pass at most {messages.MAX_LISTS}.")
     lists = {}
     boolean_lists = []
+    normalized = []
     for key in sorted(map(str.__str__, given)):
         _as_name(key, "names")
         values = _plain(given[key])
@@ -153,9 +155,13 @@ def _read_lists(given: Mapping[str, Any]) -> tuple[Names, tuple[str, ...]]:
         present = list(_present(values))
         if _has_booleans(present):
             boolean_lists.append(key)
+        if any(
+            isinstance(each, str) and not unicodedata.is_normalized("NFC", each) for each in present
+        ):
+            normalized.append(key)
         lists[key] = in_order({_as_name(each, where) for each in present})
     check_size(lists, "This site has")
-    return lists, tuple(boolean_lists)
+    return lists, tuple(boolean_lists), normalized
 
 
 def _has_booleans(values: Iterable[object]) -> bool:

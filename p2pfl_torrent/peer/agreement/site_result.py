@@ -125,6 +125,12 @@ def review(config: PeerConfig, own: SiteInput, result: Result) -> Iterator[str]:
                 "its mean and deviation follow."
             )
             break
+    if own.normalized:
+        yield (
+            f"This site has texts in {listed(own.normalized)} that are not in Unicode's form NFC, "
+            "as file names from macOS may be. The result has that form, so these texts do not "
+            "match it: convert them with unicodedata.normalize('NFC', text) before you call agree."
+        )
     signs = list(_name_warnings(result))
     if (others := _other_sites(config, own, result)) is None:
         yield CHANGED

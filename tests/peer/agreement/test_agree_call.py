@@ -246,3 +246,11 @@ def test_all_libraries_give_one_result_and_convert_no_texts(library):
     assert common.columns == ["age", "smokes", "dose", "empty", "stage"]
     assert common.count.tolist() == [200, 200, 200, 0, 200]
     assert common.mean.tolist() == [50, 0.5, 2, 0, 4]
+
+
+def test_a_site_is_warned_if_its_texts_differ_from_the_returned_ones():
+    towns = [["Zu\u0308rich", "Bern"], ["Z\u00fcrich", "Bern"]]
+    with pytest.warns(P2PFLWarning, match="texts in 'town' that are not in .* NFC") as warned:
+        one, _ = at_two_sites(lambda site, options: agree(names={"town": towns[site]}, **options))
+    assert len(warned) == 1
+    assert one.names == {"town": ["Bern", "Z\u00fcrich"]}
