@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from bisect import bisect_left
 from dataclasses import dataclass, replace
+from itertools import pairwise
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +46,11 @@ class StepPlan:
     def ends_round(self, step: int) -> bool:
         """Whether this step is the last of a round."""
         return self.end_of(self.round_of(step)) == step
+
+    def repeats_within_round(self, period: float) -> bool:
+        """Whether something that happens every ``period`` steps happens twice in some round."""
+        counts = (self.end_of(round) // period for round in range(self.rounds + 1))
+        return any(after - before > 1 for before, after in pairwise(counts))
 
 
 @dataclass(frozen=True, slots=True)

@@ -69,6 +69,7 @@ class Training:
         is_stopping: whether the trainer will end because of a signal or a time limit. It is called
             in another thread.
         classes: the ``class_to_idx`` of the training set, if it has one.
+        obstacle: returns why the site must take all steps of a plan, and what to do; or else "".
     """
 
     model: Module
@@ -88,6 +89,7 @@ class Training:
     how_to_share: str = "Let the trainer validate at the end of a round"
     is_stopping: Callable[[], bool] = lambda: False
     classes: Mapping[Any, Any] | None = None
+    obstacle: Callable[[StepPlan], str] = lambda plan: ""
 
 
 class ExchangeSchedule(ABC):
@@ -180,6 +182,8 @@ class ExchangeSchedule(ABC):
             self.peer.schedule_link.use_optimizer(training.optimizer, trains=self._num_samples != 0)
             if self.may_shorten and self._num_samples != 0:
                 self._link.check_round_length(self._plan.end_of(1))
+                if reason := training.obstacle(self._plan):
+                    self._keep_whole_rounds(reason)
             self._rounds = self.peer.rounds()
             with self._waiting(self.peer):
                 self._resume()
@@ -518,6 +522,11 @@ class ExchangeSchedule(ABC):
             return 0
         self.step_count += skipped
         return skipped
+
+    def _keep_whole_rounds(self, reason: str) -> None:
+        """Take all steps from now on, and warn of the reason."""
+        self.may_shorten = False
+        self._link.warn_of_whole_rounds(reason)
 
     def _may_skip(self, steps: int) -> bool:
         """Whether the trainer can skip so many steps now. All ranks must get the same answer."""

@@ -10,6 +10,7 @@ from transformers import TrainerCallback, TrainerControl, TrainerState, Training
 
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.lifecycle.ending import Ending
+from p2pfl_torrent.core.step_plan import StepPlan
 from p2pfl_torrent.integrations.callback_arguments import PeerSource
 from p2pfl_torrent.integrations.exchange_schedule import Training
 from p2pfl_torrent.integrations.huggingface_flow import PlannedFlow
@@ -24,13 +25,14 @@ from p2pfl_torrent.integrations.sample_counts import count_samples
 from p2pfl_torrent.integrations.sigterm_watch import SigtermWatch
 from p2pfl_torrent.integrations.trainer_schedule import TrainerSchedule
 from p2pfl_torrent.learning.class_labels import classes_of_data
-from p2pfl_torrent.learning.lr_schedules import advance_scheduler
+from p2pfl_torrent.learning.lr_schedules import advance_scheduler, follows_metric
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer import DistributedPeer, Peer
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 
 _TIMINGS = ("_runtime", "_per_second", "_preparation_time", "_compilation_time")
 HOW_TO_SHARE = "Give the trainer an eval_strategy, and name a result of it, such as eval_loss"
+FOLLOWS_METRIC = "its scheduler follows a metric within rounds. Validate at most once in a round"
 
 
 class HuggingFaceCallback(TrainerCallback):
@@ -127,6 +129,7 @@ class HuggingFaceCallback(TrainerCallback):
         self._awaits_loss = False
         self._flow = PlannedFlow(epoch)
         self._sigterm.start()
+        validation_steps = _validation_steps(args, state, epoch)
         training = Training(
             kwargs["model"],
             partial(count_samples, loader),
@@ -139,11 +142,12 @@ class HuggingFaceCallback(TrainerCallback):
             uses_deepspeed=bool(args.deepspeed or getattr(args, "deepspeed_plugin", None)),
             counts_epochs=args.max_steps <= 0,
             validates=args.eval_strategy != "no",
-            validation_steps=_validation_steps(args, state, epoch),
+            validation_steps=validation_steps,
             adds_validations=_shares_validations(self._schedule),
             how_to_share=HOW_TO_SHARE,
             is_stopping=partial(self._is_stopping, args),
             classes=classes_of_data(loader),
+            obstacle=partial(_obstacle, follows_metric(kwargs["lr_scheduler"]), validation_steps),
         )
         self._schedule.begin(training)
         self._is_training = True
@@ -287,6 +291,11 @@ def _validation_steps(args: TrainingArguments, state: TrainerState, epoch: float
     if args.eval_strategy == "steps":
         return float(state.eval_steps)  # unlike the argument, it is never a share of all steps
     return epoch if args.eval_strategy == "epoch" else math.inf
+
+
+def _obstacle(steps_by_metric: bool, validation_steps: float, plan: StepPlan) -> str:
+    """Return ``Training.obstacle``. A short round makes up for only one validation."""
+    return FOLLOWS_METRIC if steps_by_metric and plan.repeats_within_round(validation_steps) else ""
 
 
 def _validates_epoch(args: TrainingArguments, state: TrainerState) -> bool:

@@ -129,6 +129,7 @@ class LightningCallback(Callback):
             how_to_share=HOW_TO_SHARE,
             is_stopping=partial(self._is_stopping, trainer),
             classes=classes_of_data(trainer.train_dataloader),
+            obstacle=progress.obstacle,
         )
         self._loss = RunningLoss()
         self._schedule.begin(training)

@@ -11,9 +11,11 @@ from typing import Any
 
 from lightning.pytorch import Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.utilities.model_helpers import is_overridden
 from lightning.pytorch.utilities.types import LRSchedulerConfig
 
-from p2pfl_torrent.learning.lr_schedules import advance_scheduler
+from p2pfl_torrent.core.step_plan import StepPlan
+from p2pfl_torrent.learning.lr_schedules import advance_scheduler, needs_argument
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 
 RELOADED = (
@@ -22,7 +24,15 @@ RELOADED = (
 )
 OWN_SCHEDULE = (
     "The module steps its schedulers itself, so they may lag behind after short rounds. Step them "
-    'in on_train_epoch_end, or after each batch with "interval": "step" in configure_optimizers.'
+    'in on_train_epoch_end, or after each batch with "interval": "step" in configure_optimizers. '
+    "If step() takes a count, compute it from global_step or current_epoch."
+)
+FOLLOWS_METRIC = (
+    "its scheduler follows a metric within rounds. Let Lightning step it only where a round ends"
+)
+UNKNOWN_EPOCHS = (
+    "its scheduler goes by the epochs of a loader without a length. Set limit_train_batches to an "
+    'epoch\'s batches, or use "interval": "step"'
 )
 SKIPPED_EPOCHS = (
     "A short round has skipped whole epochs, and their hooks. If your program acts in a certain "
@@ -48,6 +58,28 @@ class LightningProgress:
         self._cut_at: int | None = None  # the global step at which the round was ended early
         self._warnings: set[str] = set()
         self._take_over_schedulers()
+
+    def obstacle(self, plan: StepPlan) -> str:
+        """Return ``Training.obstacle``: why short rounds would make a scheduler lag."""
+        trainer = self._trainer
+        if not trainer.lightning_module.automatic_optimization:
+            return ""  # only the module knows when it steps them
+        for config in trainer.lr_scheduler_configs:
+            if config.interval == "epoch" and trainer.num_training_batches == math.inf:
+                return UNKNOWN_EPOCHS
+            if config.reduce_on_plateau and self._would_miss_steps(config, plan):
+                return FOLLOWS_METRIC
+        return ""
+
+    def _would_miss_steps(self, config: LRSchedulerConfig, plan: StepPlan) -> bool:
+        """Whether Lightning would step a scheduler less often in short rounds."""
+        epoch = self._trainer.num_training_batches
+        if config.interval == "epoch":  # a short round makes up for the end of one epoch
+            return plan.repeats_within_round(config.frequency * epoch)
+        return any(
+            (done % epoch + 1) % config.frequency == 0 and not plan.ends_round(done + 1)
+            for done in range(plan.total)
+        )
 
     def count_batch(self, done: int) -> None:
         """Count a batch that was trained after ``done`` others, skipped ones included."""
@@ -77,7 +109,7 @@ class LightningProgress:
         within = end - start
         _add(loop.batch_progress.current, within)
         _add(loop.batch_progress.total, within)
-        self._skip_steps(self._steps(start), self._steps(end))
+        self._skip_steps(start, end)
         self._advance_taken_over(done, done + within)
         if within and end == trainer.num_training_batches:
             loop.batch_progress.is_last_batch = True
@@ -89,7 +121,10 @@ class LightningProgress:
         if any(map(self._plans_validation, range(done, done + batches + 1))):
             _validate_after_batch(loop)
         is_manual = not trainer.lightning_module.automatic_optimization
-        if is_manual and any(each.interval == "epoch" for each in trainer.lr_scheduler_configs):
+        configs = trainer.lr_scheduler_configs
+        if is_manual and any(
+            each.interval == "epoch" or not self._can_step(each) for each in configs
+        ):
             self._warn_once(OWN_SCHEDULE)
         if getattr(trainer, "reload_dataloaders_every_n_epochs", 0):
             self._warn_once(RELOADED)
@@ -134,7 +169,7 @@ class LightningProgress:
         before = self.skipped
         self.skipped += batches
         # From the totals, so that the remainders of several skips add up.
-        self._skip_steps(self._steps(before), self._steps(self.skipped))
+        self._skip_steps(before, self.skipped)
         epochs = self._epochs(self.skipped) - self._epochs(before)
         _add(trainer.fit_loop.epoch_progress.current, epochs)
         _add(trainer.fit_loop.epoch_loop.batch_progress.total, batches)
@@ -148,17 +183,18 @@ class LightningProgress:
                 self._advance(config, 0, epochs)
 
     def _skip_steps(self, start: int, end: int) -> None:
-        """Count the optimizer steps from ``start`` to ``end``, also in their schedulers."""
+        """Count the optimizer steps between two numbers of batches, also in their schedulers."""
         trainer = self._trainer
         loop = trainer.fit_loop.epoch_loop
-        steps = end - start
+        steps = self._steps(end) - self._steps(start)
         optimizers = len(trainer.optimizers)
         loop.automatic_optimization.optim_progress.optimizer.step.total.completed += steps
         loop.manual_optimization.optim_step_progress.total.completed += steps * optimizers
         loop._batches_that_stepped += steps  # the step in logs
         for config in trainer.lr_scheduler_configs:
             if config.interval == "step":
-                self._advance(config, start, end)
+                due = self._steps(end, config.frequency) - self._steps(start, config.frequency)
+                self._step_scheduler(config, due)
 
     def record_stop(self) -> None:
         """Remember an epoch that a stop has cut short. Call this in ``on_train_epoch_end``."""
@@ -187,18 +223,35 @@ class LightningProgress:
                     config.frequency = sys.maxsize  # so that Lightning never steps it
 
     def _advance(self, config: LRSchedulerConfig, start: int, end: int) -> None:
+        """Advance a scheduler that goes by epochs, from one number of epochs to another."""
         frequency = self._taken_over.get(id(config.scheduler), config.frequency)
-        if count := end // frequency - start // frequency:
+        self._step_scheduler(config, end // frequency - start // frequency)
+
+    def _step_scheduler(self, config: LRSchedulerConfig, count: int) -> None:
+        if count and self._can_step(config):
             step = partial(self._trainer.lightning_module.lr_scheduler_step, config.scheduler, None)
             advance_scheduler(config.scheduler, count, step)
+
+    def _can_step(self, config: LRSchedulerConfig) -> bool:
+        has_hook = is_overridden("lr_scheduler_step", self._trainer.lightning_module)
+        return has_hook or not needs_argument(config.scheduler)
 
     def _epochs(self, batches: int) -> int:
         return int(batches // self._trainer.num_training_batches)
 
-    def _steps(self, batches: int) -> int:
-        epoch, parts = self._trainer.num_training_batches, self._trainer.accumulate_grad_batches
-        epochs = self._epochs(batches)
-        return int(batches % epoch) // parts + (epochs and epochs * math.ceil(epoch / parts))
+    def _steps(self, batches: int, frequency: int = 1) -> int:
+        """Return the optimizer steps in so many batches at which a scheduler is due.
+
+        Lightning compares its frequency with a batch's number in the epoch, not with the steps.
+        """
+        epoch = self._trainer.num_training_batches
+        period = math.lcm(self._trainer.accumulate_grad_batches, frequency)
+        steps = int(batches % epoch) // period
+        if epochs := self._epochs(batches):
+            # An epoch's last batch always ends a step.
+            has_extra_step = epoch % frequency == 0 and epoch % period != 0
+            steps += epochs * (int(epoch) // period + has_extra_step)
+        return steps
 
 
 def _add(tracker: object, count: int) -> None:

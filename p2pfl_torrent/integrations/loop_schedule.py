@@ -208,10 +208,9 @@ class LoopSchedule(ExchangeSchedule):
         for scheduler in self._schedulers:
             scheduler.record_step(begins_round=self.is_between_rounds)
             if self.may_shorten and (reason := scheduler.obstacle):
-                self.may_shorten = False
                 if self._has_shortened:
                     reason += ". After the short rounds so far, its learning rate may lag"
-                self._link.warn_of_whole_rounds(reason)
+                self._keep_whole_rounds(reason)
             if scheduler.lags and not self._has_warned_of_lag:
                 self._has_warned_of_lag = True
                 warn_user(SCHEDULER_LAGS)

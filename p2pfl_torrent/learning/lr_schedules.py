@@ -13,9 +13,22 @@ from torch import Tensor
 from torch.optim.lr_scheduler import LRScheduler, OneCycleLR
 
 
+def follows_metric(scheduler: Any) -> bool:
+    """Whether a scheduler's ``step`` takes a metric, as that of ``ReduceLROnPlateau`` does."""
+    return scheduler is not None and "metrics" in inspect.signature(scheduler.step).parameters
+
+
+def needs_argument(scheduler: Any) -> bool:
+    """Whether a scheduler's ``step`` needs an argument, so that only the program can call it."""
+    return follows_metric(scheduler) or any(
+        each.default is each.empty and each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD)
+        for each in inspect.signature(scheduler.step).parameters.values()
+    )
+
+
 def advance_scheduler(scheduler: Any, steps: int, step: Callable[[], object] | None = None) -> None:
     """Step a scheduler so many times, by ``step`` if given, unless it follows a metric instead."""
-    if scheduler is None or "metrics" in inspect.signature(scheduler.step).parameters:
+    if scheduler is None or follows_metric(scheduler):
         return
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", r"Detected call of `lr_scheduler\.step\(\)` before")
@@ -36,12 +49,8 @@ class WatchedScheduler:
     def __init__(self, scheduler: Any) -> None:
         if type(scheduler).__name__ == "AcceleratedScheduler":  # ignores or repeats some calls
             scheduler = scheduler.scheduler
-        parameters = inspect.signature(scheduler.step).parameters
-        self.follows_metric = "metrics" in parameters
-        self.needs_argument = self.follows_metric or any(
-            each.default is each.empty and each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD)
-            for each in parameters.values()
-        )
+        self.follows_metric = follows_metric(scheduler)
+        self.needs_argument = needs_argument(scheduler)
         self._scheduler = scheduler
         self._parts = _with_inner_schedulers(scheduler)
         self._position = self._read_position()
@@ -102,8 +111,9 @@ class WatchedScheduler:
 
     def return_steps(self) -> None:
         """Take the added steps off a scheduler that raises an error after its last step."""
-        if hasattr(self._scheduler, "total_steps") and hasattr(self._scheduler, "last_epoch"):
-            self._scheduler.last_epoch -= self._added
+        for part in self._parts:
+            if hasattr(part, "total_steps") and hasattr(part, "last_epoch"):
+                part.last_epoch -= self._added
 
 
 def _attributes(scheduler: Any) -> dict[str, Any]:

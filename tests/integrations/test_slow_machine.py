@@ -94,12 +94,23 @@ def test_a_scheduler_that_is_never_stepped_is_left_alone():
 
 
 @pytest.mark.filterwarnings("ignore:The swarm's last round is over")
-def test_a_loop_of_fixed_length_does_not_overrun_one_cycle():
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda optimizer: lr.OneCycleLR(optimizer, 1.0, TOTAL),
+        lambda optimizer: lr.ChainedScheduler([lr.OneCycleLR(optimizer, 1.0, TOTAL)]),
+        lambda optimizer: lr.SequentialLR(
+            optimizer, [lr.LinearLR(optimizer), lr.OneCycleLR(optimizer, 1.0, TOTAL - 30)], [30]
+        ),
+    ],
+    ids=["bare", "chained", "sequential"],
+)
+def test_a_loop_of_fixed_length_does_not_overrun_one_cycle(make):
     model = Counter()
 
     def program(options):
         optimizer = torch.optim.SGD(model.parameters())
-        scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 1.0, ROUNDS * EPOCH)
+        scheduler = make(optimizer)
         site = attach(model, num_samples=10, steps_per_round=EPOCH, scheduler=scheduler, **options)
         for _ in range(ROUNDS * EPOCH):
             model.learn()
@@ -161,6 +172,12 @@ class Noam:
 
 class ByCount(Noam):
     """Takes the count, as the schedulers of timm do."""
+
+    def state_dict(self):
+        return {}
+
+    def load_state_dict(self, state):
+        pass
 
     def step(self, count):
         self.optimizer.param_groups[0]["lr"] = count**-0.5
@@ -408,6 +425,82 @@ def test_lightning(tmp_path, tmp_path_factory, length, taken, interval, argument
     assert Module.load_from_checkpoint(tmp_path / f"step={validated[-1]}.ckpt").value == final
 
 
+class Stream(torch.utils.data.IterableDataset):
+    def __iter__(self):
+        return iter(range(EPOCH))
+
+
+def lightning_rates(make, keys, arguments, options=None):
+    """Return the rate at each global step of a trainer, which has a callback if it has options."""
+    lightning = pytest.importorskip("lightning.pytorch")
+    rates = {}
+
+    class Module(lightning.LightningModule, Counter):
+        def training_step(self, batch):
+            step = self.global_step
+            if not self.automatic_optimization:
+                self.lr_schedulers().step(step + 1)
+                self.optimizers().step()
+            rates[step] = self.optimizers().param_groups[0]["lr"]
+            return self.weight.sum()
+
+        def validation_step(self, batch):
+            self.log("score", 1.0)
+
+        def configure_optimizers(self):
+            optimizer = torch.optim.SGD(self.parameters(), 1.0)
+            return [optimizer], [{"scheduler": make(optimizer), "monitor": "score", **keys}]
+
+    module = Module()
+    module.automatic_optimization = make is not ByCount
+    data = Stream() if "max_steps" in arguments else range(EPOCH)
+    lightning.Trainer(
+        accelerator="cpu",
+        callbacks=[p2pfl_torrent.LightningCallback(num_samples=10, **options)] if options else [],
+        logger=False, enable_progress_bar=False, enable_model_summary=False,
+        enable_checkpointing=False, num_sanity_val_steps=0, **arguments,
+    ).fit(module, *map(torch.utils.data.DataLoader, (data, [0])))  # fmt: skip
+    return rates
+
+
+FALLING = partial(lr.ExponentialLR, gamma=0.9)
+EPOCHS = {"max_epochs": ROUNDS}
+
+
+def every(batches):
+    return {"interval": "step", "frequency": batches}
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore", "always::p2pfl_torrent.P2PFLWarning")
+@pytest.mark.parametrize(
+    ("make", "keys", "arguments", "is_short", "warning"),
+    [
+        (FALLING, every(4), EPOCHS | {"accumulate_grad_batches": 2}, True, ""),
+        (FALLING, every(3), EPOCHS | {"accumulate_grad_batches": 5}, True, ""),
+        (FALLING, {}, {"max_steps": TOTAL}, False, "a loader without a length"),
+        (FALLING, every(1), {"max_steps": TOTAL}, True, ""),
+        (ByCount, every(1), EPOCHS, True, "steps its schedulers itself"),
+        (PLATEAU, {}, EPOCHS | {"val_check_interval": 5}, True, ""),
+        (PLATEAU, {}, {"max_epochs": 2 * ROUNDS}, False, "follows a metric"),
+        (PLATEAU, {"frequency": 2}, {"max_epochs": 2 * ROUNDS}, True, "skipped whole epochs"),
+        (PLATEAU, every(EPOCH), EPOCHS, True, ""),
+        (PLATEAU, every(7), EPOCHS | {"val_check_interval": 7}, False, "follows a metric"),
+    ],
+)
+def test_lightning_keeps_the_planned_rates(make, keys, arguments, is_short, warning, recwarn):
+    planned = lightning_rates(make, keys, arguments)
+    rates = {}
+    beside_a_fast_site(
+        lambda options: rates.update(lightning_rates(make, keys, arguments, options))
+    )
+
+    assert rates.items() <= planned.items()
+    assert (len(rates) < len(planned)) == is_short
+    warned = [str(each.message) for each in recwarn if each.category is P2PFLWarning]
+    assert [warning in each for each in warned] == [True] * bool(warning)
+
+
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize(
@@ -455,3 +548,39 @@ def test_hugging_face(tmp_path, length, taken, strategy, arguments):
     assert sorted(rows[:EPOCH]) == list(range(EPOCH))
     assert [entry["step"] for entry in history if "eval_loss" in entry] == ends
     assert {path.name for path in tmp_path.iterdir()} == {f"checkpoint-{step}" for step in ends}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("eval_steps", "is_short"), [(6, False), (EPOCH, True), (18, True)])
+def test_hugging_face_steps_a_scheduler_with_a_metric_as_often_as_planned(
+    tmp_path, eval_steps, is_short, recwarn
+):
+    hf = pytest.importorskip("transformers")
+
+    class Model(Counter):
+        def forward(self, labels):
+            return {"loss": 1 + self.weight.sum() - self.value}
+
+    model = Model()
+    scheduler = PLATEAU(torch.optim.SGD(model.parameters(), 1.0))
+    reports = []
+
+    def program(options):
+        settings = hf.TrainingArguments(
+            str(tmp_path), per_device_train_batch_size=1, max_steps=TOTAL, use_cpu=True,
+            eval_strategy="steps", eval_steps=eval_steps, metric_for_best_model="loss",
+            save_strategy="no", report_to=[], disable_tqdm=True,
+        )  # fmt: skip
+        data = [{"labels": row} for row in range(EPOCH)]
+        callback = p2pfl_torrent.HuggingFaceCallback(**options)
+        hf.Trainer(
+            model, settings, train_dataset=data, eval_dataset=data[:1],
+            optimizers=(scheduler.optimizer, scheduler), callbacks=[callback],
+        ).train()  # fmt: skip
+        reports.extend(callback.reports)
+
+    beside_a_fast_site(program)
+
+    assert scheduler.last_epoch == TOTAL // eval_steps
+    assert {bool(each.steps_done) for each in reports} == {is_short}
+    assert sum("follows a metric" in str(each.message) for each in recwarn) == (not is_short)
