@@ -12,6 +12,8 @@ from itertools import groupby
 from pathlib import Path
 
 from p2pfl_torrent.config import KeyReference, list_keys
+from p2pfl_torrent.config.open_keys import PACE_KEYS, unset_word
+from p2pfl_torrent.config.plain_names import PLAIN_NAME_OF
 
 PAGE = Path(__file__).resolve().parent.parent / "docs" / "reference" / "configuration.md"
 
@@ -25,7 +27,14 @@ which also gives the reason for each default.
 
 `p2pfl-torrent init` writes a file with comments, and `PeerConfig.load` reads it. Every key has a
 default, and an unknown key is an error. Integers without an upper bound go up to {MAX_COUNT:,}.
-Writing a time-out [can set a deadline](failures.md#deadlines), even with its default value.
+
+Eight keys also have a *plain name*, such as `deadline` for `bittorrent.timeout`. It works at the
+top of a file or dictionary, in `with_values` and `--set`, and as an argument of `attach`, `join`,
+`agree` and the callbacks. A file or dictionary may not give the two spellings different values.
+
+By default, rounds have no deadline. Some time-outs are `automatic`: they follow the pace of the
+run, and a number in their place [can set a deadline](failures.md#deadlines). To remove the value of
+an earlier file, write `none` or `automatic`, or pass `None`.
 
 | Scope | Means |
 | --- | --- |
@@ -49,8 +58,11 @@ def markdown(rows: Iterable[KeyReference]) -> str:
         parts.append("| Key | Type | Default | Scope | Meaning |")
         parts.append("| --- | --- | --- | --- | --- |")
         for row in keys:
-            key = row.path.partition(".")[2]
-            cells = (f"`{key}`", _type(row), f"`{row.default}`", row.scope, row.meaning)
+            key = f"`{row.path.partition('.')[2]}`"
+            if row.path in PLAIN_NAME_OF:
+                key += f", plain name `{PLAIN_NAME_OF[row.path]}`"
+            default = unset_word(row.path) if row.path in PACE_KEYS else row.default
+            cells = (key, _type(row), f"`{default}`", row.scope, row.meaning)
             parts.append(f"| {' | '.join(cell.replace('|', chr(92) + '|') for cell in cells)} |")
     return "\n".join(parts) + "\n"
 

@@ -11,7 +11,6 @@ from itertools import pairwise
 from pathlib import Path
 
 from p2pfl_torrent.config import PeerConfig
-from p2pfl_torrent.config.open_keys import is_given
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.exchange.exchange_time import exchange_seconds, least_timeout, round_seconds
 from p2pfl_torrent.core.model.chunk_files import files_of
@@ -119,7 +118,7 @@ def estimate_exchange(
         seconds,
         timeout,
         least_timeout(needed),
-        is_given(config, "bittorrent.timeout"),
+        config.deadline is not None,
     )
 
 

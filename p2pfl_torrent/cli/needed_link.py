@@ -11,7 +11,6 @@ from dataclasses import dataclass, replace
 
 from p2pfl_torrent.cli.exchange_estimate import example_layout, update_bytes, updates_received
 from p2pfl_torrent.config import PeerConfig
-from p2pfl_torrent.config.open_keys import is_given
 from p2pfl_torrent.core.adaptation.rules import SPREAD_SHARE, describe_rate
 from p2pfl_torrent.core.exchange.exchange_time import HEADROOM, SENT_COPIES
 from p2pfl_torrent.core.model.depths import MIN_AVERAGE_DEPTH
@@ -55,7 +54,7 @@ def estimate_needed_link(
         neighbours: each peer's neighbours in the overlay.
         megabytes: size of the model's weights in float32.
     """
-    if not is_given(config, "bittorrent.timeout"):
+    if config.deadline is None:
         return None
     compression = example_layout(config, megabytes).compression
     update = update_bytes(config, megabytes)

@@ -5,6 +5,7 @@ sections          the sections together, on which all checks work
 text_file         reads a text file in any Unicode encoding
 yaml_file         reads YAML into dictionaries and lists
 value_conversion  converts a value to the type of its key
+plain_names       the short names of the most used keys
 key_validation    rejects unknown keys and words type errors for users
 address_validation  rejects malformed addresses and PeerIds
 combination_checks  checks bounds, and which settings can be combined
@@ -22,6 +23,7 @@ from p2pfl_torrent.config.peer_config import (
     DEFAULTS_VARIABLE,
     OVERRIDES_VARIABLE,
     ConfigSource,
+    ConfigSources,
     PeerConfig,
     combine_sources,
     config_warnings,
@@ -40,6 +42,7 @@ __all__ = [
     "OVERRIDES_VARIABLE",
     "ChunkSection",
     "ConfigSource",
+    "ConfigSources",
     "KeyReference",
     "PeerConfig",
     "SiteNames",

@@ -346,7 +346,7 @@ class FederateSection:
     wait_timeout: float = local_key(
         120.0,
         "seconds that `exchange` waits for other members when too few are left; after that its "
-        "report says `solo`. If it is not set, members that have vanished get at least three "
+        "report says `solo`. `automatic`: 120, but members that have vanished get at least three "
         "trainings",
         "enough for a restart; training alone gains nothing",
         Bounds(0, WEEK),
@@ -354,8 +354,8 @@ class FederateSection:
     )
     absence_timeout: float = local_key(
         600.0,
-        "seconds that rounds without a deadline wait for a member that is lost or stopped. If it "
-        "is not set, that is three trainings and at least this default, but 0 in rounds of under a "
+        "seconds that rounds without a deadline wait for a member that is lost or stopped. "
+        "`automatic`: three trainings and at least 600, but 0 in rounds of under a "
         "minute or with more than 20 members",
         "enough to restart a machine",
         Bounds(0, WEEK),
@@ -363,16 +363,16 @@ class FederateSection:
     )
     train_timeout: float = shared_key(
         3600.0,
-        "seconds of training after which the exchange begins, however few have published. If it is "
-        "not set, time in which members work does not count",
-        "not set, so that rounds take as long as the training does",
+        "seconds of training after which the exchange begins, however few have published. "
+        "`automatic`: 3600, and time in which members work does not count",
+        "rounds take as long as the training does",
         Bounds(above=0, most=WEEK),
         unit=TIME,
     )
     quorum: float = shared_key(
         0.5,
-        "share of live members that must publish before a round's time-out starts. If neither "
-        "this nor `bittorrent.timeout` is set, a round waits for all that work",
+        "share of live members that must publish before a round's time-out starts. `automatic`: "
+        "half if `bittorrent.timeout` is set; otherwise a round waits for all that work",
         "one early or dishonest peer cannot start it",
         Bounds(0, 1),
         unit=SHARE,
@@ -542,9 +542,10 @@ class BittorrentSection:
     )
     timeout: float = shared_key(
         600.0,
-        "a deadline: seconds for the exchange, once half of the members have published. If it is "
-        "not set, time in which members train or transfer does not count",
-        "not set, so that every site counts in every round",
+        "the deadline: seconds for the exchange, once half of the members have published, such as "
+        "`90` or `10 min`. The default is no deadline, `none`: rounds wait while members train or "
+        "transfer",
+        "every site counts in every round",
         Bounds(above=0, most=WEEK),
         unit=TIME,
     )

@@ -11,8 +11,18 @@ from typing import Any, get_args
 import yaml
 
 from p2pfl_torrent.config.config_schema import GENESIS, iterate_keys
-from p2pfl_torrent.config.open_keys import AUTO, MODE, Settings, is_auto, with_settings
+from p2pfl_torrent.config.open_keys import (
+    AUTO,
+    MODE,
+    PACE_KEYS,
+    Settings,
+    is_auto,
+    is_given,
+    unset_word,
+    with_settings,
+)
 from p2pfl_torrent.config.peer_config import PeerConfig
+from p2pfl_torrent.config.plain_names import PLAIN_NAME_OF
 
 WIDTH = 100
 SHARED = " (shared)"
@@ -36,7 +46,11 @@ def annotated_yaml(config: PeerConfig, keys: Collection[str], commented: Collect
 
 
 def written_keys(config: PeerConfig, keys: Collection[str]) -> dict[str, Any]:
-    """Return the values of ``keys`` and all that differ from the default, except chosen ones."""
+    """Return the values of ``keys`` and all that differ from the default, except chosen ones.
+
+    A time-out changes a run by being set, so it is among them if it is set, whatever its value.
+    """
+    keys = {*keys} - {*PACE_KEYS} | {path for path in PACE_KEYS if is_given(config, path)}
     default = PeerConfig()
     as_written = with_settings(config, {MODE: AUTO}) if is_auto(config) else config
     filled = dict(config._origin.filled).keys() - {MODE}
@@ -68,6 +82,8 @@ def yaml_with_comments(header: str, written: Settings, commented: Settings) -> s
         choices += item.metadata["choices"]
         if choices and not all(choice in meaning for choice in choices):
             meaning = f"{meaning}; one of {', '.join(choices)}"
+        if path in PLAIN_NAME_OF:
+            meaning = f"{meaning}. Plain name: {PLAIN_NAME_OF[path]}"
         lines += textwrap.wrap(
             f"{meaning}{SHARED if item.metadata['scope'] == GENESIS else ''}",
             WIDTH,
@@ -75,7 +91,8 @@ def yaml_with_comments(header: str, written: Settings, commented: Settings) -> s
             subsequent_indent=f"{margin}#   ",  # deeper, so that it does not look like a key
         )
         if path not in written:
-            lines.append(f"{margin}# {name}: {_yaml_value(commented[path])}")
+            value = unset_word(path) if path in PACE_KEYS else _yaml_value(commented[path])
+            lines.append(f"{margin}# {name}: {value}")
         elif len(line := f"{margin}{name}: {_yaml_value(written[path])}") <= WIDTH:
             lines.append(line)
         else:  # an entry on each line

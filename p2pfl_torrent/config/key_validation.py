@@ -8,7 +8,9 @@ from dataclasses import fields, is_dataclass
 from typing import Any, cast, get_args
 
 from p2pfl_torrent.config.config_schema import iterate_keys, key_types
-from p2pfl_torrent.config.open_keys import without_unset
+from p2pfl_torrent.config.open_keys import PACE_KEYS, means_unset, without_unset
+from p2pfl_torrent.config.plain_names import PLAIN_NAMES, plain_entries
+from p2pfl_torrent.config.site_settings import name_arguments
 from p2pfl_torrent.config.unknown_keys import refuse_unknown_keys
 from p2pfl_torrent.config.value_conversion import coerce
 from p2pfl_torrent.core.errors import ConfigError, quoted
@@ -23,14 +25,35 @@ _GROUPED_DIGITS = re.compile(r"\s*[1-9]\d{0,2}(\.\d{3})+\s*")
 def check_keys(root: type[Any], data: object) -> dict[str, Any]:
     """Check all keys, and return the data with each value converted to the type of its key.
 
-    Keys may be nested, or dotted as in ``federate.mode``; in the result all are nested.
+    Keys may be nested, or dotted as in ``federate.mode``, or have a plain name; in the result all
+    are nested. One of ``PACE_KEYS`` has the value None if the data unsets it.
 
     Raises:
         ConfigError: keys are unknown, or a value is wrong.
     """
     data = without_unset(data)
+    plain = plain_entries(data)
+    if isinstance(data, Mapping):
+        data = {name: value for name, value in data.items() if name not in plain}
     refuse_unknown_keys(root, data)
-    return _check_section(root, data, "")
+    checked = _check_section(root, data, "")
+    for name, value in plain.items():
+        checked = _with_plain_entry(root, checked, name, value)
+    return checked
+
+
+def _with_plain_entry(
+    root: type[Any], checked: dict[str, Any], name: str, value: object
+) -> dict[str, Any]:
+    key = PLAIN_NAMES[name]
+    try:
+        entry = _check_section(root, {key: value}, "")
+    except ConfigError as error:
+        raise ConfigError(name_arguments(str(error), [(key, name)])) from None
+    converted = flatten(root, entry)[key]
+    if flatten(root, checked).get(key, converted) != converted:
+        raise ConfigError(f"{name} and {key} are one setting, but have two values: remove one.")
+    return merge_keys(root, checked, entry)
 
 
 def _check_section(kind: type[Any], data: object, prefix: str) -> dict[str, Any]:
@@ -69,6 +92,8 @@ def flatten(kind: type[Any], data: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _converted(path: str, value: object, hint: Any, metadata: Mapping[str, Any]) -> object:
+    if path in PACE_KEYS and means_unset(value):
+        return None
     if hint is int and isinstance(value, str) and _GROUPED_DIGITS.fullmatch(value):
         digits = value.strip().replace(".", "")
         raise ConfigError(

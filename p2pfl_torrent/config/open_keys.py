@@ -11,16 +11,19 @@ from dataclasses import replace
 from operator import attrgetter
 from typing import Any
 
+from msgspec.structs import replace as replace_fields
+
 from p2pfl_torrent.config.sections import Config, Origin, Sections
 from p2pfl_torrent.core.exchange.waiting import Patience
-from p2pfl_torrent.core.genesis import TIMING_DEFAULTS, Timing
+from p2pfl_torrent.core.genesis import TIMING_DEFAULTS, Terms, Timing
 from p2pfl_torrent.core.model.aggregators import defaults_of
 from p2pfl_torrent.core.user_input import is_sequence
 
 MODE, AUTO = "federate.mode", "auto"
+DEADLINE = "bittorrent.timeout"
 TIMING_KEYS: dict[Timing, str] = {
     "train_timeout": "federate.train_timeout",
-    "exchange_timeout": "bittorrent.timeout",
+    "exchange_timeout": DEADLINE,
     "quorum": "federate.quorum",
 }
 PACE_KEYS = (*TIMING_KEYS.values(), "federate.wait_timeout", "federate.absence_timeout")
@@ -30,6 +33,8 @@ OPEN_KEYS = (
     "chunk.frozen", *PACE_KEYS,
 )  # fmt: skip
 
+LONG_JOIN_TIMEOUT = 86400.0  # seconds; the default of ``join``, as sites start hours apart
+
 Settings = Mapping[str, Any]
 """Values by the dotted name of their key."""
 
@@ -37,8 +42,38 @@ Settings = Mapping[str, Any]
 def given_in(data: Mapping[str, Any]) -> Origin:
     """Return the origin of a configuration that is read from nested dictionaries."""
     parts = (key.split(".") for key in OPEN_KEYS)
-    given = (f"{name}.{key}" for name, key in parts if data.get(name, {}).get(key, AUTO) != AUTO)
-    return Origin(frozenset(given))
+    values = {f"{name}.{key}": data.get(name, {}).get(key, AUTO) for name, key in parts}
+    origin = Origin(
+        given=frozenset(path for path, value in values.items() if value not in (AUTO, None)),
+        removed=frozenset(path for path in PACE_KEYS if values[path] is None),
+    )
+    if "join_timeout" in data.get("federate", {}):
+        return replace(origin, default_join_timeout=None)
+    return origin
+
+
+def unset_word(path: str) -> str:
+    """Return the value that stands for one of ``PACE_KEYS`` when it is not set."""
+    return "none" if path == DEADLINE else "automatic"
+
+
+def means_unset(value: object) -> bool:
+    """Whether a value unsets one of ``PACE_KEYS``."""
+    if isinstance(value, str):
+        return value.strip().lower() in ("none", "automatic")
+    return value is None
+
+
+def without_removed(data: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a result of ``check_keys`` without the keys that it unsets."""
+    return {
+        name: {
+            key: value
+            for key, value in keys.items()
+            if value is not None or f"{name}.{key}" not in PACE_KEYS
+        }
+        for name, keys in data.items()
+    }
 
 
 def is_given(config: Sections, path: str) -> bool:
@@ -66,6 +101,18 @@ def timings_set_to_defaults(config: Sections) -> tuple[Timing, ...]:
     return tuple(
         term for term in given if attrgetter(TIMING_KEYS[term])(config) == TIMING_DEFAULTS[term]
     )
+
+
+def adopt_join_timeout(config: Sections, ours: Terms, theirs: Terms) -> Terms:
+    """Return our terms with a swarm's ``join_timeout``, if that is a default and ours is not set.
+
+    `Peer` and ``join`` have different defaults, which must not keep them apart.
+    """
+    is_set = config.federate.join_timeout != config._origin.default_join_timeout
+    seconds = theirs.rounds.join_timeout
+    if is_set or seconds not in (Sections().federate.join_timeout, LONG_JOIN_TIMEOUT):
+        return ours
+    return replace_fields(ours, rounds=replace_fields(ours.rounds, join_timeout=seconds))
 
 
 def with_unset(config: Sections, data: dict[str, Any]) -> dict[str, Any]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import os
 import secrets
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from importlib.util import find_spec
 from pathlib import Path
@@ -17,23 +17,29 @@ import yaml
 from p2pfl_torrent.config.auto_mode import choose
 from p2pfl_torrent.config.combination_checks import check_config
 from p2pfl_torrent.config.config_schema import ChunkSection
-from p2pfl_torrent.config.key_validation import check_keys, merge_keys, readable_error
+from p2pfl_torrent.config.key_validation import check_keys, flatten, merge_keys, readable_error
 from p2pfl_torrent.config.metric_settings import metric_terms, metric_warnings
 from p2pfl_torrent.config.open_keys import (
     AUTO,
+    DEADLINE,
+    MODE,
+    PACE_KEYS,
     aggregator_defaults,
     as_given,
     fill,
     given_in,
     is_auto,
+    is_given,
     timings_set_to_defaults,
     with_settings,
     with_unset,
+    without_removed,
     without_unset,
 )
+from p2pfl_torrent.config.plain_names import PLAIN_NAMES, places_of, plain_entries
 from p2pfl_torrent.config.privacy_settings import privacy_terms, privacy_warnings, secure_sum_terms
-from p2pfl_torrent.config.sections import Sections, aggregation_terms
-from p2pfl_torrent.config.site_settings import missing_members
+from p2pfl_torrent.config.sections import Origin, Sections, aggregation_terms
+from p2pfl_torrent.config.site_settings import missing_members, name_arguments
 from p2pfl_torrent.config.stages import DRIFT_KEY, is_in_force, unread_keys, yielded_corrections
 from p2pfl_torrent.config.term_differences import model_term
 from p2pfl_torrent.config.yaml_file import read_yaml
@@ -96,6 +102,16 @@ class PeerConfig(Sections):
     With ``federate.mode: auto``, its attributes have the chosen values.
     """
 
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, PeerConfig):
+            return NotImplemented
+        return Sections.__eq__(self, other) is True and _left_open(self) == _left_open(other)
+
+    @property
+    def deadline(self) -> float | None:
+        """The seconds that a round's exchange may take; None if rounds have no such deadline."""
+        return self.bittorrent.timeout if is_given(self, DEADLINE) else None
+
     @classmethod
     def load(cls, path: str | Path, *others: str | Path) -> PeerConfig:
         """Load YAML files; each key in a later file replaces that of an earlier one.
@@ -107,24 +123,15 @@ class PeerConfig(Sections):
 
     @classmethod
     def from_mapping(cls, data: object) -> PeerConfig:
-        """Build it from dictionaries, with nested keys or dotted ones such as ``federate.mode``.
+        """Build it from dictionaries, with plain names, nested keys, or dotted ones.
 
         Raises:
             ConfigError: the text names the wrong key.
         """
-        if defaults := keys_from_environment(DEFAULTS_VARIABLE):
-            data = merge_keys(cls, defaults, check_keys(cls, data))
-        if overrides := keys_from_environment(OVERRIDES_VARIABLE):
-            data = _with_overrides(check_keys(cls, data), overrides)
-        plain, config = _convert(cls, data)
-        config = replace(config, _origin=given_in(plain))
-        if "client_num" not in plain.get("federate", {}):
-            config = with_settings(config, {"federate.client_num": _default_client_num(config)})
-        config = fill(config, aggregator_defaults(config.federate.aggregator))
-        return choose(config) if config.federate.mode == AUTO else config.validated()
+        return _build(cls, check_keys(cls, data), _plain_names_in(data))
 
     def with_values(self, **values: object) -> PeerConfig:
-        """Return a copy with other values; keys are written ``section__key`` (two underscores).
+        """Return a copy with other values, by plain names or as ``section__key``.
 
         Raises:
             ConfigError: as ``from_mapping``.
@@ -401,6 +408,40 @@ class PeerConfig(Sections):
 ConfigSource = PeerConfig | str | os.PathLike[str] | Mapping[str, Any]
 """A configuration, the path of a YAML file, or a dictionary with nested or dotted keys."""
 
+ConfigSources = ConfigSource | Sequence[ConfigSource]
+"""One source, or a list in which the keys of later sources replace those of earlier ones."""
+
+
+def _left_open(config: PeerConfig) -> set[str]:
+    """Return the keys whose values a peer does not take as fixed."""
+    unset = {path for path in PACE_KEYS if not is_given(config, path)}
+    return unset | {MODE} if is_auto(config) else unset
+
+
+def _plain_names_in(data: object) -> dict[str, str]:
+    """Return the keys that a file or dictionary sets by a plain name, each with that name."""
+    return {PLAIN_NAMES[name]: name for name in plain_entries(data)}
+
+
+def _build(kind: type[PeerConfig], keys: dict[str, Any], names: Mapping[str, str]) -> PeerConfig:
+    """Return the validated configuration for a result of ``check_keys``.
+
+    Args:
+        names: what messages call the keys that the user knows by another name.
+    """
+    keys = merge_keys(kind, keys_from_environment(DEFAULTS_VARIABLE), keys)
+    keys = _with_overrides(keys, keys_from_environment(OVERRIDES_VARIABLE))
+    origin = replace(given_in(keys), arguments=tuple(names.items()))
+    try:
+        config = replace(_convert(kind, keys), _origin=origin)
+        if "client_num" not in keys.get("federate", {}):
+            config = with_settings(config, {"federate.client_num": _default_client_num(config)})
+        config = fill(config, aggregator_defaults(config.federate.aggregator))
+        return choose(config) if config.federate.mode == AUTO else config.validated()
+    except ConfigError as error:
+        error.args = (name_arguments(str(error), names.items()),)
+        raise
+
 
 def _default_client_num(config: PeerConfig) -> int:
     """Return the number of members that a custom graph names, if that is more than the default."""
@@ -443,28 +484,32 @@ def dotted(values: Mapping[str, object]) -> dict[str, object]:
 
 
 class MergedSources(NamedTuple):
-    """The keys of some sources, the files among these, and ``Origin.state_beside_file``."""
+    """The keys of some sources and the files among these; the rest is as in ``Origin``."""
 
     keys: dict[str, Any]
     files: list[Path]
     state_beside_file: str
+    arguments: dict[str, str]
+    default_join_timeout: float | None
 
 
-def merge_sources(*sources: ConfigSource) -> MergedSources:
-    """Merge sources as ``combine_sources`` does, but add no defaults."""
-    merged: dict[str, Any] = {}
-    files, beside = [], ""
+def merge_sources(
+    *sources: ConfigSource, defaults: Mapping[str, Any] | None = None
+) -> MergedSources:
+    """Merge sources as ``combine_sources`` does, but add no other defaults than those passed."""
+    merged = check_keys(PeerConfig, defaults)
+    files: list[Path] = []
+    names: dict[str, str] = {}
+    beside = ""
+    join_timeout = merged.get("federate", {}).get("join_timeout", Origin().default_join_timeout)
     for source in sources:
         if isinstance(source, PeerConfig):
-            data = asdict(source)
-            del data["_origin"]
-            keys = check_keys(PeerConfig, as_given(source, data))
-            state = source._origin.state_beside_file
+            keys, origin = _read_config(source), source._origin
         elif isinstance(source, Mapping):
-            keys, state = check_keys(PeerConfig, source), ""
+            keys, origin = check_keys(PeerConfig, source), _origin_of(source)
         elif isinstance(source, (str, os.PathLike)):
             files.append(Path(source).expanduser())
-            keys, state = _read_file(files[-1])
+            keys, origin = _read_file(files[-1])
             _check_same_run(merged.get("swarm", {}), keys.get("swarm", {}), files)
         else:
             raise ConfigError(
@@ -472,28 +517,39 @@ def merge_sources(*sources: ConfigSource) -> MergedSources:
                 "file, or a dictionary."
             )
         merged = merge_keys(PeerConfig, merged, keys)
-        beside = state if "state_dir" in keys.get("storage", {}) else beside
-    return MergedSources(merged, files, beside)
+        replaced = flatten(PeerConfig, keys)
+        names = {key: name for key, name in names.items() if key not in replaced}
+        names.update(origin.arguments)
+        if "storage.state_dir" in replaced:
+            beside = origin.state_beside_file
+        if "federate.join_timeout" in replaced:
+            join_timeout = origin.default_join_timeout
+    return MergedSources(merged, files, beside, names, join_timeout)
 
 
-def combine_sources(*sources: ConfigSource) -> PeerConfig:
+def combine_sources(
+    *sources: ConfigSource, defaults: Mapping[str, Any] | None = None
+) -> PeerConfig:
     """Return the configuration in which each key of a later source replaces an earlier one.
+
+    Args:
+        defaults: values of keys that no source sets, in place of the usual defaults.
 
     Raises:
         ConfigError: the text names the wrong key, and its file if there is one.
     """
-    merged, files, beside = merge_sources(*sources)
+    merged = merge_sources(*sources, defaults=defaults)
     try:
-        config = PeerConfig.from_mapping(merged)
+        config = _build(PeerConfig, merged.keys, merged.arguments)
     except ConfigError as error:
-        if not files:
+        if not merged.files:
             raise
-        raise ConfigError(f"{' with '.join(map(str, files))}: {error}") from error
-    if len(sources) == 1 and isinstance(only := sources[0], PeerConfig):
-        config = replace(config, _origin=replace(config._origin, arguments=only._origin.arguments))
-    if config.storage.state_dir != merged.get("storage", {}).get("state_dir"):
-        return config  # OVERRIDES_VARIABLE has replaced it
-    return replace(config, _origin=replace(config._origin, state_beside_file=beside))
+        raise ConfigError(f"{' with '.join(map(str, merged.files))}: {error}") from error
+    origin = replace(config._origin, default_join_timeout=merged.default_join_timeout)
+    # OVERRIDES_VARIABLE may have replaced the directory.
+    if config.storage.state_dir == merged.keys.get("storage", {}).get("state_dir"):
+        origin = replace(origin, state_beside_file=merged.state_beside_file)
+    return replace(config, _origin=origin)
 
 
 def _check_same_run(before: Mapping[str, Any], new: Mapping[str, Any], files: list[Path]) -> None:
@@ -512,28 +568,48 @@ def _check_same_run(before: Mapping[str, Any], new: Mapping[str, Any], files: li
         )
 
 
-def _read_file(file: Path) -> tuple[dict[str, Any], str]:
-    """Return the keys in a file, and its ``Origin.state_beside_file``."""
+def _origin_of(data: object) -> Origin:
+    """Return the origin of a file or dictionary, in which no value counts as a default."""
+    return Origin(arguments=tuple(_plain_names_in(data).items()), default_join_timeout=None)
+
+
+def _read_config(config: PeerConfig) -> dict[str, Any]:
+    """Return the keys of a configuration, without those that it has left open."""
+    data = asdict(config)
+    del data["_origin"]
+    data = as_given(config, data)
+    removed = {path: None for path in config._origin.removed if not is_given(config, path)}
+    return check_keys(PeerConfig, data | removed)
+
+
+def _read_file(file: Path) -> tuple[dict[str, Any], Origin]:
+    """Return the keys in a file, and how it has written them."""
     data = read_yaml(file, "give the path of a YAML file, or let `p2pfl-torrent init` write one.")
+    origin = _origin_of(data)
     try:
-        keys, config = _convert(PeerConfig, data)
+        keys = check_keys(PeerConfig, data)
     except ConfigError as error:
         raise ConfigError(f"{file}: {error}") from error
-    if not (state := config.storage.state_dir):
-        return keys, ""
-    written = data.get("storage.state_dir") or data["storage"]["state_dir"]
-    is_relative = state == os.path.join(os.getcwd(), written)
-    beside = os.path.abspath(file.parent / written)
-    return keys, beside if is_relative and beside != os.path.abspath(state) else ""
-
-
-def _convert(kind: type[PeerConfig], data: object) -> tuple[dict[str, Any], PeerConfig]:
-    """Check the keys and types; return the data and the configuration, which is not validated."""
-    plain = check_keys(kind, data)
     try:
-        return plain, msgspec.convert(plain, prepared(kind))
+        state = _convert(PeerConfig, keys).storage.state_dir
+    except ConfigError as error:
+        raise ConfigError(f"{file}: {name_arguments(str(error), origin.arguments)}") from error
+    if not state:
+        return keys, origin
+    holder, name = places_of(data, "storage.state_dir")[0]
+    is_relative = state == os.path.join(os.getcwd(), holder[name])
+    beside = os.path.abspath(file.parent / holder[name])
+    if is_relative and beside != os.path.abspath(state):
+        origin = replace(origin, state_beside_file=beside)
+    return keys, origin
+
+
+def _convert(kind: type[PeerConfig], keys: Mapping[str, Any]) -> PeerConfig:
+    """Check the types in a result of ``check_keys``; the configuration is not validated."""
+    try:
+        return msgspec.convert(without_removed(keys), prepared(kind))
     except msgspec.ValidationError as error:
-        raise ConfigError(readable_error(kind, str(error), plain)) from error
+        raise ConfigError(readable_error(kind, str(error), keys)) from error
 
 
 def config_warnings(config: PeerConfig) -> Iterator[str]:

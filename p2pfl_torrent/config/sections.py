@@ -34,13 +34,17 @@ class Origin:
         filled: the keys that were filled in, with their values.
         state_beside_file: where a relative ``storage.state_dir`` would be if it counted from the
             file that names it; empty if that is the same directory.
-        arguments: keys for which the program has an argument, each with its name for messages.
+        arguments: keys that the user knows by an argument or a plain name, each with that name.
+        removed: the keys that the user has unset, whatever an earlier source says.
+        default_join_timeout: what ``federate.join_timeout`` is by default; None if it was set.
     """
 
     given: frozenset[str] = frozenset()
     filled: tuple[tuple[str, Any], ...] = ()
     state_beside_file: str = ""
     arguments: tuple[tuple[str, str], ...] = ()
+    removed: frozenset[str] = frozenset()
+    default_join_timeout: float | None = FederateSection().join_timeout
 
 
 @dataclass(frozen=True, slots=True)

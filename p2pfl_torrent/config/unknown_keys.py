@@ -8,6 +8,7 @@ from dataclasses import is_dataclass
 from typing import Any, cast
 
 from p2pfl_torrent.config.config_schema import iterate_keys, key_types
+from p2pfl_torrent.config.plain_names import PLAIN_NAMES
 from p2pfl_torrent.core.errors import ConfigError, shorten
 
 MAX_LISTED = 100  # unknown keys in a message; a file that is no configuration can have far more
@@ -119,6 +120,8 @@ def similar_key(root: type[Any], path: str) -> str:
     close = [key for key, names in _OTHER_NAMES.items() if name.replace("-", "_") in names.split()]
     close = close or same_name
     close = close or _similar(name, beside, CLOSE_IN_SECTION)
+    if not parent:
+        close = close or _similar(name, list(PLAIN_NAMES), CLOSE_IN_SECTION)
     close = close or _similar(name, elsewhere, CLOSE_ELSEWHERE)
     close = close or [key for key in beside if key.startswith(f"{path}_")]
     if not close and not parent:  # as in `federate_mode`

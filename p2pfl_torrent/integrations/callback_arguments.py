@@ -3,21 +3,21 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any
 
-from p2pfl_torrent.config import ConfigSource, PeerConfig, combine_sources
+from p2pfl_torrent.config import ConfigSource, ConfigSources, PeerConfig, combine_sources
 from p2pfl_torrent.core.errors import ConfigError, quoted
 from p2pfl_torrent.core.user_input import is_sequence
 from p2pfl_torrent.integrations.round_counts import DEFAULT_ROUNDS
 from p2pfl_torrent.learning.optimizers import Optimizers
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer import DistributedPeer, Peer
-from p2pfl_torrent.peer.entry_point import KEYS, PeerPlan, plan_peer
+from p2pfl_torrent.peer.entry_point import PeerPlan, plan_peer
 
-PeerSource = ConfigSource | Sequence[ConfigSource] | Peer | DistributedPeer | None
+PeerSource = ConfigSources | Peer | DistributedPeer | None
 """The first argument of a callback."""
 
 _ADDRESS_PREFIXES = ("/ip4/", "/ip6/", "/dns/", "/dns4/", "/dns6/")
@@ -93,7 +93,7 @@ class CallbackArguments:
     ) -> PeerPlan:
         """Return the plan of a peer for a trainer; ``rounds`` applies unless the user sets it."""
         options: dict[str, Any] = {"optimizer": optimizer, **self._options}
-        defaults = {} if rounds is None else {KEYS["rounds"]: rounds}
+        defaults = {} if rounds is None else {"federate.total_round_num": rounds}
         plan = plan_peer(self._caller, model, options.pop("address", None), defaults, **options)
         if (config := plan.config).chunk.frozen == "auto":
             plan = replace(plan, config=config.with_values(chunk__frozen="compare"))
@@ -110,4 +110,4 @@ def _may_lack_rounds(source: ConfigSource) -> bool:
     rounds = combine_sources(source).federate.total_round_num
     if rounds != DEFAULT_ROUNDS or isinstance(source, PeerConfig):  # which has a value for each key
         return rounds == DEFAULT_ROUNDS
-    return combine_sources({KEYS["rounds"]: rounds + 1}, source).federate.total_round_num != rounds
+    return combine_sources({"rounds": rounds + 1}, source).federate.total_round_num != rounds

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import math
+import os
 from functools import partial
 from typing import Any
 
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
+from p2pfl_torrent.config import ConfigSources
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.lifecycle.ending import Ending
 from p2pfl_torrent.core.step_plan import StepPlan
@@ -28,6 +30,8 @@ from p2pfl_torrent.learning.class_labels import classes_of_data
 from p2pfl_torrent.learning.lr_schedules import advance_scheduler, follows_metric
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer import DistributedPeer, Peer
+from p2pfl_torrent.peer.entry_point import Addresses, Deadline, given_arguments
+from p2pfl_torrent.peer.local.local_model import Evaluate
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 
 _TIMINGS = ("_runtime", "_per_second", "_preparation_time", "_compilation_time")
@@ -52,7 +56,8 @@ class HuggingFaceCallback(TrainerCallback):
         steps_per_round: optimizer steps per round. By default, the trainer's steps are divided
             evenly among the rounds, and there is a round for each epoch, or 10 with ``max_steps``.
         num_samples: the update's weight in the average; None for the size of the training set.
-        options: arguments of `join`, such as ``config``, ``address``, ``peers`` and ``rounds``.
+        address, peers, rounds, topology, importance, deadline, state_dir, listen: as `join`.
+        config, evaluate, options: as `join`.
 
     Attributes:
         reports: the reports of all rounds so far.
@@ -67,8 +72,22 @@ class HuggingFaceCallback(TrainerCallback):
         *,
         steps_per_round: int | None = None,
         num_samples: int | None = None,
+        address: Addresses | None = None,
+        peers: int | None = None,
+        rounds: int | None = None,
+        topology: str | None = None,
+        importance: str | None = None,
+        deadline: Deadline = ...,
+        state_dir: str | os.PathLike[str] | None = None,
+        listen: Addresses | None = None,
+        config: ConfigSources | None = None,
+        evaluate: Evaluate | None = None,
         **options: Any,
     ) -> None:
+        options |= given_arguments(
+            address=address, peers=peers, rounds=rounds, topology=topology, importance=importance,
+            deadline=deadline, state_dir=state_dir, listen=listen, config=config, evaluate=evaluate,
+        )  # fmt: skip
         self._schedule = TrainerSchedule(
             peer, steps_per_round, num_samples, options, HuggingFaceCallback
         )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 from functools import partial
 from typing import Any
 
@@ -10,6 +11,7 @@ from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.callbacks import Timer
 from lightning.pytorch.strategies import DeepSpeedStrategy
 
+from p2pfl_torrent.config import ConfigSources
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.lifecycle.ending import Ending
 from p2pfl_torrent.core.round_report import RoundReport
@@ -22,6 +24,8 @@ from p2pfl_torrent.integrations.trainer_schedule import RESUME, TrainerSchedule
 from p2pfl_torrent.learning.class_labels import classes_of_data
 from p2pfl_torrent.learning.running_loss import RunningLoss
 from p2pfl_torrent.peer import DistributedPeer, Peer
+from p2pfl_torrent.peer.entry_point import Addresses, Deadline, given_arguments
+from p2pfl_torrent.peer.local.local_model import Evaluate
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 
 RAISE_MAX_TIME = (
@@ -52,8 +56,22 @@ class LightningCallback(Callback):
         *,
         steps_per_round: int | None = None,
         num_samples: int | None = None,
+        address: Addresses | None = None,
+        peers: int | None = None,
+        rounds: int | None = None,
+        topology: str | None = None,
+        importance: str | None = None,
+        deadline: Deadline = ...,
+        state_dir: str | os.PathLike[str] | None = None,
+        listen: Addresses | None = None,
+        config: ConfigSources | None = None,
+        evaluate: Evaluate | None = None,
         **options: Any,
     ) -> None:
+        options |= given_arguments(
+            address=address, peers=peers, rounds=rounds, topology=topology, importance=importance,
+            deadline=deadline, state_dir=state_dir, listen=listen, config=config, evaluate=evaluate,
+        )  # fmt: skip
         self._schedule = TrainerSchedule(
             peer, steps_per_round, num_samples, options, LightningCallback
         )

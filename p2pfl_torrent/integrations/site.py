@@ -3,23 +3,27 @@
 from __future__ import annotations
 
 import math
+import os
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from types import TracebackType
 from typing import Any
 
+from p2pfl_torrent.config import ConfigSources
 from p2pfl_torrent.core.errors import ConfigError, PeerStoppedError, UpdateError, quoted
 from p2pfl_torrent.core.number_conversion import as_int
 from p2pfl_torrent.integrations.exchange_schedule import Training
 from p2pfl_torrent.integrations.loop_schedule import LoopSchedule
 from p2pfl_torrent.integrations.loop_schedulers import list_schedulers
 from p2pfl_torrent.integrations.round_counts import default_rounds
+from p2pfl_torrent.learning.gradient_stats import GradientStats
 from p2pfl_torrent.learning.ranks.rank_group import count_ranks
 from p2pfl_torrent.learning.running_loss import RunningLoss
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer import DistributedPeer, Peer
-from p2pfl_torrent.peer.entry_point import KEYS, PeerPlan, plan_peer
+from p2pfl_torrent.peer.entry_point import Addresses, Deadline, PeerPlan, given_arguments, plan_peer
 from p2pfl_torrent.peer.inputs import metric_values
+from p2pfl_torrent.peer.local.local_model import Evaluate
 from p2pfl_torrent.peer.outputs.error_output import print_errors_briefly
 
 
@@ -33,13 +37,24 @@ SAVED_COPY = "This site is a saved copy, and is in no swarm: call attach again."
 
 def attach(
     model: Module | Peer | DistributedPeer,
-    address: str | Sequence[str] | None = None,
+    address: Addresses | None = None,
     *,
     num_samples: int,
     total_steps: int | None = None,
     steps_per_round: int | None = None,
     steps_done: int = _NO_CHECKPOINTS,
     scheduler: Any = None,
+    peers: int | None = None,
+    rounds: int | None = None,
+    topology: str | None = None,
+    importance: str | None = None,
+    deadline: Deadline = ...,
+    state_dir: str | os.PathLike[str] | None = None,
+    listen: Addresses | None = None,
+    config: ConfigSources | None = None,
+    evaluate: Evaluate | None = None,
+    optimizer: Any = None,
+    gradients: GradientStats | None = None,
     **options: Any,
 ) -> Site:
     """Join a swarm now, and return a `Site` that exchanges the model from your own loop::
@@ -71,12 +86,19 @@ def attach(
             at every start, also as 0: see ``Site.step``.
         scheduler: a learning rate scheduler, or a list of them. It is advanced past the steps that
             this site skips, as often as the loop would have stepped it.
-        options: further arguments of `join`, such as ``peers``, ``rounds`` and ``config``.
+        peers, rounds, topology, importance, deadline, state_dir, listen, config: as `join`.
+        evaluate, optimizer, gradients: as `Peer`.
+        options: further arguments of `Peer`, and keys with two underscores, as for `join`.
 
     Raises:
         ConfigError: an argument is wrong, or the loop does not fit the swarm's rounds.
         JoinError: the swarm cannot be joined.
     """
+    options |= given_arguments(
+        peers=peers, rounds=rounds, topology=topology, importance=importance, deadline=deadline,
+        state_dir=state_dir, listen=listen, config=config, evaluate=evaluate, optimizer=optimizer,
+        gradients=gradients,
+    )  # fmt: skip
     if isinstance(model, Module) and options.get("show_progress", True):
         print_errors_briefly()
     num_samples = _count("num_samples", num_samples, least=0)
@@ -88,7 +110,7 @@ def attach(
     defaults = {}
     if total_steps is not None:
         total_steps = _count("total_steps", total_steps, least=1)
-        defaults[KEYS["rounds"]] = default_rounds(total_steps, steps_per_round)
+        defaults["federate.total_round_num"] = default_rounds(total_steps, steps_per_round)
     peer: Peer | DistributedPeer | PeerPlan
     if isinstance(model, (Peer, DistributedPeer)):
         if address or options:
@@ -97,7 +119,7 @@ def attach(
         peer, processes = model, 1
     else:
         peer, processes = plan_peer(attach, model, address, defaults, **options), count_ranks()
-    rounds = options.get("rounds") or options.get("federate__total_round_num")
+    rounds = rounds or options.get("federate__total_round_num")
     knows_rounds = bool(steps_per_round or rounds) or peer is model
     schedule = LoopSchedule(
         peer,

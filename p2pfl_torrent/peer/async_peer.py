@@ -10,7 +10,7 @@ from typing import Any
 
 import trio
 
-from p2pfl_torrent.config import ConfigSource
+from p2pfl_torrent.config import ConfigSources
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.round_report import RoundReport
@@ -57,7 +57,7 @@ class AsyncPeer:
 
     def __init__(
         self,
-        config: ConfigSource,
+        config: ConfigSources,
         model: Module,
         *,
         evaluate: Evaluate | None = None,

@@ -15,7 +15,7 @@ from typing import Any, TypeVar, cast
 import trio
 from outcome import Error, Outcome, Value
 
-from p2pfl_torrent.config import ConfigSource, PeerConfig
+from p2pfl_torrent.config import ConfigSources, PeerConfig
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.errors import PeerStoppedError as PeerStoppedError
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
@@ -65,7 +65,8 @@ class Peer:
     `P2PFLWarning` says what it holds instead.
 
     Args:
-        config: a `PeerConfig`, the path of a YAML file, or a dictionary with nested or dotted keys.
+        config: a dictionary such as ``{"peers": 4, "rounds": 20, "deadline": 10}``, the path of a
+            YAML file, a `PeerConfig`, or a list of these, in which later keys replace earlier ones.
         model: any ``torch.nn.Module``. Its ``state_dict`` is exchanged, except for what
             ``chunk.include``, ``exclude`` and ``norm_policy`` leave out.
         evaluate: returns the model's scores, which the report shows for before and after each
@@ -99,7 +100,7 @@ class Peer:
 
     def __init__(
         self,
-        config: ConfigSource,
+        config: ConfigSources,
         model: Module,
         *,
         evaluate: Evaluate | None = None,

@@ -7,40 +7,52 @@ import inspect
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from types import EllipsisType
 from typing import Any
 
-from p2pfl_torrent.config import ConfigSource, PeerConfig, combine_sources
+from p2pfl_torrent.config import ConfigSource, ConfigSources, PeerConfig, combine_sources
+from p2pfl_torrent.config.open_keys import LONG_JOIN_TIMEOUT
 from p2pfl_torrent.config.peer_config import DEFAULTS_VARIABLE, dotted, keys_from_environment
+from p2pfl_torrent.config.plain_names import PLAIN_NAME_OF, PLAIN_NAMES
 from p2pfl_torrent.config.site_settings import name_arguments
 from p2pfl_torrent.config.unknown_keys import similar_key
 from p2pfl_torrent.core.errors import ConfigError, quoted
 from p2pfl_torrent.core.user_input import is_sequence
+from p2pfl_torrent.learning.gradient_stats import GradientStats
 from p2pfl_torrent.learning.ranks.rank_group import count_ranks
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer.blocking_peer import Peer
+from p2pfl_torrent.peer.inputs import list_sources
+from p2pfl_torrent.peer.local.local_model import Evaluate
 from p2pfl_torrent.peer.outputs.error_output import print_errors_briefly
 from p2pfl_torrent.peer.ranks.distributed_peer import DistributedPeer
 
-KEYS = {
-    "address": "network.bootstrap",
-    "listen": "network.listen",
-    "peers": "federate.client_num",
-    "rounds": "federate.total_round_num",
-}
-"""The arguments of `join` that set a key."""
+DEFAULTS = {"federate.mode": "auto", "federate.join_timeout": LONG_JOIN_TIMEOUT}
+"""The values that ``init`` writes, too."""
 
-DEFAULTS = {"federate.mode": "auto", "federate.join_timeout": "1 day"}
-"""The values that ``init`` writes, too. People at different sites start hours apart."""
+USUAL_ARGUMENTS = ("address", "listen", "peers", "rounds")
+"""Messages advise these arguments to a program without ``config=``, even if it passes none."""
+
+Addresses = str | Sequence[str]
+Deadline = float | str | EllipsisType | None
+"""Seconds, a time such as ``"10 min"``, None for no deadline, or ``...`` to change nothing."""
 
 
 def join(
     model: Module,
-    address: str | Sequence[str] | None = None,
+    address: Addresses | None = None,
     *,
     peers: int | None = None,
     rounds: int | None = None,
-    listen: str | Sequence[str] | None = None,
-    config: ConfigSource | Sequence[ConfigSource] = (),
+    topology: str | None = None,
+    importance: str | None = None,
+    deadline: Deadline = ...,
+    state_dir: str | os.PathLike[str] | None = None,
+    listen: Addresses | None = None,
+    config: ConfigSources = (),
+    evaluate: Evaluate | None = None,
+    optimizer: Any = None,
+    gradients: GradientStats | None = None,
     **options: Any,
 ) -> Peer | DistributedPeer:
     """Return a peer for a ``with`` block, which prints its address and shows its progress.
@@ -55,17 +67,36 @@ def join(
             one, and without ``network.bootstrap``, this peer starts the swarm.
         peers: how many peers round 1 waits for: ``federate.client_num``, by default 2.
         rounds: ``federate.total_round_num``, by default 10.
+        topology: who is whose neighbour, such as ``"ring"``: ``topology.type``.
+        importance: how chunks are ranked, such as ``"snip"``: ``chunk.importance_method``.
+        deadline: how long a round's exchange may take, in seconds or as in ``"10 min"``:
+            ``bittorrent.timeout``. By default there is none; None removes that of ``config``.
+        state_dir: where the peer keeps what it needs to resume: ``storage.state_dir``.
         listen: ``network.listen``; ``"/ip4/0.0.0.0/tcp/4001"`` lets other machines in.
-        config: a YAML file, a dictionary such as ``{"storage.state_dir": "state"}``, or a list of
+        config: a YAML file, a dictionary such as ``{"federate.overlap": True}``, or a list of
             these. Later keys replace earlier ones, and the arguments above replace them all.
-        options: further arguments of `Peer`, such as ``evaluate`` and ``show_progress``, and keys
+        evaluate, optimizer, gradients: as `Peer`.
+        options: further arguments of `Peer`, such as ``same`` and ``show_progress``, and keys
             with two underscores, such as ``federate__overlap=True``.
 
     Raises:
         ConfigError: a key or an argument is wrong.
     """
-    options.update(peers=peers, rounds=rounds, listen=listen, config=config)
-    return plan_peer(join, model, address, {}, **options).make_peer()
+    options |= given_arguments(
+        peers=peers, rounds=rounds, topology=topology, importance=importance, deadline=deadline,
+        state_dir=state_dir, listen=listen, evaluate=evaluate, optimizer=optimizer,
+        gradients=gradients,
+    )  # fmt: skip
+    return plan_peer(join, model, address, {}, config=config, **options).make_peer()
+
+
+def given_arguments(**arguments: Any) -> dict[str, Any]:
+    """Return the arguments that the user has passed. None counts as passed only for a deadline."""
+    return {
+        name: value
+        for name, value in arguments.items()
+        if value is not (... if name == "deadline" else None)
+    }
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,14 +120,11 @@ class PeerPlan:
 def plan_peer(
     caller: Callable[..., object],
     model: Module,
-    address: str | Sequence[str] | None,
+    address: Addresses | None,
     defaults: Mapping[str, Any],
     /,
     *,
-    peers: int | None = None,
-    rounds: int | None = None,
-    listen: str | Sequence[str] | None = None,
-    config: ConfigSource | Sequence[ConfigSource] = (),
+    config: ConfigSources = (),
     **options: Any,
 ) -> PeerPlan:
     """Check the arguments of `join`, and combine them into a configuration.
@@ -104,6 +132,7 @@ def plan_peer(
     Args:
         caller: the public function, which errors name.
         defaults: keys that ``config`` and the other arguments replace.
+        options: a result of ``given_arguments``, and the caller's other keywords.
     """
     function = caller.__name__
     if options.setdefault("show_progress", True):
@@ -120,34 +149,37 @@ def plan_peer(
     known = inspect.signature(kind).parameters
     if unusable := options.keys() & inspect.signature(Peer).parameters.keys() - known.keys():
         raise ConfigError(f"{min(unusable)}= does not work with several ranks: leave it out.")
+    given = {name: options.pop(name) for name in PLAIN_NAMES if name in options}
+    if address:
+        given["address"] = address
     keys = {name: options.pop(name) for name in list(options) if name not in known}
     if unknown := [name for name in keys if "__" not in name and "." not in name]:
         advice = _suggestion(unknown[0], function, [*known, *inspect.signature(caller).parameters])
         raise ConfigError(f"{function} takes no {unknown[0]}=; {advice}")
-    given = {"address": address or None, "listen": listen, "peers": peers, "rounds": rounds}
-    arguments = tuple(
-        (key, "the address" if name == "address" else f"{name}=")
-        for name, key in KEYS.items()
-        if given[name] is not None or not (config or key in dotted(keys))
-    )
+    advised = [] if config else [n for n in USUAL_ARGUMENTS if PLAIN_NAMES[n] not in dotted(keys)]
+    arguments = {
+        PLAIN_NAMES[name]: "the address" if name == "address" else f"{name}="
+        for name in (*given, *advised)
+    }
     sources = (
-        *(config if is_sequence(config) else [config]),
+        *list_sources(config),
         dotted(keys),
-        {KEYS[name]: value for name, value in given.items() if value is not None},
+        {PLAIN_NAMES[name]: value for name, value in given.items()},
     )
     try:
         combined = combine_sources(
-            DEFAULTS, keys_from_environment(DEFAULTS_VARIABLE), defaults, *sources
+            keys_from_environment(DEFAULTS_VARIABLE), defaults, *sources, defaults=DEFAULTS
         )
     except ConfigError as error:
-        error.args = (name_arguments(str(error), arguments),)
+        error.args = (name_arguments(str(error), arguments.items()),)
         raise
-    if peers is not None and combined.federate.client_num == 1 and combined.bittorrent.enable:
+    if "peers" in given and combined.federate.client_num == 1 and combined.bittorrent.enable:
         raise ConfigError(
             "peers=1 leaves nobody to average with: count this peer and the others. To train "
             "alone, pass bittorrent__enable=False."
         )
-    combined = replace(combined, _origin=replace(combined._origin, arguments=arguments))
+    names = dict(combined._origin.arguments) | arguments
+    combined = replace(combined, _origin=replace(combined._origin, arguments=tuple(names.items())))
     return PeerPlan(kind, combined, model, options, sources)
 
 
@@ -162,10 +194,12 @@ def _suggestion(name: str, function: str, arguments: Iterable[str]) -> str:
     if name.endswith("epochs"):
         length = "its length as total_steps=, and " if function == "attach" else ""
         return f"your loop does the training: pass {length}the number of exchanges as rounds=."
-    close = difflib.get_close_matches(name, [*KEYS, *arguments], 1, 0.8)
+    others = {*PLAIN_NAMES, *arguments} - {name, "options"}
+    close = difflib.get_close_matches(name, others, 1, 0.8)
     key = similar_key(PeerConfig, name)
-    if not close and key and not key.startswith("task."):  # those are for the built-in recipes
-        close = [each for each in KEYS if KEYS[each] == key] or [key.replace(".", "__")]
+    if not close and key and not key.startswith("task"):  # those are for the built-in recipes
+        is_section = "." not in key and key not in PLAIN_NAMES
+        close = [f"{key}__KEY" if is_section else PLAIN_NAME_OF.get(key, key.replace(".", "__"))]
     return (
         f"did you mean {close[0]}=?"
         if close

@@ -5,19 +5,26 @@ from __future__ import annotations
 import inspect
 import math
 from collections.abc import Mapping
+from typing import cast
 
-from p2pfl_torrent.config import ConfigSource, PeerConfig, combine_sources
+from p2pfl_torrent.config import ConfigSource, ConfigSources, PeerConfig, combine_sources
 from p2pfl_torrent.core.errors import ConfigError, UpdateError, quoted
 from p2pfl_torrent.core.number_conversion import as_float, as_int
+from p2pfl_torrent.core.user_input import is_sequence
 from p2pfl_torrent.peer.outputs.error_output import print_errors_briefly
 from p2pfl_torrent.peer.outputs.event_logging import log
 
 
-def read_config(config: ConfigSource, *, show_progress: bool) -> PeerConfig:
+def read_config(config: ConfigSources, *, show_progress: bool) -> PeerConfig:
     """Return the validated configuration of a new peer; ConfigError if it is wrong."""
     if show_progress:
         print_errors_briefly()
-    return combine_sources(config)
+    return combine_sources(*list_sources(config))
+
+
+def list_sources(config: ConfigSources) -> list[ConfigSource]:
+    """Return the sources of a configuration as a list, also if there is only one."""
+    return list(config) if is_sequence(config) else [cast("ConfigSource", config)]
 
 
 def check_evaluate(evaluate: object) -> None:

@@ -12,7 +12,7 @@ from typing import Any
 
 import trio
 
-from p2pfl_torrent.config import ConfigSource, SiteNames
+from p2pfl_torrent.config import ConfigSources, SiteNames
 from p2pfl_torrent.core.lifecycle.ending import Ending
 from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.resumption import KeptTraining
@@ -52,7 +52,7 @@ class PeerParts:
 
     def __init__(
         self,
-        config: ConfigSource,
+        config: ConfigSources,
         model: Module,
         token: Callable[[], trio.lowlevel.TrioToken | None],
         make_model: Callable[..., LocalModel] = LocalModel,

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from p2pfl_torrent.config import PeerConfig, SiteNames
 from p2pfl_torrent.config.auto_mode import adopt_choice
+from p2pfl_torrent.config.open_keys import adopt_join_timeout
 from p2pfl_torrent.config.term_differences import compare_versions, explain_stored_differences
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.genesis import (
@@ -104,7 +105,7 @@ def compare_with_members(config: PeerConfig) -> dict[str, str]:
             except RemoteProtocolError:
                 found[where] = f"{where} refuses this site: {NEWER_VERSION}"
                 continue
-            ours = _with_model_of(config, theirs)
+            ours = adopt_join_timeout(config, _with_model_of(config, theirs), theirs)
             found[where] = "" if ours == theirs else str(mismatch_error(ours, theirs, where))
     return found
 

@@ -41,7 +41,7 @@ def add_fault_problems(fleet: Fleet, plan: Plan, machine: Machine) -> Plan:
     Raises:
         DescriptionError: a fault is wrong, or cannot be simulated.
     """
-    timed = read_faults(fleet.faults, plan, fleet.deadline * fleet.rounds, fleet.known_rounds)
+    timed = read_faults(fleet.faults, plan, fleet.expected_seconds, fleet.known_rounds)
     if plan.is_virtual:
         _check_simulated(timed)
         return plan

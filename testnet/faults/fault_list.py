@@ -15,7 +15,7 @@ from testnet.plans.plan import Plan
 def describe_faults(fleet: Fleet, plan: Plan) -> Iterator[str]:
     """Yield a line for each table of faults, with the peers that the seed has drawn for it."""
     peers: defaultdict[str, set[str]] = defaultdict(set)
-    for timed in timeline.read(fleet.faults, plan, fleet.deadline * fleet.rounds):
+    for timed in timeline.read(fleet.faults, plan, fleet.expected_seconds):
         peers[timed.action.fault.partition("/")[0]].update(timed.action.peers)
     for position, raw in enumerate(fleet.faults, 1):
         table = FaultTable(position, raw)

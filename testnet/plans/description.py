@@ -13,6 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from p2pfl_torrent.config import PeerConfig, coerce
+from p2pfl_torrent.config.open_keys import means_unset
+from p2pfl_torrent.config.plain_names import PLAIN_NAMES
 from p2pfl_torrent.core import quantities
 from p2pfl_torrent.core.errors import ConfigError, quoted
 from p2pfl_torrent.core.user_input import match_word
@@ -45,13 +47,17 @@ SECTIONS = (
 )
 """Sections of the peers' configuration that may appear under ``[swarm]``."""
 
+CONFIGURED_BY = {
+    "seed": "swarm.seed",
+    "connections": "topology.connections",
+    **{name: key for name, key in PLAIN_NAMES.items() if name in KEYS and name != "peers"},
+}
+"""Keys at the top of a fleet's file, with the configuration key that each sets if it is written."""
+
 KEYS_SET_ELSEWHERE: Mapping[str, str] = {
-    "swarm.federate.client_num": "peers",
-    "swarm.federate.total_round_num": "rounds",
+    **{f"swarm.{key}": name for name, key in PLAIN_NAMES.items() if name in KEYS},
     "swarm.topology.use": "topology",
-    "swarm.topology.type": "topology",
     "swarm.topology.connections": "connections",
-    "swarm.bittorrent.timeout": "deadline",
     "swarm.storage.state_dir": "",
     "swarm.storage.run_dir": "",
     "task.part": "",
@@ -59,12 +65,6 @@ KEYS_SET_ELSEWHERE: Mapping[str, str] = {
     **{f"swarm.{key}": "" for key in SET_BY_TESTNET if key.startswith("network.")},
 }
 """Configuration keys that a fleet's file sets by another key, or that differ from peer to peer."""
-
-CONFIGURED_BY = {
-    "seed": "swarm.seed", "rounds": "federate.total_round_num", "topology": "topology.type",
-    "connections": "topology.connections", "deadline": "bittorrent.timeout",
-}  # fmt: skip
-"""Keys at the top of a fleet's file, with the configuration key that each sets if it is written."""
 
 PACKAGE = re.compile(r"[A-Za-z0-9][\w.-]*(\[[\w,. -]+\])? *([<>=!~][\w<>=!~.,*+ -]+)?")
 START_TIMEOUT = 300.0  # seconds for a program to load its data and model, and to join
@@ -111,7 +111,7 @@ class Fleet:
     topology: str
     connections: int
     rounds: int
-    deadline: float
+    deadline: float | None
     network_simulation: bool
     tolerance: float
     congestion: str
@@ -137,6 +137,11 @@ class Fleet:
         if self.workload.program:
             return self.workload.given_keys(1).get(CONFIGURED_BY["rounds"])
         return peer_config(self, self.name).federate.total_round_num
+
+    @property
+    def expected_seconds(self) -> float:
+        """How long the run may take, for faults that repeat."""
+        return (self.deadline or DEADLINE) * self.rounds
 
     def device(self, number: int) -> str:
         """Return the device of a peer, whose number counts from 1."""
@@ -199,7 +204,7 @@ def from_mapping(
         topology=_topology(table, workload),
         connections=min(table.integer("connections", 1, MAX_PEERS, 3), max(1, peers - 1)),
         rounds=table.integer("rounds", 1, MAX_ROUNDS, 3),
-        deadline=table.quantity("deadline", quantities.TIME, 0.1, WEEK, DEADLINE),
+        deadline=_deadline(table),
         network_simulation=table.boolean("network_simulation", True),
         tolerance=table.quantity("tolerance", quantities.SHARE, 0.001, 10.0, TOLERANCE),
         congestion=_congestion(table),
@@ -223,6 +228,12 @@ def from_mapping(
         is_own = re.split(r"\W", rest)[0] in fleet.swarm.get(section, {})
         raise DescriptionError(f"swarm.{error}" if is_own else str(error)) from error
     return fleet
+
+
+def _deadline(table: FleetTable) -> float | None:
+    if means_unset(table.data.get("deadline", DEADLINE)):
+        return None
+    return table.quantity("deadline", quantities.TIME, 0.1, WEEK, DEADLINE)
 
 
 def _real_clock(table: FleetTable) -> tuple[str, ...]:

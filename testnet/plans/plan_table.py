@@ -9,7 +9,6 @@ from pathlib import Path
 from rich.console import Console
 
 from p2pfl_torrent.config import PeerConfig
-from p2pfl_torrent.config.open_keys import is_given
 from p2pfl_torrent.progress.fitted_table import FittedTable
 from testnet import units
 from testnet.faults.fault_list import describe_faults
@@ -126,7 +125,7 @@ def _describe_workload(fleet: Fleet, config: PeerConfig) -> str:
     """Say what the peers run, and how they average."""
     program = Path(fleet.workload.program).name
     parts = [f"mode {config.federate.mode}", f"compression {config.chunk.compression}"]
-    if is_given(config, "bittorrent.timeout"):
+    if config.deadline is not None:
         parts.append(f"deadline {config.bittorrent.timeout:g} s")
     if config.federate.secure_sums:
         parts.append("secure sums")

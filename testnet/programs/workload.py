@@ -12,6 +12,7 @@ from typing import Any
 from p2pfl_torrent.cli import program_copy
 from p2pfl_torrent.config import PeerConfig, read_yaml
 from p2pfl_torrent.config.key_validation import check_keys, flatten
+from p2pfl_torrent.config.plain_names import PLAIN_NAMES
 from p2pfl_torrent.core.errors import ConfigError, quoted
 from testnet.testnet_errors import DescriptionError
 
@@ -131,7 +132,7 @@ def read_workload(
         )
     if arguments and not others:
         raise DescriptionError("The arguments after -- are for a program: name it after the fleet.")
-    if taken := sorted(SET_BY_TESTNET & settings.keys()):
+    if taken := sorted(name for name in settings if PLAIN_NAMES.get(name, name) in SET_BY_TESTNET):
         hint = "use --peers" if taken[0] == "federate.client_num" else "leave it out"
         raise DescriptionError(f"The testnet sets {taken[0]} itself: {hint}.")
     return Workload(

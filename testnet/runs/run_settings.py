@@ -46,7 +46,7 @@ def describe_settings(fleet: Fleet, plan: Plan) -> dict[str, str]:
         if not is_key(name):
             found[f"{{{name}}}" if name in found else name] = text
     return {
-        key: str(value).lower() if isinstance(value, bool) else str(value)
+        key: str(value).lower() if isinstance(value, bool | None) else str(value)
         for key, value in found.items()
         if value != ""
     }

@@ -13,6 +13,7 @@ from statistics import median
 
 import msgspec
 
+from p2pfl_torrent.config.plain_names import PLAIN_NAMES
 from p2pfl_torrent.fleetlog.round_costs import SERVER_FILE, RoundCosts, ServerCosts
 from p2pfl_torrent.report.load_run import load_run
 from p2pfl_torrent.report.run_summary import RunSummary
@@ -57,7 +58,7 @@ class ServerPlan:
 
 def matters_to_server(name: str) -> bool:
     """Return whether a name of ``--vary`` or ``--set`` can change the server's figures."""
-    return not CONFIGURED_BY.get(name, name).startswith(ONLY_FOR_SWARMS)
+    return not (PLAIN_NAMES | CONFIGURED_BY).get(name, name).startswith(ONLY_FOR_SWARMS)
 
 
 def plan_server(fleet: Fleet, device: str) -> ServerPlan:

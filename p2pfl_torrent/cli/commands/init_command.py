@@ -18,6 +18,7 @@ from p2pfl_torrent.cli.training_task import configured_recipe
 from p2pfl_torrent.config import PeerConfig, annotated_yaml, combine_sources, list_keys
 from p2pfl_torrent.config.auto_mode import MOST_PEERS_WITHOUT_GROUPS, describe_choice
 from p2pfl_torrent.config.key_texts import written_keys
+from p2pfl_torrent.config.open_keys import LONG_JOIN_TIMEOUT
 from p2pfl_torrent.config.stages import DRIFT_KEY, NORM_KEY, conflicting_setting
 from p2pfl_torrent.core.errors import ConfigError, P2PFLError
 from p2pfl_torrent.core.secure_sums.sum_group import MIN_SUM_MEMBERS
@@ -65,8 +66,7 @@ DRIFT_IS_ON = (
     "Check yours against docs/how-to/good-model.md."
 )
 
-DAY = 86400.0
-OTHER_DEFAULTS = {"federate.join_timeout": DAY}
+OTHER_DEFAULTS = {"federate.join_timeout": LONG_JOIN_TIMEOUT}
 """Values that differ from the defaults, as people start their peers by hand, one after another."""
 
 ROUNDS = 20  # loops of twenty epochs rely on it; the fewest that good-model.md recommends

@@ -21,6 +21,7 @@ from p2pfl_torrent.cli.named_sites import NamedSite, check_distinct, parse_site,
 from p2pfl_torrent.config import PeerConfig, read_text, read_yaml
 from p2pfl_torrent.config.config_schema import absolute_path, iterate_keys
 from p2pfl_torrent.config.key_validation import check_keys, flatten
+from p2pfl_torrent.config.plain_names import places_of
 from p2pfl_torrent.core.errors import ConfigError, quoted
 from p2pfl_torrent.core.membership.credentials import invitation_from_text, read_invitation
 from p2pfl_torrent.core.secure_sums.sum_group import MIN_SUM_MEMBERS
@@ -108,13 +109,8 @@ def _read_keys(path: Path) -> Keys:
     data = read_yaml(path) or {}
     paths: Keys = {}
     for key in (*PATH_KEYS, "security.invitation"):
-        section, name = key.split(".")
-        inner = data.get(section) if isinstance(data, dict) else None
-        holder, written = (
-            (inner, name) if isinstance(inner, dict) and name in inner else (data, key)
-        )
-        if isinstance(holder, dict) and written in holder:
-            paths[key] = holder.pop(written)
+        for holder, name in places_of(data, key):
+            paths[key] = holder.pop(name)
     try:
         return flatten(PeerConfig, check_keys(PeerConfig, data)) | paths
     except ConfigError as error:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -15,7 +15,7 @@ import numpy.typing as npt
 import trio
 from outcome import Outcome, capture
 
-from p2pfl_torrent.config import PeerConfig, SiteNames
+from p2pfl_torrent.config import ConfigSources, PeerConfig, SiteNames
 from p2pfl_torrent.config.open_keys import with_settings
 from p2pfl_torrent.config.peer_config import merge_sources
 from p2pfl_torrent.core.agreement.messages import Name, Result
@@ -33,7 +33,14 @@ from p2pfl_torrent.peer.agreement.handover import directory_until_exit, note_cal
 from p2pfl_torrent.peer.agreement.site_input import Booleans, SiteInput
 from p2pfl_torrent.peer.agreement.site_result import check_fit, obtain_result, review
 from p2pfl_torrent.peer.blocking_peer import SIGNAL_LATENCY
-from p2pfl_torrent.peer.entry_point import PeerPlan, is_configuration, plan_peer
+from p2pfl_torrent.peer.entry_point import (
+    Addresses,
+    Deadline,
+    PeerPlan,
+    given_arguments,
+    is_configuration,
+    plan_peer,
+)
 from p2pfl_torrent.peer.event_feed import EventFeed
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 from p2pfl_torrent.peer.peer_runner import check_main_guard
@@ -73,12 +80,20 @@ class Agreement:
 
 
 def agree(
-    address: str | Sequence[str] | None = None,
+    address: Addresses | None = None,
     *,
     names: Mapping[str, Iterable[Any]] | None = None,
     sums: Mapping[str, Any] | None = None,
     table: Any = None,
     label: str | int | None = None,
+    peers: int | None = None,
+    rounds: int | None = None,
+    topology: str | None = None,
+    importance: str | None = None,
+    deadline: Deadline = ...,
+    state_dir: str | os.PathLike[str] | None = None,
+    listen: Addresses | None = None,
+    config: ConfigSources | None = None,
     **options: Any,
 ) -> Agreement:
     """Agree with the other sites on classes, columns and scales, before the model is built::
@@ -100,8 +115,8 @@ def agree(
         table: a data frame, a dictionary of columns, or an array with two dimensions. Only sums
             over its numeric columns leave the site.
         label: the table's column with the target, which is then checked for reversed labels.
-        options: ``peers``, ``rounds``, ``listen``, ``config``, ``on_address``, ``show_progress``
-            and keys, as for `join`.
+        peers, rounds, topology, importance, deadline, state_dir, listen, config: as `join`.
+        options: ``on_address``, ``show_progress`` and keys, as for `join`.
 
     Raises:
         SumError: the input is wrong or too large, or does not fit the other sites'; or the run
@@ -115,6 +130,10 @@ def agree(
             f"The first argument of agree is another site's address, not {quoted(address)}: pass "
             "files as config=, and data as names=, sums= or table=."
         )
+    options |= given_arguments(
+        peers=peers, rounds=rounds, topology=topology, importance=importance, deadline=deadline,
+        state_dir=state_dir, listen=listen, config=config,
+    )  # fmt: skip
     plan = plan_peer(agree, Module(), address, {}, **options)
     if unused := plan.options.keys() - {"on_address", "show_progress"}:
         raise ConfigError(

@@ -14,6 +14,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from p2pfl_torrent.config import PeerConfig, SiteNames, explain_differences
+from p2pfl_torrent.config.open_keys import adopt_join_timeout
 from p2pfl_torrent.config.term_differences import explain_stored_differences
 from p2pfl_torrent.core.errors import GenesisMismatchError, JoinError, RemoteProtocolError
 from p2pfl_torrent.core.genesis import Genesis, PreviousRun, Terms, decode_genesis, encode_terms
@@ -225,6 +226,7 @@ class SwarmSearch:
     def _mismatch(self, theirs: Terms, address: str) -> GenesisMismatchError:
         """Return the error for other terms, with what ``auto`` would adopt left out."""
         ours = terms_as_adopted(self._config, self.setup, theirs)
+        ours = adopt_join_timeout(self._config, ours, theirs)
         return mismatch_error(ours, theirs, SiteNames(self._config).at(address))
 
     async def prepare_to_join(self, local: LocalPeer, swarm: SwarmInfo) -> None:
@@ -268,6 +270,12 @@ class SwarmSearch:
     ) -> None:
         ours = self.setup.terms
         theirs = await find_other_schedule(local.host, swarm, ours, is_newcomer=is_newcomer)
+        adopted = ours if theirs is None else adopt_join_timeout(self._config, ours, theirs)
+        if adopted != ours:
+            ours = adopted
+            self.setup = dataclasses.replace(self.setup, terms=ours)
+            # A member reports a refusal unless the last request has its terms.
+            theirs = await find_other_schedule(local.host, swarm, ours, is_newcomer=is_newcomer)
         if theirs is None:
             return
         if not self._has_rounds:

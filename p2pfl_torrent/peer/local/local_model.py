@@ -70,7 +70,7 @@ from p2pfl_torrent.store.spilled_arrays import copy_arrays
 from p2pfl_torrent.store.stored_model import load_spec
 from p2pfl_torrent.wording import some_of
 
-Evaluate = Callable[[Module], Mapping[str, float]]
+Evaluate = Callable[[Any], Mapping[str, Any]]  # a function may ask for its model's own class
 """Scores a model. Reports show each score from before and after each merge."""
 
 CHANGED = (

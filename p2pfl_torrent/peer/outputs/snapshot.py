@@ -7,7 +7,6 @@ from heapq import nlargest
 
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.config.key_texts import written_keys
-from p2pfl_torrent.config.open_keys import PACE_KEYS, is_given
 from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
 from p2pfl_torrent.core.peer_statistics import (
     MAX_BANS,
@@ -34,7 +33,7 @@ def changed_settings(config: PeerConfig) -> dict[str, str]:
 
     A time-out changes a run by being set, so it is listed even if it has its default value.
     """
-    written = written_keys(config, [key for key in PACE_KEYS if is_given(config, key)])
+    written = written_keys(config, ())
     return {
         path: str(value) for path, value in written.items() if path.startswith(REPORTED_SECTIONS)
     }

@@ -8,7 +8,7 @@ from functools import partial
 from types import TracebackType
 from typing import Any, TypeVar
 
-from p2pfl_torrent.config import ConfigSource, PeerConfig
+from p2pfl_torrent.config import ConfigSources, PeerConfig
 from p2pfl_torrent.core.errors import ConfigError, SumError
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.round.short_rounds import Steps
@@ -54,7 +54,7 @@ class DistributedPeer:
 
     def __init__(
         self,
-        config: ConfigSource,
+        config: ConfigSources,
         model: Module,
         *,
         evaluate: Evaluate | None = None,

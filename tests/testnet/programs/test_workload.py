@@ -54,6 +54,18 @@ def test_a_swarms_file_outranks_the_fleet_and_the_command_line_outranks_both():
     assert (config.federate.total_round_num, config.chunk.num_chunks) == (2, 9)
 
 
+def test_plain_names_work_in_files_and_on_the_command_line(capsys):
+    Path("a.yaml").write_text("rounds: 50\ntopology: ring\ndeadline: 9 s")
+    config = config_of("mixed a.yaml --set importance=l2_norm")
+    assert (config.federate.total_round_num, config.topology.type) == (50, "ring")
+    assert (config.deadline, config.chunk.importance_method) == (9, "l2_norm")
+    for words in ("mixed", "mixed a.yaml", "mixed mine.py a.yaml"):
+        assert config_of(f"{words} --set deadline=none").deadline is None
+    assert main(["plan", "mixed", "--set", "deadline=none"]) == 0
+    assert main(["plan", "mixed", "--set", "state_dir=here"]) != 0
+    assert "The testnet sets state_dir itself" in capsys.readouterr().err
+
+
 def test_a_swarms_file_applies_where_the_program_sets_nothing(monkeypatch):
     Path("a.yaml").write_text("federate: {mode: swarm, total_round_num: 50}")
     copy = second_copy("mixed mine.py a.yaml")
