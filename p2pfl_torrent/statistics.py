@@ -12,7 +12,15 @@ from p2pfl_torrent.core.peer_statistics import (
     SiteTable,
     UpdateProgress,
 )
-from p2pfl_torrent.core.round_report import OwnerReport, RoundReport
+from p2pfl_torrent.core.round_report import (
+    GAP,
+    NameOf,
+    OwnerReport,
+    RoundReport,
+    describe_result,
+    describe_steps,
+    short_number,
+)
 from p2pfl_torrent.core.site_table import FAULT_STATES, work_left
 from p2pfl_torrent.core.user_events import (
     AverageRejected,
@@ -53,6 +61,7 @@ from p2pfl_torrent.core.user_events import (
 
 __all__ = [
     "FAULT_STATES",
+    "GAP",
     "Ban",
     "BlockRefused",
     "BytesByPurpose",
@@ -65,6 +74,7 @@ __all__ = [
     "Left",
     "ManifestSeen",
     "MemberChanged",
+    "NameOf",
     "NeighbourStatistics",
     "OwnerReport",
     "PeerDiscovered",
@@ -96,5 +106,8 @@ __all__ = [
     "WaitingForData",
     "WaitingToLeave",
     "WarningIssued",
+    "describe_result",
+    "describe_steps",
+    "short_number",
     "work_left",
 ]

@@ -25,6 +25,11 @@ def counted(count: int, thing: str) -> str:
     return f"{count} {thing}" if count == 1 else f"{count} {thing}s"
 
 
+def short_id(peer: str) -> str:
+    """Shorten a PeerId to its last characters, as all of them start alike."""
+    return peer if len(peer) <= 10 else f"..{peer[-6:]}"
+
+
 def name_order(name: str) -> list[tuple[str, int]]:
     """Return a key that sorts ``peer-9`` before ``peer-10``."""
     return [(text, int(digits or -1)) for text, digits in re.findall(r"(\D*)(\d{0,18})", name)]
@@ -106,10 +111,15 @@ def describe_counted_updates(
     """Say how many of the expected updates were merged, and whose were not; empty if all were."""
     if count >= expected:
         return ""
-    never = expected - count - len(missing)
+    return f"{count} of {expected} counted{when}{describe_without(expected - count, missing)}"
+
+
+def describe_without(count: int, missing: Sequence[str]) -> str:
+    """Return `` (without east)`` for so many missing sites, of which some have never joined."""
+    never = count - len(missing)
     absent = [named(missing)] if missing else []
     absent += [f"{never} that never joined"] if never > 0 else []
-    return f"{count} of {expected} counted{when}{f' (without {joined(absent)})' if absent else ''}"
+    return f" (without {joined(absent)})" if absent else ""
 
 
 def mean(values: Iterable[float | None]) -> float | None:

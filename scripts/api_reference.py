@@ -126,6 +126,7 @@ MEMBERS = {
 AS_IN_PEER = {
     "DistributedPeer": (
         *("rounds", "exchange", "sum", "progress", "stop", "restore_weights", "statistics"),
+        "events",
         *("is_drawn", "is_due", "config", "model"),
     ),
     "AsyncPeer": ("rounds", "progress", "statistics", "is_drawn", "is_due", "peer_id", "addrs"),

@@ -14,7 +14,7 @@ from dataclasses import fields
 from itertools import groupby
 from pathlib import Path
 from types import NoneType, UnionType
-from typing import Any, Union, get_args, get_origin, get_type_hints
+from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 
 from p2pfl_torrent.core import user_events
 from p2pfl_torrent.core.peer_statistics import (
@@ -188,6 +188,8 @@ def type_name(hint: Any) -> str:
     if hint in _NAMES:
         return _NAMES[hint]
     choices = get_args(hint)
+    if get_origin(hint) is Literal:
+        return _NAMES[str]
     if get_origin(hint) in (Union, UnionType):
         return " or ".join("null" if c is NoneType else type_name(c) for c in choices)
     if get_origin(hint) is tuple:

@@ -71,7 +71,9 @@ TRIO = "trio outcome exceptiongroup"
 BELOW_PEER = "config core drivers learning metrics overlay protocols runlog statistics store"
 
 RULES = {
-    "core": may_import("", "blake3 cryptography numpy safetensors msgspec zstandard", pure=True),
+    "core": may_import(
+        "wording", "blake3 cryptography numpy safetensors msgspec zstandard", pure=True
+    ),
     "system": may_import("", "psutil"),
     "store": may_import("core system", "blake3 numpy safetensors msgspec"),
     "kernels": may_import("core system", "blake3 llvmlite msgspec numba numpy"),
@@ -99,7 +101,7 @@ RULES = {
     ),
     "fleetlog": may_import("core runlog system wording", "msgspec"),
     "version": may_import(),
-    "wording": may_import(),
+    "wording": may_import(pure=True),
     "progress": may_import("fleetlog runlog statistics system wording", "rich"),
     "report": may_import("core fleetlog runlog system wording", "matplotlib networkx numpy"),
     "simulation": may_import("core config statistics system", "numpy networkx msgspec"),

@@ -1,17 +1,44 @@
-"""The report of a round, which ``exchange`` returns."""
+"""The report of a round, which ``exchange`` returns, and the line that describes it."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import re
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
+from typing import Final, Literal
 
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.wording import (
+    counted,
+    describe_unsummed,
+    describe_without,
+    duration,
+    rounded_up,
+    short_id,
+    some_of,
+    sorted_names,
+)
+
+ClosedBy = Literal["complete", "settled", "deadline", "alone", "late", "solo", "underway"]
+NameOf = Callable[[str], str]
+"""Returns the name under which a PeerId is shown."""
 
 MERGED = ("complete", "partial", "late", "dead")  # statuses of updates that were averaged
-SOLO = "solo"  # ``closed_by`` of a round with too few members
-TAKEN = "late"  # and of one whose result was downloaded from other members
-UNDERWAY = "underway"  # ``closed_by`` of a round that is exchanged while the next one is trained
+SOLO: Final = "solo"  # ``closed_by`` of a round with too few members
+TAKEN: Final = "late"  # and of one whose result was downloaded from other members
+UNDERWAY: Final = "underway"  # and of one that is exchanged while the next one is trained
 CHECKSUM_MODULUS = 1 << 48  # of ``test_checksum``, so that every reader of JSON keeps it exact
+
+LINE_WIDTH = 68  # columns for a line's figures; a site adds the time that is left
+GAP = "  "
+TRL_STATISTIC = re.compile(r"^eval_.*(num_tokens$|mean_token_accuracy$|rewards/|logps/)")
+CLOSE_REASONS = {
+    "settled": "no neighbour had more",
+    "deadline": "the deadline passed",
+    "alone": "all other members left",
+    TAKEN: "this site was late and caught up",
+    UNDERWAY: "it is still being exchanged",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,6 +117,8 @@ class PrivacyLoss:
 class RoundReport:
     """The result of one call of ``exchange``.
 
+    ``print(report)`` gives the line that a site prints for the round, which names missing sites.
+
     Attributes:
         round: the round that was closed.
         next_round: the round that starts from the current model; more than round + 1 after catching
@@ -163,11 +192,13 @@ class RoundReport:
             ``evaluate`` gave the model in its first call, and the sum of their hashes; else 0.
         steps_done, steps_planned: this site's steps, if ``federate.min_work`` has made it end the
             round early; else 0.
+        total_rounds: the number of the run's last round; 0 in logs of earlier versions.
+        names: the names in ``swarm.sites`` of the members that the report's line mentions.
     """
 
     round: int
     next_round: int
-    closed_by: str
+    closed_by: ClosedBy
     members: int
     owners: tuple[OwnerReport, ...]
     completeness: float
@@ -211,6 +242,11 @@ class RoundReport:
     download_seconds: float = 0.0
     steps_done: int = 0
     steps_planned: int = 0
+    total_rounds: int = 0
+    names: Mapping[str, str] = field(default_factory=dict)
+
+    def __str__(self) -> str:
+        return describe_round(self, lambda peer: self.names.get(peer) or short_id(peer))
 
     def scores(self, when: str) -> dict[str, float]:
         """Return the results of ``evaluate`` "before" or "after" merging, also of older logs."""
@@ -252,6 +288,17 @@ class RoundReport:
         return self.closed_by == UNDERWAY
 
 
+def with_context(report: RoundReport, total_rounds: int, names: Mapping[str, str]) -> RoundReport:
+    """Return a report with what its line needs to know of the run.
+
+    Args:
+        names: of all sites, by PeerId.
+    """
+    mentioned = (*report.lacking, *report.unsummed, *_rebased(report))
+    known: dict[str, str] = {peer: names[peer] for peer in mentioned if peer in names}
+    return replace(report, total_rounds=total_rounds, names=known)
+
+
 def with_scores_after(report: RoundReport, scores: Mapping[str, float]) -> RoundReport:
     """Return a report with these scores of the model that its ``model_hash`` names."""
     return replace(
@@ -266,7 +313,7 @@ def report_without_merging(
     *,
     round: int,
     next_round: int,
-    closed_by: str,
+    closed_by: ClosedBy,
     members: int,
     seconds: float,
     model_hash: str,
@@ -296,3 +343,97 @@ def report_without_merging(
         attested=attested,
         metrics=dict(metrics),
     )
+
+
+def describe_round(report: RoundReport, name_of: NameOf) -> str:
+    """Return the line of a round: its number, its figures, and what was amiss."""
+    head = f"round {report.round}"
+    if report.round <= report.total_rounds:
+        head += f"/{report.total_rounds}"
+    return f"{head}{GAP}{describe_result(report, name_of)}"
+
+
+def describe_result(report: RoundReport, name_of: NameOf) -> str:
+    """Return the line of a round without its number."""
+    training = describe_steps(report)
+    if "loss" in report.metrics:
+        training.append(f"loss {short_number(report.metrics['loss'])}")
+    scores = _scores(report)
+    sites = _sites(report)
+    quality = ["lossy"] if report.is_exact is False else []
+    if report.privacy is not None:
+        quality.append(f"epsilon {rounded_up(report.privacy.epsilon)}")
+    seconds = duration(report.seconds) if report.seconds >= 100 else f"{report.seconds:.1f} s"
+    exchange = [] if report.solo or report.underway else [f"exchange {seconds}"]
+    room = LINE_WIDTH - len(f"round {report.round}/{report.total_rounds}{GAP}")
+    while len(GAP.join([*training, *scores, sites, *quality, *exchange])) > room:
+        if not (least_important := exchange or scores):
+            break
+        least_important.pop()
+    missing = sorted_names(map(name_of, report.lacking))
+    sites += describe_without(report.expected - len(report.counted), missing)
+    is_last = report.next_round > report.total_rounds > 0 and not report.underway
+    model = f"model {report.model_hash[:8]}" if is_last else ""
+    notes = "; ".join(_shortcomings(report, name_of))
+    parts = (*training, *scores, sites, *quality, *exchange, model, notes)
+    return GAP.join(part for part in parts if part)
+
+
+def describe_steps(report: RoundReport) -> list[str]:
+    """Return a phrase for the steps of a short round, and none for another round."""
+    return [f"{report.steps_done} of {report.steps_planned} steps"] if report.steps_done else []
+
+
+def short_number(value: float) -> str:
+    """Format a loss or a score with three decimals, or three digits if it is tiny or huge."""
+    return f"{value:.3f}" if 0.01 <= abs(value) < 100 else f"{value:.3g}"
+
+
+def _scores(report: RoundReport) -> list[str]:
+    """Return the scores of the new model, and then the members' shared metrics."""
+    # A line that is too long loses its last scores, and it already shows the training's loss.
+    # But TRL adds statistics that say less than the loss.
+    values = report.scores("after")
+    is_loss_first = any(map(TRL_STATISTIC.search, values))
+    names = sorted(values, key=lambda name: ("loss" in name.lower()) != is_loss_first)
+    scores = [
+        f"{'test loss' if name == 'loss' else name} {short_number(values[name])}" for name in names
+    ]
+    scores += [f"shared {name} {short_number(v)}" for name, v in report.shared_metrics.items()]
+    if report.best_round is not None:
+        scores.append(f"best round {report.best_round}")
+    return scores
+
+
+def _sites(report: RoundReport) -> str:
+    """Return how many updates have counted; empty if this peer has not computed the average."""
+    if report.solo:
+        return "solo: nothing was merged" if report.next_round == report.round else "alone"
+    if report.expected:
+        return f"{len(report.counted)} of {report.expected} sites"
+    return counted(len(report.counted), "site") if report.owners else ""
+
+
+def _rebased(report: RoundReport) -> list[PeerId]:
+    return [own.owner for own in report._of_this_round() if own.merged and own.is_rebased]
+
+
+def _shortcomings(report: RoundReport, name_of: NameOf) -> list[str]:
+    """Return a phrase for an unusual end of a round, and for each defect of its average."""
+    parts = [CLOSE_REASONS[report.closed_by]] if report.closed_by in CLOSE_REASONS else []
+    if report.owners and report.completeness < 1 and not report.alone:
+        viability = " and viable" if report.viable else " and not viable"
+        parts.append(f"{report.completeness:.0%} complete{'' if report.late else viability}")
+    if rebased := sorted_names(map(name_of, _rebased(report))):
+        parts.append(f"{some_of(rebased)} had trained from another model")
+    if report.doubtful:
+        parts.append("too few updates for the aggregator's guarantee")
+    if report.untouched:
+        parts.append(f"chunks without any update: {report.untouched}")
+    if report.unsummed:
+        parts.append(describe_unsummed([name_of(peer) for peer in report.unsummed]))
+    if report.values_cut:
+        parts.append(f"{counted(report.values_cut, 'value')} cut to federate.secure_range")
+    if report.rounded_to_zero:
+        parts.append("most changes rounded to 0: lower federate.secure_range")
+    return parts

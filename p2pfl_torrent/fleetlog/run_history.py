@@ -24,7 +24,7 @@ from p2pfl_torrent.core.user_events import (
     SitesChanged,
 )
 from p2pfl_torrent.fleetlog import FleetEvent, FleetPeer
-from p2pfl_torrent.wording import byte_share, mean
+from p2pfl_torrent.wording import byte_share, mean, short_id
 
 
 @dataclass
@@ -301,11 +301,6 @@ def average_cell(reports: Sequence[RoundReport]) -> str:
 
 
 P = TypeVar("P", bound=PeerHistory)
-
-
-def short_id(peer: str) -> str:
-    """Shorten a PeerId to its last characters, as all of them start alike."""
-    return peer if len(peer) <= 10 else f"..{peer[-6:]}"
 
 
 class RunHistory(Generic[P]):

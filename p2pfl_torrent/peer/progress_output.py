@@ -52,11 +52,7 @@ class ProgressOutput:
         self._names = SiteNames(inner.config).by_id
         self._reported: set[str] = set()  # advice
         self._absent: set[str] = set()
-        self._rounds = RoundLines(
-            lambda: inner.member.life.total,
-            is_networked=inner.config.bittorrent.enable,
-            exact_seconds=lambda: inner.member.sites.exact_seconds,
-        )
+        self._rounds = RoundLines(exact_seconds=lambda: inner.member.sites.exact_seconds)
         self._snapshot: PeerStatistics | None = None
         self._has_reported_idling = False
         self._has_trained = False

@@ -33,7 +33,7 @@ from p2pfl_torrent.core.round.plan import make_plan
 from p2pfl_torrent.core.round.round_merger import MergedRound
 from p2pfl_torrent.core.round.round_runner import ExchangeResult, RoundRunner
 from p2pfl_torrent.core.round.short_rounds import Steps, raised_weight
-from p2pfl_torrent.core.round_report import RoundReport, with_scores_after
+from p2pfl_torrent.core.round_report import RoundReport, with_context, with_scores_after
 from p2pfl_torrent.core.user_events import (
     Joined,
     MemberChanged,
@@ -128,6 +128,7 @@ class SwarmMember:
         self.layout = layout = plan.layout
         self.final_weights: FinalWeights | None = None
         self._local = local
+        self._names = SiteNames(config).by_id
         self._swarm = swarm
         self._nursery = nursery
         self._has_joined_before = search.has_joined_before
@@ -364,7 +365,7 @@ class SwarmMember:
             self.genesis.terms.mode,
             changed_settings(config),
             describe_choice(config),
-            SiteNames(config).by_id,
+            self._names,
         )
         self._local.feed.emit(self._joined)
 
@@ -534,7 +535,8 @@ class SwarmMember:
             if not self.has_schedule:  # a schedule issues this warning itself
                 warning = describe_open_round(Ending.GIVEN_UP, self.life.round, self.life.total)
                 self._local.feed.emit(WarningIssued(f"{FINAL_MODEL}: stranded", warning))
-            return self.rounds.abandoned_result(metrics, started_at)
+            result = self.rounds.abandoned_result(metrics, started_at)
+            return replace(result, report=with_context(result.report, self.life.total, {}))
         # A program with its own loop trains an open round again. A schedule would use up its steps
         # that way, so it ends the rounds if no member is going to return.
         is_open = result.report.solo and result.report.next_round == result.report.round
@@ -637,6 +639,7 @@ class SwarmMember:
         """Add privacy, secure sums and shared metrics to a round's report, and warn of problems."""
         for review in self._reviews:
             report = review(report)
+        report = with_context(report, self.life.total, self._names)
         if self.life.is_networked:
             state, local, stuck = self.life.machine.state, self._local, self.life.membership.stuck()
             is_new = not self._has_joined_before and self._last_report is None

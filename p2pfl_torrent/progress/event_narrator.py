@@ -6,7 +6,7 @@ from textwrap import shorten
 
 from p2pfl_torrent import statistics as events
 from p2pfl_torrent.fleetlog.run_history import RunHistory, average_kind, count_models, mean_scores
-from p2pfl_torrent.progress.event_text import describe_event, describe_steps
+from p2pfl_torrent.progress.event_text import describe_event
 from p2pfl_torrent.progress.peer_state import PeerState
 from p2pfl_torrent.wording import (
     ALONE,
@@ -240,7 +240,7 @@ class EventNarrator:
         short = [
             f"{steps} at {peer.label}"
             for peer in peers
-            for steps in describe_steps(peer.reports[round])
+            for steps in events.describe_steps(peer.reports[round])
         ]
         parts = [
             f"merging took accuracy from {number(before)} to {number(after)}" if after else "",

@@ -2,31 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from p2pfl_torrent import statistics as events
-from p2pfl_torrent.fleetlog.run_history import average_kind, why_left
+from p2pfl_torrent.fleetlog.run_history import why_left
+from p2pfl_torrent.statistics import NameOf
 from p2pfl_torrent.wording import (
     NO_DEADLINE,
     counted,
-    describe_average,
-    describe_counted_updates,
-    describe_scores,
-    describe_shared,
     describe_slow_training,
-    describe_unsummed,
     describe_weak_links,
     duration,
     milliseconds,
     rate,
-    rounded_up,
     size,
     some_of,
     sorted_names,
 )
-
-NameOf = Callable[[str], str]
-"""Returns the view's name for a PeerId."""
 
 MEMBER_CHANGES = {
     "joined": "has joined", "suspected": "has not answered for a while",
@@ -43,11 +33,6 @@ DEADLINE_REASONS = {
     "extension": "too little had arrived, so it was given more time",
     "resumed": "no member is at work any more",
 }
-CLOSE_REASONS = {
-    "complete": "everything arrived", "settled": "no neighbour had more",
-    "deadline": "the deadline passed", "late": "it was late and caught up",
-    "alone": "all other members left",
-}  # fmt: skip
 
 
 def describe_event(event: events.PeerEvent, name_of: NameOf) -> str | None:
@@ -127,7 +112,9 @@ def describe_event(event: events.PeerEvent, name_of: NameOf) -> str | None:
             why = DEADLINE_REASONS.get(event.why, event.why)
             return f"round {event.round} closes within {event.in_seconds:.0f} s: {why}"
         case events.RoundFinished():
-            return describe_round(event.report, name_of)
+            report = event.report
+            outcome = "finished" if report.next_round > report.round else "stays open"
+            return f"round {report.round} {outcome}: {events.describe_result(report, name_of)}"
         case events.ScoresShown():
             scores = ", ".join(f"{name} {value:.4g}" for name, value in event.scores.items())
             when = f"after round {event.round}" if event.round else "before the rounds"
@@ -146,11 +133,6 @@ def describe_event(event: events.PeerEvent, name_of: NameOf) -> str | None:
         case events.Left():
             return "has finished" if event.reason == "finished" else f"stopped: {why_left(event)}"
     return None
-
-
-def describe_steps(report: events.RoundReport) -> list[str]:
-    """Return a phrase for the steps of a short round, and none for another round."""
-    return [f"{report.steps_done} of {report.steps_planned} steps"] if report.steps_done else []
 
 
 def _describe_participation(event: events.Participation, name_of: NameOf) -> str:
@@ -261,53 +243,3 @@ def _host_in(address: str, name_of: NameOf) -> str:
     kind, _, rest = address.removeprefix("/").partition("/")
     value = rest.partition("/")[0]
     return name_of(value) if kind == "p2p" else value
-
-
-def describe_round(report: events.RoundReport, name_of: NameOf) -> str:
-    """Describe the result of an exchange in one line."""
-    if report.solo:
-        return f"round {report.round} was solo: there were too few members, so nothing was merged"
-    parts = [CLOSE_REASONS.get(report.closed_by, report.closed_by)]
-    if report.alone:
-        parts.append("no other member's update arrived")
-    else:
-        missing = sorted_names(map(name_of, report.lacking))
-        text = describe_counted_updates(len(report.counted), report.expected, missing)
-        parts += [text] if text else []
-    is_whole = (
-        len(parts) == 1 and report.is_exact is not False and min(report.depths, default=1) == 1
-    )
-    if report.closed_by == "complete" and not is_whole:
-        del parts[0]  # "everything arrived" would be misleading
-    parts += describe_steps(report)
-    parts += describe_average(average_kind([report]), report.depths)
-    parts += describe_scores(report.scores("before"), report.scores("after"))
-    parts += describe_shared(report.shared_metrics, report.best_round)
-    parts += describe_shortcomings(report, name_of)
-    if report.privacy is not None:
-        parts.append(f"epsilon {rounded_up(report.privacy.epsilon)} so far")
-    parts.append(f"{size(report.bytes_payload)} in {report.seconds:.1f} s")
-    parts.append(f"model {report.model_hash[:8]}")
-    return f"round {report.round} finished: {', '.join(parts)}"
-
-
-def describe_shortcomings(report: events.RoundReport, name_of: NameOf) -> list[str]:
-    """Return a phrase for each defect of a round's average."""
-    parts = []
-    if report.completeness < 1 and not report.alone:
-        viability = " and viable" if report.viable else " and not viable"
-        parts.append(f"{report.completeness:.0%} complete{'' if report.late else viability}")
-    timely = (each for each in report.owners if each.merged and each.trained_round == report.round)
-    if rebased := sorted_names(name_of(each.owner) for each in timely if each.is_rebased):
-        parts.append(f"{some_of(rebased)} had trained from another model")
-    if report.doubtful:
-        parts.append("too few updates for the aggregator's guarantee")
-    if report.untouched:
-        parts.append(f"chunks without any update: {report.untouched}")
-    if report.unsummed:
-        parts.append(describe_unsummed([name_of(peer) for peer in report.unsummed]))
-    if report.values_cut:
-        parts.append(f"{counted(report.values_cut, 'value')} cut to federate.secure_range")
-    if report.rounded_to_zero:
-        parts.append("most changes rounded to 0: lower federate.secure_range")
-    return parts

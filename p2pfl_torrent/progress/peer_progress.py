@@ -8,12 +8,12 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from p2pfl_torrent import statistics as events
-from p2pfl_torrent.fleetlog.run_history import short_id
 from p2pfl_torrent.progress.event_text import describe_absence, describe_event
-from p2pfl_torrent.progress.round_lines import WIDTH, RoundLines
+from p2pfl_torrent.progress.round_lines import RoundLines
 from p2pfl_torrent.progress.status_line import StatusLine
-from p2pfl_torrent.wording import NO_DEADLINE, counted, duration, rate, size, some_of
+from p2pfl_torrent.wording import NO_DEADLINE, counted, duration, rate, short_id, size, some_of
 
+WIDTH = 80  # columns
 BAR_WIDTH = 16  # columns
 WINDOW = 10.0  # seconds of progress from which the remaining time is estimated
 
@@ -74,7 +74,7 @@ class PeerProgress:
                 self._wait, self._idle = None, ""  # the call is about to return
                 self._rounds.note_start()
             case events.RoundFinished() if not event.report.underway:
-                for text in self._rounds.describe(event.report, self._name_of):
+                if text := self._rounds.describe(event.report):
                     self._line.print(text)
             case events.TrainingProgress() if event.loss is not None:
                 self._rounds.note_loss(event.round, event.loss)

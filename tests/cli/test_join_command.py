@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import signal
 from contextlib import ExitStack
 from pathlib import Path
@@ -45,7 +46,7 @@ def test_two_members_meet_at_a_bootstrap_node(tmp_path: Path) -> None:
         assert result["addrs"][0] in out.splitlines()
         assert result["peer_id"] in result["addrs"][0]
         assert [each["round"] for each in result["rounds"]] == [1, 2]
-        assert "round 2 finished: everything arrived" in out
+        assert re.search(r"round 2 finished: .*  2 of 2 sites  .*model \w{8}$", out, re.MULTILINE)
     ends = {result["rounds"][-1]["model_hash"] for result in reports}
     assert len(ends) == 1
     assert reports[0]["rounds"][-1]["accuracy_after"] > 0.8

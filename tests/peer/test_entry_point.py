@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from collections import UserDict, UserList
 from pathlib import Path
@@ -19,6 +20,7 @@ from p2pfl_torrent import (
     Peer,
     PeerConfig,
     PeerStoppedError,
+    RoundFinished,
     join,
 )
 from p2pfl_torrent.cli import main
@@ -43,6 +45,17 @@ def test_join_uses_auto_and_shows_its_address_and_rounds(capsys):
     assert shown.out.splitlines() == list(peer.addrs)
     assert "federate.mode: auto chose reduce" in shown.err
     assert "round 1" in shown.err
+
+
+def test_a_site_prints_the_line_of_each_report(capsys):
+    with join(nn.Linear(2, 2), config=ALONE, rounds=2) as peer:
+        events = peer.events()
+        lines = [str(peer.exchange(0, {"loss": 0.5})) for _ in peer.rounds()]
+    assert lines[0] == "round 1/2  loss 0.500  alone"
+    first, last = capsys.readouterr().err.splitlines()[-2:]
+    assert re.fullmatch(rf"{lines[0]}  \d+ s left", first)
+    assert last == lines[1]
+    assert [str(each.report) for each in events if isinstance(each, RoundFinished)] == lines
 
 
 def test_later_keys_and_arguments_replace_earlier_ones():

@@ -27,8 +27,7 @@ def test_without_a_terminal_events_are_printed_as_plain_lines() -> None:
     assert out.getvalue().splitlines() == [
         "/ip4/127.0.0.1/tcp/4001",
         f"joined swarm ffffffff with 6 members as {IDS[0]}",
-        "round 1 finished: everything arrived, accuracy 0.712 -> 0.935, loss 0.900 -> 0.400, "
-        "1.2 MB in 1.2 s, model abababab",
+        "round 1 finished: accuracy 0.935  test loss 0.400  exchange 1.2 s",
         "peer-1 failed: It [broke].",
     ]
 

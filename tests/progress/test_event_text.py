@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 
 from p2pfl_torrent import MemberChanged
 from p2pfl_torrent.core.user_events import ImportanceSwitched
-from p2pfl_torrent.fleetlog.run_history import short_id
-from p2pfl_torrent.progress.event_text import describe_event, describe_round
-from p2pfl_torrent.wording import printable, rate, size
+from p2pfl_torrent.progress.event_text import describe_event
+from p2pfl_torrent.statistics import RoundFinished
+from p2pfl_torrent.wording import printable, rate, short_id, size
 from tests.progress.swarms import owners, report
 
 
@@ -19,41 +17,10 @@ def test_a_switch_of_the_importance_method_is_described() -> None:
     assert text == "ranks chunks by fisher from round 4: the loss hardly falls"
 
 
-@pytest.mark.parametrize(
-    ("values", "expected"),
-    [
-        ({"completeness": 0.5, "viable": True}, "50% complete and viable, "),
-        ({"completeness": 0.5}, "50% complete and not viable, "),
-        ({"doubtful": True}, "0.400, too few updates for the aggregator's guarantee, "),
-        ({"completeness": 1.0, "viable": True}, "arrived, accuracy 0.712 -> 0.935, loss 0.900"),
-        ({"completeness": 0.0, "late": True}, "0% complete, "),
-    ],
-)
-def test_problems_of_a_round_are_described(values: dict[str, Any], expected: str) -> None:
-    assert expected in describe_round(report(1, **values), short_id)
-
-
-def test_chunks_without_any_update_are_counted() -> None:
-    assert "chunks without any update: 3, " in describe_round(report(1, untouched=3), short_id)
-    assert "without" not in describe_round(report(1), short_id)
-
-
-def test_members_without_a_merged_update_are_named() -> None:
-    text = describe_round(
-        report(1, owners=owners("complete", "absent", "partial"), expected=4), short_id
-    )
-    assert "finished: 2 of 4 counted (without ..BBBBBB and 1 that never joined), accuracy" in text
-    everybody = owners("complete", "complete", "late")
-    assert "counted" not in describe_round(report(1, owners=everybody, expected=3), short_id)
-
-
-def test_a_round_without_other_updates_is_described() -> None:
-    own = owners("complete", "absent")
-    text = describe_round(report(1, closed_by="alone", owners=own, completeness=0.0), short_id)
-    assert text.startswith(
-        "round 1 finished: all other members left, no other member's update arrived, accuracy"
-    )
-    assert "complete" not in text
+def test_the_view_shows_the_line_of_a_report() -> None:
+    short = report(1, owners=owners("complete", "absent"), expected=2, total_rounds=3)
+    shown = describe_event(RoundFinished(short), short_id)
+    assert shown == str(short).replace("round 1/3  ", "round 1 finished: ")
 
 
 def test_control_characters_are_escaped() -> None:

@@ -2,7 +2,6 @@
 
 from dataclasses import replace
 
-from p2pfl_torrent.progress.event_text import describe_round
 from p2pfl_torrent.progress.frame import live_frame
 from p2pfl_torrent.progress.result_tables import rounds_table
 from p2pfl_torrent.statistics import Joined, RoundFinished
@@ -80,7 +79,7 @@ def test_the_view_shows_how_deep_each_progressive_update_has_counted():
     lines = view(swarm)
     assert "depth" in lines[4]
     assert all(text in lines[5 + k] for k, text in enumerate(("0.2%", "9.1%", "exact")))
-    assert "updates counted with 0.2% to 100% of their bytes" in describe_round(finished, str)
+    assert "updates counted with 0.2% to 100% of their bytes" in lines[2]
 
 
 def test_collecting_is_the_first_half_of_the_bar():
@@ -114,7 +113,7 @@ def test_every_score_and_shared_metric_is_shown():
     ]
     facts = "auc 0.500 -> 0.750, shared dice 0.250, best round 1"
     assert facts in said[-1]
-    assert facts in describe_round(finished, str)
+    assert "auc 0.750  shared dice 0.250  best round 1" in str(finished)
     lines = drawn(live_frame(swarm, 100, 24), 100)
     assert lines[2] == "Round 2: shared dice 0.250, best round 1."
     assert (lines[4].split()[-1], lines[5].split()[-1]) == ("auc", "0.750")
@@ -123,10 +122,8 @@ def test_every_score_and_shared_metric_is_shown():
 def test_line_and_view_say_whether_the_average_was_exact():
     swarm = swarm_in("reduce")
     exact = report(2, owners=owners("complete", "complete"), is_exact=True)
-    assert "everything arrived, exact average" in describe_round(exact, str)
-    assert "finished: lossy average, accuracy" in describe_round(
-        replace(exact, is_exact=False), str
-    )
+    assert "lossy" not in str(exact)
+    assert "lossy" in str(replace(exact, is_exact=False))
     layered = tuple(replace(own, depth=0.09) for own in exact.owners)
     lossy = replace(exact, owners=layered, is_exact=False)
     said = [

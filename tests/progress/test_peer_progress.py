@@ -48,7 +48,7 @@ def screen(stream):
 
 
 def shown_on(stream):
-    return PeerProgress(StatusLine(stream), "idle", RoundLines(lambda: 5))
+    return PeerProgress(StatusLine(stream), "idle", RoundLines())
 
 
 def exchanging(done, **values):
@@ -72,14 +72,14 @@ def test_the_wait_for_members_counts_down_in_one_line(kind):
 def test_a_return_is_printed_only_after_an_absence_was():
     stream, absent = io.StringIO(), set()
     for change in ("suspected", "returned", "dead", "returned", "suspected", "returned"):
-        call = PeerProgress(StatusLine(stream), "", RoundLines(lambda: 5), {"id": "east"}, absent)
+        call = PeerProgress(StatusLine(stream), "", RoundLines(), {"id": "east"}, absent)
         call.handle_event(MemberChanged("id", change), 0.0)
     assert screen(stream) == ["east is considered dead: it answers no member", "east is back", ""]
 
 
 def test_the_last_line_says_what_the_count_of_rounds_hides():
     names = {"n": "north", "s": "south", "e": "east"}
-    progress = PeerProgress(StatusLine(stream := io.StringIO()), "", RoundLines(lambda: 9), names)
+    progress = PeerProgress(StatusLine(stream := io.StringIO()), "", RoundLines(), names)
     counts = dict.fromkeys(names, 9)
     progress.handle_event(Participation(9, counts, {"s": 1, "e": 7}, {"e": 2}, {}, "Do so."), 0.0)
     assert screen(stream)[0] == (
@@ -93,13 +93,11 @@ def test_a_rounds_line_names_a_site_that_trained_from_another_model():
     owner = OwnerReport("east", 1, 10, 10.0, 4, 0, 4, "complete", 1.0, is_rebased=True)
     finished = replace(report(1), owners=(owner,))
     progress.handle_event(RoundFinished(finished), 0.0)
-    assert "east had trained from another model" in screen(stream)[1]
+    assert "east had trained from another model" in screen(stream)[0]
 
 
 def test_a_missing_site_is_named_while_others_still_download_the_model():
-    progress = PeerProgress(
-        StatusLine(stream := Terminal()), "", RoundLines(lambda: 5), {"id-4": "south"}
-    )
+    progress = PeerProgress(StatusLine(stream := Terminal()), "", RoundLines(), {"id-4": "south"})
     progress.handle_event(WaitingForMembers(1, 4, 60.0, missing=("id-4",)), 0.0)
     progress.show_status(None, 0.0)
     assert screen(stream) == [
@@ -123,7 +121,7 @@ def test_the_bar_of_an_exchange_gives_way_to_the_line_of_its_round(mode, what):
     progress.show_status(exchanging(50, mode=mode), 3.0)
     assert screen(stream) == [f"round 2: {what} ━━━━━━━━╌╌╌╌╌╌╌╌ 50%, 3.8 MB/s, 5 s left"]
     for _ in range(2):
-        progress.handle_event(RoundFinished(report(2)), 4.0)
+        progress.handle_event(RoundFinished(report(2, total_rounds=5)), 4.0)
     assert [line[:9] for line in screen(stream)] == ["round 2/5", ""]
 
 

@@ -3,7 +3,6 @@
 from dataclasses import replace
 
 from p2pfl_torrent import RoundFinished, SlowTraining
-from p2pfl_torrent.progress.round_lines import RoundLines
 from p2pfl_torrent.report.highlights import findings
 from p2pfl_torrent.report.load_run import load_run
 from p2pfl_torrent.runlog import RunLogWriter
@@ -25,4 +24,4 @@ def test_the_key_is_advised_until_the_site_has_short_rounds(tmp_path):
     assert findings_after(RoundFinished(short)) == [
         "peer-4 ended its training early in round 3, after 11 of 50 steps (federate.min_work)."
     ]
-    assert RoundLines(lambda: 3).describe(short, str)[0].startswith("round 3/3  11 of 50 steps")
+    assert str(short).startswith("round 3  11 of 50 steps")

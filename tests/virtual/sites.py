@@ -264,5 +264,5 @@ def _lines_of(event: WaitEvent) -> list[str]:
     """Return what a peer with ``show_progress`` writes to a log file."""
     lines: list[str] = []
     output = SimpleNamespace(print=lines.append, is_live=False)
-    PeerProgress(output, "", RoundLines(lambda: 0)).handle_event(event, 0.0)
+    PeerProgress(output, "", RoundLines()).handle_event(event, 0.0)
     return lines

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Container, Mapping, Set
+from typing import cast
 
 from msgspec.structs import replace
 
@@ -15,7 +16,13 @@ from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.context import Context
 from p2pfl_torrent.core.round.round_merger import MergedRound, is_exact
-from p2pfl_torrent.core.round_report import TAKEN, OwnerReport, RoundReport, report_without_merging
+from p2pfl_torrent.core.round_report import (
+    TAKEN,
+    ClosedBy,
+    OwnerReport,
+    RoundReport,
+    report_without_merging,
+)
 from p2pfl_torrent.core.transfer.manifest import UpdateId
 
 
@@ -73,7 +80,7 @@ class RoundReporter:
         return RoundReport(
             round=close.round,
             next_round=close.round + 1,
-            closed_by=close.closed_by,
+            closed_by=cast("ClosedBy", close.closed_by),
             members=close.members,
             owners=owners,
             completeness=close.completeness,

@@ -20,6 +20,7 @@ from p2pfl_torrent.learning.ranks.sharding import SpreadModel
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer.blocking_peer import PeerStoppedError
 from p2pfl_torrent.peer.call_origins import CallOrigins
+from p2pfl_torrent.peer.event_feed import DEFAULT_BACKLOG, Subscription
 from p2pfl_torrent.peer.inputs import read_config
 from p2pfl_torrent.peer.local.local_model import Evaluate
 from p2pfl_torrent.peer.ranks.due_checks import DueChecks
@@ -36,10 +37,10 @@ T = TypeVar("T")
 class DistributedPeer:
     """`Peer` for a site that trains with several ranks, with DDP or FSDP2.
 
-    Every rank of the job creates it and makes the same calls; only ``progress``, ``statistics`` and
-    ``stop`` may be called by some ranks alone. Rank 0 has the network, the state directory and the
-    warnings, and its arguments count. Every rank gets the swarm's weights, the reports and the
-    errors. If a rank fails, the others raise `PeerStoppedError`.
+    Every rank of the job creates it and makes the same calls; only ``progress``, ``statistics``,
+    ``events`` and ``stop`` may be called by some ranks alone. Rank 0 has the network, the state
+    directory and the warnings, and its arguments count. Every rank gets the swarm's weights, the
+    reports and the errors. If a rank fails, the others raise `PeerStoppedError`.
 
     Sites may have different numbers of ranks, or use `Peer`. Without a process group, this is the
     same as `Peer`.
@@ -285,3 +286,11 @@ class DistributedPeer:
         if self._statistics is None:
             raise PeerStoppedError("This peer is not running: use it in a with block.")
         return self._statistics
+
+    def events(self, backlog: int = DEFAULT_BACKLOG) -> Subscription:
+        """As ``Peer.events`` at rank 0. At other ranks, the iterator is empty."""
+        if self._is_first:
+            return self._peer.events(backlog)
+        empty = Subscription(backlog)
+        empty.end()
+        return empty

@@ -13,7 +13,6 @@ from torch import nn
 from p2pfl_torrent import ConfigError, PeerConfig, UpdateError
 from p2pfl_torrent.core.privacy.accounting import PrivacyAccount
 from p2pfl_torrent.core.user_events import ManifestSeen, RoundFinished
-from p2pfl_torrent.progress.event_text import describe_round
 from p2pfl_torrent.store import StoreError, load_account
 from tests.peer.round.test_modes import Flat, flat
 from tests.peer.swarms import Member, all_done, swarm
@@ -70,7 +69,7 @@ async def test_the_account_continues_after_a_restart(tmp_path: Path) -> None:
     assert report.privacy is not None
     assert report.privacy.epsilon == account.epsilon(1e-5)
     assert report.privacy.record_epsilon == account.epsilon(1e-5, 2.0)
-    assert "epsilon 6.58 so far" in describe_round(report, str)
+    assert "epsilon 6.58" in str(report)
 
 
 @pytest.mark.thorough

@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 import trio
 
+from p2pfl_torrent.core.round_report import describe_round
 from p2pfl_torrent.core.secure_sums.masked_files import HEADER, read_statement
 from p2pfl_torrent.core.secure_sums.sum_group import to_bits
 from p2pfl_torrent.core.secure_sums.sum_machine import SumMachine
@@ -33,7 +34,6 @@ from p2pfl_torrent.core.secure_sums.sum_messages import (
 from p2pfl_torrent.core.user_events import ManifestSeen, PeerDropped
 from p2pfl_torrent.drivers.interfaces import ByteStream, EdgeClosedError
 from p2pfl_torrent.peer.adapters import open_stream
-from p2pfl_torrent.progress.event_text import describe_round
 from p2pfl_torrent.protocols.sum_protocol import request_sums
 from p2pfl_torrent.store import Store, StoreError, load_dealt_round, save_dealt_round
 from tests.peer.round.test_differential_privacy import clipped, start_of
