@@ -116,7 +116,7 @@ MEMBERS = {
         *("is_drawn", "is_due", "config", "model", "peer_id", "addrs"),
     ),
     "AsyncPeer": ("exchange", "sum", "events"),
-    "PeerConfig": ("load", "from_mapping", "with_values", "to_mapping", "to_yaml"),
+    "PeerConfig": ("load", "from_mapping", "with_values", "to_mapping", "to_yaml", "deadline"),
     "HuggingFaceCallback": ("peer", "close"),
     "LightningCallback": ("peer", "close"),
     "GradientStats": ("on_before_step",),
