@@ -117,7 +117,7 @@ With `join --run-dir DIR` or `storage.run_dir` a peer writes these files into it
 | `statistics.json` | the latest [snapshot](#snapshots) |
 | `topology_logs/connection_messages.jsonl` | the events about members and edges |
 | `bittorrent_logs/chunk_exchange.log` | the exchange in [greppable lines](#the-exchange-in-lines) |
-| `metrics.json` | the reports of all rounds so far, without their owners; updated now and then |
+| `metrics.json` | all rounds' reports, without their owners; read it again if it is incomplete |
 
 `p2pfl-torrent watch` and `report` [show them](../how-to/operate.md#watch-a-run). Lines are always
 complete, also after a crash. Times are seconds since 1970, by the clock of the peer's machine.

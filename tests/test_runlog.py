@@ -2,7 +2,6 @@ from __future__ import annotations
 
 import json
 import resource
-import shutil
 import threading
 from pathlib import Path
 
@@ -72,6 +71,7 @@ from p2pfl_torrent.runlog import (
     read_samples,
     read_statistics,
 )
+from p2pfl_torrent.runlog.metrics_file import MetricsFile
 from p2pfl_torrent.runlog.resource_samples import SAMPLES_PER_INTERVAL, Sampler
 
 A, B = PeerId("12D3KooWA"), PeerId("12D3KooWB")
@@ -295,29 +295,55 @@ def rounds_in(run_dir: Path) -> list[int]:
     return [entry["round"] for entry in json.loads((run_dir / METRICS).read_text())["rounds"]]
 
 
-def test_metrics_are_not_rewritten_after_every_quick_round(tmp_path: Path) -> None:
-    written = set()
+def test_a_round_extends_the_metrics_and_leaves_the_earlier_ones_alone(tmp_path: Path) -> None:
+    path = tmp_path / METRICS
     with RunLogWriter(tmp_path) as log:
-        for round in range(1, 601):
+        log.write(RoundFinished(report(1)))
+        with path.open("r+b") as file:  # a change that writing the whole file would undo
+            file.write(path.read_bytes().replace(b'"round": 1,', b'"round": 0,'))
+        for round in range(2, 20):
             log.write(RoundFinished(report(round)))
-            written.add((tmp_path / METRICS).stat().st_mtime_ns)
-    assert len(written) < 60
-    assert rounds_in(tmp_path) == list(range(1, 601))
+            assert rounds_in(tmp_path) == [0, *range(2, round + 1)]
 
 
+@pytest.mark.parametrize("loss", ["a round", "its end", "all bytes"])
 def test_rounds_missing_in_the_metrics_after_a_crash_are_read_from_the_events(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, loss: str
 ) -> None:
-    monkeypatch.setattr("p2pfl_torrent.runlog.log_writer.METRICS_RATE", 0.001)
-    run, killed = tmp_path / "run", tmp_path / "killed"
-    with RunLogWriter(run) as log:
-        for round in (1, 2, 3):
-            log.write(RoundFinished(report(round)))
-        shutil.copytree(run, killed)
-    assert rounds_in(killed) == [1]
-    with RunLogWriter(killed) as log:
-        log.write(RoundFinished(report(4)))
-    assert rounds_in(killed) == [1, 2, 3, 4]
+    path = tmp_path / METRICS
+    with RunLogWriter(tmp_path) as log:
+        log.write(RoundFinished(report(1)))
+        first = path.read_bytes()
+        log.write(RoundFinished(report(2)))
+    path.write_bytes({"a round": first, "its end": first[:-9], "all bytes": b""}[loss])
+    with RunLogWriter(tmp_path) as log:
+        log.write(RoundFinished(report(3)))
+    assert rounds_in(tmp_path) == [1, 2, 3]
+
+
+def test_metrics_that_are_deleted_during_a_run_come_back(tmp_path: Path) -> None:
+    with RunLogWriter(tmp_path) as log:
+        log.write(RoundFinished(report(1)))
+        (tmp_path / METRICS).unlink()
+        log.write(RoundFinished(report(2)))
+    assert rounds_in(tmp_path) == [1, 2]
+
+
+def test_a_full_disk_leaves_the_metrics_whole(tmp_path: Path) -> None:
+    metrics = MetricsFile(tmp_path)
+    metrics.handle_event(RoundFinished(report(1)))
+    metrics.flush()
+    metrics.handle_event(RoundFinished(report(2)))
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, ((tmp_path / METRICS).stat().st_size + 9, limits[1]))
+    try:
+        with pytest.raises(OSError, match="File too large"):
+            metrics.flush()
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+    assert rounds_in(tmp_path) == [1]
+    metrics.flush()
+    assert rounds_in(tmp_path) == [1, 2]
 
 
 def test_unreadable_lines_are_reported_and_skipped(tmp_path: Path) -> None:

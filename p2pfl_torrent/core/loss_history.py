@@ -12,6 +12,7 @@ import statistics
 from dataclasses import dataclass
 
 WINDOWS = 10  # losses are averaged over a tenth of the run's rounds, since single batches are noisy
+MAX_WINDOW = 100  # rounds; more would not smooth the losses further
 END_PARTS = 6  # the end of a round is the last sixth of its steps
 MIN_ROUNDS = 5  # with fewer, the last round still belongs to the start of the training
 FAILING_RATIO = 1.5
@@ -85,7 +86,7 @@ def window_of(total_rounds: int, *, has_one_loss: bool = False) -> int:
         has_one_loss: whether only one loss is known for a round. It may be that of a single batch,
             so one such round is too few.
     """
-    return max(2 if has_one_loss else 1, total_rounds // WINDOWS)
+    return max(2 if has_one_loss else 1, min(total_rounds // WINDOWS, MAX_WINDOW))
 
 
 def is_at_end(step: int, steps: int) -> bool:

@@ -214,7 +214,9 @@ class SwarmMember:
             sums=sums,
             count_update=self._accountant.count_update,
         )
-        self.keeper = start_record(local, context, self.life, self.connection, nursery)
+        self.keeper = start_record(
+            local, context, self.life, self.connection, nursery, self._resources
+        )
         self._earlier = start_record_download(local, genesis, self.life, self.connection, nursery)
         self.sites = SiteTracker(
             config, self.life, self.keeper.record, self._phase, local.feed.emit

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from p2pfl_torrent.statistics import GAP, RoundReport, short_number, work_left
 from p2pfl_torrent.wording import duration
 
+REMEMBERED_REPORTS = 16  # a report comes twice, as a result and as an event, within a few rounds
 RECENT_ROUNDS = 9  # from which the time left is estimated
 
 
@@ -27,7 +28,7 @@ class RoundLines:
     ) -> None:
         self._clock = clock
         self._exact_seconds = exact_seconds
-        self._described: set[tuple[int, str, float]] = set()
+        self._described: deque[tuple[int, str, float]] = deque(maxlen=REMEMBERED_REPORTS)
         self._began: float | None = None  # the current round
         self._durations: deque[float] = deque(maxlen=RECENT_ROUNDS)
         self._loss: dict[int, float] = {}  # the last one of ``peer.progress``, by round
@@ -45,7 +46,7 @@ class RoundLines:
         """Return a report's line, with the time that is left; empty for a known report."""
         if (key := (report.round, report.model_hash, report.seconds)) in self._described:
             return ""
-        self._described.add(key)
+        self._described.append(key)
         now = self._clock()
         if self._began is not None:
             self._durations.append((now - self._began) / max(1, report.next_round - report.round))

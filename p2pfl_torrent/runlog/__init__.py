@@ -5,7 +5,7 @@
     statistics.json                            the latest statistics
     topology_logs/connection_messages.jsonl    the events about members and edges
     bittorrent_logs/chunk_exchange.log         the exchange, as lines for grep
-    metrics.json                               the reports of all rounds, updated now and then
+    metrics.json                               the reports of all rounds
 
 Each line is written in one piece and not buffered, so that readers see it at once and a crash does
 not lose it. ``docs/reference/events.md`` describes the format.

@@ -7,16 +7,14 @@ import os
 import time
 from collections import deque
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from datetime import datetime, timezone
 from pathlib import Path
-from typing import IO, Any
+from typing import IO
 
 import msgspec
 
-from p2pfl_torrent.core.decoding import MALFORMED, prepared
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
-from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.user_events import (
     EdgeChanged,
     Joined,
@@ -25,29 +23,25 @@ from p2pfl_torrent.core.user_events import (
     PeerDropped,
     PeerEvent,
     ReachabilityChanged,
-    RoundFinished,
 )
 from p2pfl_torrent.runlog.log_format import (
     CONNECTIONS,
     EVENTS,
     EXCHANGE,
-    METRICS,
     SAMPLES,
     STATISTICS,
     RunLogError,
     TransferTimer,
-    decode_event,
     encode_event,
     encode_log_header,
     exchange_line,
 )
+from p2pfl_torrent.runlog.metrics_file import MetricsFile
 from p2pfl_torrent.runlog.resource_samples import Sample
 from p2pfl_torrent.system.files import replace
 
 _ABOUT_CONNECTIONS = (Joined, MemberChanged, EdgeChanged, ReachabilityChanged, PeerDropped, Left)
-_FINISHED = b'"event":"RoundFinished"'
 
-METRICS_RATE = 100_000  # average bytes/s for metrics.json, which is rewritten and always longer
 MAX_WAITING = 100_000  # lines to keep while the disk is full (about 30 MB); then drop the oldest
 
 
@@ -67,17 +61,12 @@ class RunLogWriter:
         self._dir = run_dir
         self._clock = clock
         self._stack = ExitStack()
-        self._peer = self._swarm = ""
         self._transfers = TransferTimer()
-        self._edge_seconds: list[float] = []
-        self._rounds: list[dict[str, Any]] = []
         self._unwritten: deque[tuple[IO[bytes], bytes]] = deque(maxlen=MAX_WAITING)
-        self._metrics_are_old = False
-        self._metrics_due = 0.0  # time of the next write, by the monotonic clock
         try:
-            self._load_metrics()
+            _remove_partial_line(run_dir / EVENTS)
+            self._metrics = MetricsFile(run_dir)
             self._events = self._open(EVENTS)
-            self._rounds += _finished_since(run_dir / EVENTS, len(self._rounds))
             self._connections = self._open(CONNECTIONS)
             self._exchange = self._open(EXCHANGE)
             self._samples = self._open(SAMPLES)
@@ -108,7 +97,6 @@ class RunLogWriter:
         self._unwritten.append((self._events, line))
         if isinstance(event, _ABOUT_CONNECTIONS):
             self._unwritten.append((self._connections, line))
-            self._record_connection(event)
         texts = [
             text for text in (exchange_line(event), self._transfers.handle_event(t, event)) if text
         ]
@@ -116,9 +104,7 @@ class RunLogWriter:
             stamp = datetime.fromtimestamp(t, timezone.utc).isoformat(timespec="milliseconds")
             lines = "".join(f"{stamp} {text}\n" for text in texts)
             self._unwritten.append((self._exchange, lines.encode()))
-        if isinstance(event, RoundFinished):
-            self._rounds.append(round_metrics(event.report))
-            self._metrics_are_old = True
+        self._metrics.handle_event(event)
         self.flush()
 
     def flush(self) -> None:
@@ -127,8 +113,7 @@ class RunLogWriter:
             file, lines = self._unwritten[0]
             _append(file, lines)
             self._unwritten.popleft()
-        if self._metrics_are_old and time.monotonic() >= self._metrics_due:
-            self._write_metrics()
+        self._metrics.flush()
 
     def write_sample(self, sample: Sample) -> None:
         """Append a sample."""
@@ -141,8 +126,7 @@ class RunLogWriter:
     def close(self) -> None:
         """Write ``metrics.json`` if it is not up to date, and close the files."""
         with self._stack:
-            if self._metrics_are_old:
-                self._write_metrics()
+            self._metrics.flush()
 
     def _open(self, name: str) -> IO[bytes]:
         path = self._dir / name
@@ -156,40 +140,6 @@ class RunLogWriter:
         fresh = path.with_suffix(".new")
         fresh.write_bytes(data)
         replace(fresh, path)
-
-    def _record_connection(self, event: PeerEvent) -> None:
-        if isinstance(event, Joined):
-            self._peer, self._swarm = event.peer, event.swarm
-        elif isinstance(event, EdgeChanged) and event.seconds is not None:
-            self._edge_seconds.append(event.seconds)
-
-    def _write_metrics(self) -> None:
-        seconds = self._edge_seconds
-        metrics = {
-            "peer": self._peer,
-            "swarm": self._swarm,
-            "edges_opened": len(seconds),
-            "edge_seconds_mean": sum(seconds) / len(seconds) if seconds else None,
-            "rounds": self._rounds,
-        }
-        data = msgspec.json.format(msgspec.json.encode(metrics))
-        self._replace(METRICS, data)
-        self._metrics_due = time.monotonic() + len(data) / METRICS_RATE
-        self._metrics_are_old = False
-
-    def _load_metrics(self) -> None:
-        """Load the rounds that were finished before a restart."""
-        try:
-            before = msgspec.json.decode(
-                (self._dir / METRICS).read_bytes(), type=prepared(dict[str, Any])
-            )
-            self._rounds = msgspec.convert(before.get("rounds", []), prepared(list[dict[str, Any]]))
-        except FileNotFoundError:
-            pass
-        except MALFORMED as error:
-            raise RunLogError(
-                f"{self._dir / METRICS} is not a peer's metrics: give another run directory."
-            ) from error
 
 
 def _append(file: IO[bytes], lines: bytes) -> None:
@@ -210,33 +160,3 @@ def _remove_partial_line(path: Path) -> None:
     with path.open("r+b") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
         whole = data.rfind(b"\n") + 1
     os.truncate(path, whole)
-
-
-def _finished_since(events: Path, count: int) -> list[dict[str, Any]]:
-    """Return the metrics of all rounds in a log except the first ``count``.
-
-    A killed peer may not have written its last rounds to ``metrics.json``.
-    """
-    found: list[dict[str, Any]] = []
-    if events.stat().st_size == 0:
-        return found
-    with events.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
-        at = data.find(_FINISHED)
-        while at >= 0:
-            end = data.find(b"\n", at)
-            if count > 0:
-                count -= 1
-            else:
-                with suppress(RunLogError):  # skip a damaged line
-                    logged = decode_event(data[data.rfind(b"\n", 0, at) + 1 : end])
-                    if logged is not None and isinstance(logged.event, RoundFinished):
-                        found.append(round_metrics(logged.event.report))
-            at = data.find(_FINISHED, end)
-    return found
-
-
-def round_metrics(report: RoundReport) -> dict[str, Any]:
-    """Return a round's entry in ``metrics.json``: its report without the list of owners."""
-    kept: dict[str, Any] = msgspec.to_builtins(report)
-    owners = kept.pop("owners")
-    return {**kept, "updates": sum(1 for owner in owners if owner["weight"] > 0)}

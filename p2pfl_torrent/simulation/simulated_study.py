@@ -52,7 +52,7 @@ class Study:
     def differing_records(self, peers: Iterable[PeerId]) -> InvariantViolation | None:
         """Return a violation unless these peers have the same record."""
         records = {peer: self.keepers[peer].record for peer in peers}
-        if len({frozenset(record.digests().items()) for record in records.values()}) <= 1:
+        if len({record.digest() for record in records.values()}) <= 1:
             return None
         sizes = {peer: record.size for peer, record in records.items()}
         return InvariantViolation(f"the records differ; their signatures are {sizes}")

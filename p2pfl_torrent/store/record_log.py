@@ -10,6 +10,7 @@ import base64
 import hashlib
 from collections.abc import Iterator
 from contextlib import suppress
+from io import BufferedReader
 from pathlib import Path
 
 import msgspec
@@ -33,14 +34,12 @@ class RecordLog:
 
     def read(self) -> Iterator[SignedEntry]:
         """Yield all entries that can be read."""
-        lines: list[bytes] = []
-        with suppress(OSError), open_file(self._path) as file:
-            lines = file.read().split()
-        for line in lines:
-            with suppress(ValueError, *MALFORMED):
-                data = base64.b64decode(line)
-                if data[:CHECKSUM_BYTES] == self._checksum(data[CHECKSUM_BYTES:]):
-                    yield _decoder.decode(data[CHECKSUM_BYTES:])
+        with suppress(OSError), BufferedReader(open_file(self._path)) as file:
+            for line in file:
+                with suppress(ValueError, *MALFORMED):
+                    data = base64.b64decode(line)
+                    if data[:CHECKSUM_BYTES] == self._checksum(data[CHECKSUM_BYTES:]):
+                        yield _decoder.decode(data[CHECKSUM_BYTES:])
 
     def load(self) -> Record:
         """Return the record of all entries that can be read."""

@@ -22,7 +22,7 @@ from p2pfl_torrent.core.record.entries import (
     signed_bytes,
     weights_spec,
 )
-from p2pfl_torrent.core.record.record import Record
+from p2pfl_torrent.core.record.record import Archive, Record
 from p2pfl_torrent.core.record.sync import Sync, decode_sync, first_request, reply_to
 from p2pfl_torrent.core.requests import Requests
 from p2pfl_torrent.core.round.context import Context
@@ -47,6 +47,7 @@ class RecordKeeper:
         name: this site's in ``swarm.sites``; empty if it has none.
         stored: the entries from before a restart.
         store: adds an entry to those.
+        archive: as for ``Record``.
 
     Attributes:
         record: what this peer knows.
@@ -62,8 +63,9 @@ class RecordKeeper:
         name: str,
         stored: Iterable[SignedEntry],
         store: Callable[[SignedEntry], object],
+        archive: Archive | None = None,
     ) -> None:
-        self.record = Record(context.plan.swarm)
+        self.record = Record(context.plan.swarm, archive)
         for signed in stored:
             self.record.add(signed)
         self._context, self._life, self._requests = context, life, requests

@@ -6,18 +6,16 @@ costs a few bytes. Within a round, they send only the signatures that the other 
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from collections.abc import Sequence, Set
-from functools import reduce
 from itertools import pairwise
-from operator import xor
 from typing import Annotated
 
 import msgspec
 
 from p2pfl_torrent.core.decoding import decode_remote, prepared
 from p2pfl_torrent.core.record.entries import SignedEntry
-from p2pfl_torrent.core.record.record import DIGEST_BYTES, MARK_BYTES, Record
+from p2pfl_torrent.core.record.record import MARK_BYTES, Record
+from p2pfl_torrent.core.record.round_index import DIGEST_BYTES
 
 PROTOCOL_ID = "/p2pfl-torrent/record/1.0.0"
 MAX_MESSAGE = 1 << 20  # bytes
@@ -64,39 +62,28 @@ def decode_sync(data: bytes) -> Sync:
     return decode_remote(_decoder.decode, data, "message about the record")
 
 
-class _Digests:
-    def __init__(self, record: Record) -> None:
-        self._digests = record.digests()
-        self._rounds = sorted(self._digests)
-
-    def rounds(self, start: int, stop: int) -> Sequence[int]:
-        return self._rounds[bisect_left(self._rounds, start) : bisect_left(self._rounds, stop)]
-
-    def span(self, start: int, stop: int) -> Span:
-        digest = reduce(xor, map(self._digests.__getitem__, self.rounds(start, stop)), 0)
-        return Span(start, stop, digest.to_bytes(DIGEST_BYTES, "big"))
+def _span(record: Record, start: int, stop: int) -> Span:
+    return Span(start, stop, record.digest(start, stop))
 
 
 def first_request(record: Record, last_round: int) -> Sync:
     """Return the request that compares all rounds up to this one."""
     bounds = sorted({1, *range(max(1, last_round + 1 - RECENT_ROUNDS), last_round + 2)})
-    digests = _Digests(record)
-    return Sync((), _with_marks([digests.span(*each) for each in pairwise(bounds)], record))
+    return Sync((), _with_marks([_span(record, *each) for each in pairwise(bounds)], record))
 
 
 def reply_to(message: Sync, record: Record) -> Sync:
     """Return the next message, after the entries of this one were merged. It may be empty."""
-    digests = _Digests(record)
     received = {signed.entry.round for signed in message.entries}
     spans: list[Span] = []
     known: dict[int, Set[bytes]] = {}  # for each round to send, the marks that the other has
     for theirs in message.spans:
-        own = digests.span(theirs.start, theirs.stop)
+        own = _span(record, theirs.start, theirs.stop)
         width = theirs.stop - theirs.start
         if own.digest == theirs.digest:
             continue
         if theirs.digest == NO_ENTRIES:
-            known |= dict.fromkeys(digests.rounds(own.start, own.stop), frozenset())
+            known |= dict.fromkeys(record.rounds(own.start, own.stop), frozenset())
         elif width == 1 or own.digest == NO_ENTRIES:
             own_marks = record.marks(own.start)
             marks = known[own.start] = _usable_marks(theirs, own_marks)
@@ -105,7 +92,7 @@ def reply_to(message: Sync, record: Record) -> Sync:
                 spans.append(own)
         else:
             bounds = sorted({own.start + width * part // PARTS for part in range(PARTS + 1)})
-            spans += [digests.span(*each) for each in pairwise(bounds)]
+            spans += [_span(record, *each) for each in pairwise(bounds)]
     entries: list[SignedEntry] = []
     size = 0
     for signed in (each for round in known for each in record.entries(round, known[round])):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack, closing
+
 import trio
 
 from p2pfl_torrent.config import SiteNames
@@ -17,6 +19,7 @@ from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.peer.network.member_requests import MemberRequests
 from p2pfl_torrent.peer.network.swarm_connection import SwarmConnection
 from p2pfl_torrent.store.earlier_records import EarlierRecords
+from p2pfl_torrent.store.record_archive import RecordArchive
 from p2pfl_torrent.store.record_log import RecordLog
 
 
@@ -26,6 +29,7 @@ def start_record(
     life: Lifecycle,
     connection: SwarmConnection,
     nursery: trio.Nursery,
+    resources: ExitStack,
 ) -> RecordKeeper:
     """Return the keeper of this peer's record, which merges it with others from now on."""
     log = RecordLog(local.state_dir, context.plan.swarm)
@@ -33,8 +37,16 @@ def start_record(
         local.host, connection, PROTOCOL_ID, MAX_MESSAGE, nursery, keeps_streams=False
     )
     name = SiteNames(local.config).by_id.get(local.id, "")
+    archive = resources.enter_context(closing(RecordArchive(local.state_dir)))
     keeper = RecordKeeper(
-        context, life, requests, verify, name=name, stored=log.read(), store=log.append
+        context,
+        life,
+        requests,
+        verify,
+        name=name,
+        stored=log.read(),
+        store=log.append,
+        archive=archive,
     )
     if life.is_networked:
         nursery.start_soon(requests.serve, keeper.answer)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 
 from p2pfl_torrent.core.advice import FOR_ROUNDS
@@ -25,8 +25,8 @@ def participation(
         overdue: the members that are connected, but whose answers no longer arrive in time.
     """
     is_shared = life.machine.route.has_common_model
-    rounds = [_counted(record, round, is_shared) for round in sorted(record.digests())]
-    counts = Counter(member for counted in rounds for member in counted)
+    rounds = record.rounds()
+    counts = Counter(member for round in rounds for member in _counted(record, round, is_shared))
     if not counts:
         return
     membership = life.membership
@@ -36,7 +36,7 @@ def participation(
     from_other_model: Counter[PeerId] = Counter()
     cut_off: Counter[PeerId] = Counter()
     if is_shared:
-        for round in record.digests():
+        for round in rounds:
             cut_off.update(_cut_off(record, round))
             if round < life.round - 1:  # nobody has trained from the result of the last round
                 from_other_model.update(_with_other_model(record, round))
@@ -51,10 +51,11 @@ def participation(
         silent,
         _advice(life.round_terms, are_dead=affected <= lost and not cut_off) if affected else "",
     )
+    last_counted = _counted(record, rounds[-1], is_shared)
     slow = [
         "this site" if member == life.machine.local else member
         for member, activity in sorted(life.pace.last_activities.items())
-        if member not in rounds[-1] and activity.usual_seconds and member in life.last_members
+        if member not in last_counted and activity.usual_seconds and member in life.last_members
     ]
     terms = life.round_terms
     if slow and terms.has_deadline and not terms.sample and life.round > life.total:
@@ -76,13 +77,13 @@ class RoundCounts:
     def __init__(self, record: Record, *, is_shared: bool) -> None:
         self._record = record
         self._is_shared = is_shared
-        self._size = 0
-        self._digests: dict[int, int] = {}
-        # These hold sets of rounds as the bits of an integer, since a run can have very many.
-        self._counted: defaultdict[PeerId, int] = defaultdict(int)
-        self._signed: defaultdict[PeerId, int] = defaultdict(int)
-        self._known = 0
-        self._places: dict[int, int] = {}  # of each round's bit
+        self._known = 0  # rounds
+        self._counted: Counter[PeerId] = Counter()
+        self._present: Counter[PeerId] = Counter()  # rounds in which each has counted or signed
+        self._changed: set[int] = set()  # rounds that the sums above leave out for now
+        for round in record.rounds():
+            self._add(round, 1)
+        record.before_change = self._leave_out
 
     def count(
         self, members: Iterable[PeerId], unsettled: Collection[PeerId]
@@ -92,36 +93,35 @@ class RoundCounts:
         Args:
             unsettled: the members that may have counted in entries which have yet to arrive.
         """
-        if self._size != self._record.size:
-            self._size = self._record.size
-            digests = self._record.digests()
-            for round, _ in digests.items() - self._digests.items():
-                self._read(round)
-            self._digests = digests
-        counts = {}
-        for member in members:
-            counted = self._counted[member]
-            known = counted | (self._signed[member] if member in unsettled else self._known)
-            counts[member] = counted.bit_count(), known.bit_count()
-        return counts
+        while self._changed:
+            self._add(self._changed.pop(), 1)
+        return {
+            member: (
+                self._counted[member],
+                self._present[member] if member in unsettled else self._known,
+            )
+            for member in members
+        }
 
-    def _read(self, round: int) -> None:
+    def _leave_out(self, round: int) -> None:
+        if round not in self._changed:
+            self._changed.add(round)
+            self._add(round, -1)
+
+    def _add(self, round: int, times: int) -> None:
         if not any(each.entry.start_hash for each in self._record.entries(round)):
             return  # its signers have only taken the model over
-        bit = 1 << self._places.setdefault(round, len(self._places))
-        self._known |= bit
-        for member in self._counted:
-            self._counted[member] &= ~bit
-        for member in _counted(self._record, round, self._is_shared):
-            self._counted[member] |= bit
-        for member in self._record.signers(round, None):
-            self._signed[member] |= bit
+        counted = _counted(self._record, round, self._is_shared)
+        self._known += times
+        self._counted.update(dict.fromkeys(counted, times))
+        self._present.update(dict.fromkeys(counted | self._record.signers(round, None), times))
 
 
 def _counted(record: Record, round: int, is_shared: bool) -> set[PeerId]:
     """Return whose updates are in the model that most members have signed, or else in any."""
     entries = [each.entry for each in record.entries(round)]
-    common = max(entries, key=lambda each: len(record.signers(round, each.model_hash))).model_hash
+    models = (each.model_hash for each in entries)
+    common = max(models, key=lambda model: len(record.signers(round, model)), default=None)
     chosen = (each for each in entries if each.model_hash == common or not is_shared)
     return {member for each in chosen for member in each.counted}
 
@@ -132,6 +132,8 @@ def _with_other_model(record: Record, round: int) -> set[PeerId]:
     If no model has more signers than all others, there is no common one, and these are all.
     """
     models = {each.entry.model_hash for each in record.entries(round)}
+    if not models:
+        return set()
     common, *others = sorted((record.signers(round, each) for each in models), key=len)[::-1]
     if others and len(others[0]) == len(common):
         return common.union(*others)
@@ -164,13 +166,12 @@ def _cut_off(record: Record, round: int) -> set[PeerId]:
 
 def _silent_rounds(record: Record, member: PeerId) -> int:
     """Count the rounds after the last one that a member has signed, or in which it has counted."""
-    heard = (
-        signed.entry.round
-        for signed in record
-        if member in (*signed.entry.counted, *(each.signer for each in signed.signatures))
-    )
-    last = max(heard, default=0)
-    return sum(round > last for round in record.digests())
+    silent = 0
+    for round in reversed(record.rounds()):
+        if member in record.signers(round, None) | _counted(record, round, is_shared=False):
+            break
+        silent += 1
+    return silent
 
 
 def _advice(terms: RoundTerms, *, are_dead: bool) -> str:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import random
+import tracemalloc
+from contextlib import closing
 from pathlib import Path
 
 import msgspec
@@ -12,8 +14,9 @@ from msgspec.structs import replace
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.record import sync
-from p2pfl_torrent.core.record.record import MAX_ENTRIES, MAX_STRANGERS
+from p2pfl_torrent.core.record.record import MAX_ENTRIES, MAX_STRANGERS, Record
 from p2pfl_torrent.overlay.identity import Identity, verify
+from p2pfl_torrent.store.record_archive import RecordArchive
 from p2pfl_torrent.store.record_log import RecordLog
 from tests.core.record.signed_runs import (
     GENESIS,
@@ -96,9 +99,63 @@ def test_a_member_can_neither_fill_the_record_nor_keep_others_out():
     assert record.size == MAX_ENTRIES
     invented = [Identity(bytes([9, k]) * 16) for k in range(100)]
     record.merge(signed(entry(1), *invented), PEERS, verify)
-    assert record.merge(signed(replace(entry(2), counted=("x",)), 3), PEERS, verify) is None
+    assert record.merge(signed(replace(entry(1), counted=("x",)), 2), PEERS, verify) is None
     assert record.size == MAX_ENTRIES + MAX_STRANGERS
     assert record.merge(RUN[0], PEERS, verify) == RUN[0]
+
+
+def test_a_newcomer_gets_the_whole_record_however_many_keys_have_left():
+    former = [Identity(bytes([9, k]) * 16) for k in range(200)]
+    run = [signed(entry(round), 0, key) for round, key in enumerate(former, 1)]
+    newcomer = record_of()
+    merge(newcomer, record_of(*run), 200)
+    assert list(newcomer) == list(record_of(*run))
+
+
+@pytest.fixture
+def archived(tmp_path):
+    with closing(RecordArchive(tmp_path)) as archive:
+        yield Record(GENESIS.swarm_id, archive)
+
+
+def test_old_rounds_take_hardly_any_memory(archived):
+    tracemalloc.start()
+    try:
+        for each in LONG_RUN[:200]:
+            archived.add(each)
+        before = tracemalloc.get_traced_memory()[0]
+        for each in LONG_RUN[200:]:
+            archived.add(each)
+        assert tracemalloc.get_traced_memory()[0] - before < 200 * 100
+    finally:
+        tracemalloc.stop()
+
+
+def test_old_rounds_are_served_and_take_late_signatures(archived):
+    for each in LONG_RUN[::2]:
+        archived.add(each)
+    other = record_of(*LONG_RUN[1::2])
+    for _ in range(2):
+        merge(archived, other, 300)
+    assert list(archived) == list(other) == list(record_of(*LONG_RUN))
+    assert archived.size == len(LONG_RUN)
+
+
+def test_a_damaged_old_round_comes_back_from_another_member(archived):
+    for each in LONG_RUN:
+        archived.add(each)
+    archived._archive._file.seek(50)
+    archived._archive._file.write(b"damage")
+    assert archived.entries(1) == []
+    merge(archived, record_of(*LONG_RUN), 300)
+    assert list(archived) == list(record_of(*LONG_RUN))
+
+
+def test_old_rounds_stay_in_memory_if_the_disk_fails(tmp_path):
+    record = Record(GENESIS.swarm_id, RecordArchive(tmp_path / "missing"))
+    for each in LONG_RUN:
+        record.add(each)
+    assert list(record) == list(record_of(*LONG_RUN))
 
 
 def test_the_log_loses_only_damaged_lines(tmp_path):

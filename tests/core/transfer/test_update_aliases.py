@@ -43,3 +43,10 @@ def test_invalid_references_are_refused(ref: bytes) -> None:
     receiver.decode(update(1))
     with pytest.raises(RemoteProtocolError):
         receiver.decode(ref)
+
+
+def test_an_id_that_spans_two_known_ones_is_new() -> None:
+    aliases = UpdateAliases()
+    first, second, spanning = b"a" * 16 + b"b" * 16, b"b" * 16 + b"c" * 16, b"b" * 32
+    assert [aliases.encode(each) for each in (first, second, spanning)] == [first, second, spanning]
+    assert aliases.decode(aliases.encode(spanning)) == spanning
