@@ -26,6 +26,7 @@ from p2pfl_torrent.core.membership.member_messages import (
     Sync,
     Welcome,
     answer_sync,
+    check_room,
     check_terms,
     first_sync,
     has_other_schedule,
@@ -278,6 +279,7 @@ class MembershipDriver:
             self._on_other_swarm(Welcome(join.genesis, join.record), sender)
         elif join.genesis and self.on_proposal(decode_genesis(join.genesis), sender):
             return Welcome(join.genesis, b"")
+        refusal = refusal or check_room(self.machine.member_table, sender)
         return refusal or Welcome(self._genesis.encode(), self.machine.statements())
 
     # --- applying effects ----------------------------------------------------------------------

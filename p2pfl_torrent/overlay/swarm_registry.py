@@ -24,6 +24,7 @@ from p2pfl_torrent.core.membership.member_messages import (
     Sync,
     Welcome,
     answer_sync,
+    check_room,
     replaces,
     swarm_rank,
 )
@@ -162,6 +163,8 @@ class SwarmRegistry:
             return Mismatch(encode_terms(swarm.genesis.terms))
         if join.genesis == swarm.genesis.encode():
             swarm.member_table.merge(join.record)
+        if (refusal := check_room(swarm.member_table, sender)) is not None:
+            return refusal
         self._note_contact(swarm, sender)
         return Welcome(swarm.genesis.encode(), swarm.member_table.delta_for(b""))
 

@@ -27,6 +27,7 @@ from p2pfl_torrent.core.membership.statements import (
     LEFT,
     MAX_BATCH_BYTES,
 )
+from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.manifest import Hash
 from p2pfl_torrent.core.transfer.messages import MAX_RECORD_BYTES
 
@@ -36,6 +37,11 @@ MAX_FINGERPRINTS = MAX_MEMBERS * (1 + MAX_WITNESSES) * FINGERPRINT_BYTES
 MAX_REFUSAL = 512  # characters
 MAX_MESSAGE = MAX_BATCH_BYTES + MAX_FINGERPRINTS + MAX_GENESIS_BYTES + 1024
 """Bytes of one message of the membership protocol."""
+
+MORE_KEYS = (
+    "To make room, stop all members and bootstrap nodes, and then start them again: the run "
+    "continues. Give every device a storage.state_dir, so that it keeps its key."
+)
 
 GenesisBytes = Annotated[bytes, msgspec.Meta(max_length=MAX_GENESIS_BYTES)]
 Batch = Annotated[bytes, msgspec.Meta(max_length=MAX_BATCH_BYTES)]
@@ -157,6 +163,16 @@ def check_terms(join: Join, ours: Terms, genesis: Genesis) -> Refused | Mismatch
         reason = f"this peer is in the swarm {ours.name}, not in {theirs.name}"
         return Refused(reason[:MAX_REFUSAL])
     return None if theirs in (ours, genesis.terms) else Mismatch(encode_terms(ours))
+
+
+def check_room(member_table: MemberTable, sender: PeerId) -> Refused | None:
+    """Return the refusal of a Join from a new key, if the swarm can take no more."""
+    if sender in member_table or len(member_table) < member_table.capacity:
+        return None
+    return Refused(
+        f"this peer's key is new, and the swarm is full: it takes {member_table.capacity:,} keys, "
+        f"including those that have left. {MORE_KEYS}"
+    )
 
 
 def has_other_schedule(mismatch: Mismatch, ours: Terms) -> bool:

@@ -82,6 +82,11 @@ class MemberTable:
     def __iter__(self) -> Iterator[MemberRecord]:
         return iter(self._members.values())
 
+    @property
+    def capacity(self) -> int:
+        """The most peers that the table takes."""
+        return MAX_MEMBERS
+
     def get(self, peer: PeerId) -> MemberRecord | None:
         """The newest record of a peer."""
         return self._members.get(peer)

@@ -12,7 +12,7 @@ from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
 from p2pfl_torrent.core.genesis import Genesis
-from p2pfl_torrent.core.membership.member_messages import Welcome
+from p2pfl_torrent.core.membership.member_messages import MORE_KEYS, Welcome
 from p2pfl_torrent.core.membership.membership_effects import (
     ActivityChanged,
     DownlinkChanged,
@@ -55,6 +55,8 @@ from p2pfl_torrent.peer.outputs.event_rate_limiter import EventRateLimiter
 from p2pfl_torrent.protocols.piece_protocol import PieceSource
 from p2pfl_torrent.protocols.state_protocol import StateSource
 from p2pfl_torrent.store import Store
+
+KEYS_WARNING_SHARE = 0.9  # of the keys that a swarm takes
 
 
 class SwarmConnection:
@@ -232,7 +234,17 @@ class SwarmConnection:
             self.exchange.remove_member(event.member)
         elif event.change in ("joined", "returned"):
             self._local.host.network.backoff.skip_pause(self.membership.machine.addrs(event.member))
+        self._warn_of_few_keys()
         self._on_member_change(event)
+
+    def _warn_of_few_keys(self) -> None:
+        table = self.membership.machine.member_table
+        if len(table) >= KEYS_WARNING_SHARE * table.capacity:
+            message = (
+                f"The swarm has seen {len(table):,} of the {table.capacity:,} keys that it takes, "
+                f"and will then refuse new ones. {MORE_KEYS}"
+            )
+            self._local.feed.emit(WarningIssued("keys", message))
 
     def _take_activity(self, change: ActivityChanged | DownlinkChanged) -> None:
         self.exchange.feed(change)
