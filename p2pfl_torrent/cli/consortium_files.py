@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterator, Mapping, Sequence
+import time
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from p2pfl_torrent.config import MAX_BOOTSTRAP, PeerConfig, privacy_warnings
 from p2pfl_torrent.config.key_texts import HEADER, yaml_with_comments
 from p2pfl_torrent.config.open_keys import Settings
 from p2pfl_torrent.core.errors import ConfigError
+from p2pfl_torrent.core.membership.credentials import DAY, MAX_DATE, format_date
 from p2pfl_torrent.wording import some_of
 
 SITE_HEADER = "# Only {site} needs this file. Its settings replace those in {common}.\n"
@@ -92,17 +94,23 @@ class RunFiles:
     def _invites(self) -> bool:
         return self.common.get("security.admission") == "invitation"
 
-    def write(self, commented: Settings, authority: Path | None, days: float) -> None:
+    def write(
+        self, commented: Settings, authority: Path | None, days: float, named: Collection[str]
+    ) -> list[str]:
         """Write all files, or none if one exists or a configuration is not valid.
 
         Args:
             commented: keys for the common file, written as comments.
             authority: directory of the key that invites; needed in a swarm with invitations.
+            named: the PeerIds that the user has typed. Only these may be revoked ones.
+
+        Returns:
+            A note for each revocation that the files lift.
 
         Raises:
             P2PFLError: the text says why nothing was written.
         """
-        from p2pfl_torrent.peer.authority import Authority  # imports libp2p, which is slow
+        from p2pfl_torrent.peer.authority import Authority, describe_lifting  # imports libp2p
 
         config = PeerConfig.from_mapping(self.common)
         texts = {self.path: yaml_with_comments(HEADER, self.common, commented)}
@@ -118,20 +126,39 @@ class RunFiles:
                 raise OutputError(
                     f"{path} already exists, so nothing was written: use another directory."
                 )
-        if invited:
-            if authority is None:
-                raise ConfigError(
-                    "The sites need new invitations: give the directory of the key that invites "
-                    "with --authority."
-                )
+        if invited and authority is None:
+            raise ConfigError(
+                "The sites need new invitations: give the directory of the key that invites "
+                "with --authority."
+            )
+        notes = []
+        if authority is not None and (invited or config.security.authorities):
             inviter = Authority(config, authority)
+            for site in self.sites:
+                if revoked_at := inviter.revoked_at(site.peer):
+                    if site.peer not in named:
+                        raise self._revoked_error(site, revoked_at)
+                    notes.append(describe_lifting(site.name, revoked_at))
             texts |= {self._invitation(s): f"{inviter.invite(s.peer, days)}\n" for s in invited}
         _write_all(texts)
+        return notes
+
+    def _revoked_error(self, site: NamedSite, revoked_at: int) -> ConfigError:
+        leave_out = f"with --drop {site.name}" if self.number > 1 else "or give it a new key"
+        option = "--add" if self.number > 1 else "--site"
+        return ConfigError(
+            f"The key of {site.name} was revoked on {format_date(revoked_at)}, so nothing was "
+            f"written. Leave the site out {leave_out}. To trust that key again, name it: {option} "
+            f"{site.name}={site.peer}, with @HOST:PORT if the site has an address."
+        )
 
     def instructions(self, program: str, days: float) -> Iterator[str]:
         """Yield the lines that say what to send to each site, and how it starts."""
         until = f", with invitations for {days:g} days" if self._invites else ""
         yield f"Wrote {self.path} for all sites, and one file for each{until}."
+        if self._invites:
+            end = format_date(min(MAX_DATE, round(time.time() + days * DAY)))
+            yield f"The sites stop on {end}, unless `p2pfl-torrent invite` invites them again."
         for warning in privacy_warnings(
             PeerConfig.from_mapping({**self.common, "storage.state_dir": "."})
         ):

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 
 from p2pfl_torrent.cli.machine_checks import CheckResult
 from p2pfl_torrent.config import PeerConfig, SiteNames, config_warnings
 from p2pfl_torrent.core.errors import P2PFLError
+from p2pfl_torrent.core.membership.credentials import DAY, format_date
 from p2pfl_torrent.wording import printable, some_of
 
 
@@ -34,6 +36,8 @@ def check_site(config: PeerConfig) -> Iterator[CheckResult]:
             yield CheckResult(
                 step, "works", names.in_text(f"this site is {peer}{admitted}", keep_ids=True)
             )
+        if end := site_check.invited_until(config):
+            yield _check_invitation(end)
         if site_check.is_running(config):
             text = "this site's peer is running, so its own messages say whether they fit"
             yield CheckResult("settings", "missing", text)
@@ -56,6 +60,14 @@ def check_site(config: PeerConfig) -> Iterator[CheckResult]:
             yield from _compared(site_check.compare_with_members(config))
     except P2PFLError as error:
         yield CheckResult(step, "broken", names.in_text(str(error), keep_ids=True))
+
+
+def _check_invitation(end: int) -> CheckResult:
+    from p2pfl_torrent.peer.invitation_warnings import NOTICE_DAYS, describe_own_end
+
+    if end - time.time() <= max(NOTICE_DAYS) * DAY:
+        return CheckResult("invitation", "missing", describe_own_end(end))
+    return CheckResult("invitation", "works", f"valid until {format_date(end)}")
 
 
 def _compared(problems: dict[str, str]) -> Iterator[CheckResult]:

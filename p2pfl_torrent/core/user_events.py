@@ -29,6 +29,7 @@ class Joined:
             without what ``auto`` has chosen.
         choice: a sentence that says what ``federate.mode: auto`` has chosen; empty without it.
         names: the sites' names from ``swarm.sites``, by PeerId.
+        invited_until: the Unix time at which this peer's invitation ends; 0 if it has none.
     """
 
     swarm: str
@@ -39,6 +40,7 @@ class Joined:
     settings: Mapping[str, str] = field(default_factory=dict, hash=False)
     choice: str = ""
     names: Mapping[str, str] = field(default_factory=dict, hash=False)
+    invited_until: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -34,6 +34,7 @@ from p2pfl_torrent.core.membership.credentials import (
     prove_listed,
 )
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.drivers.interfaces import EdgeClosedError, NotAdmittedError
 from p2pfl_torrent.overlay.host import Host, StreamHandler
 from p2pfl_torrent.overlay.identity import verify
@@ -41,6 +42,7 @@ from p2pfl_torrent.overlay.pubsub.gossip import Gossip
 from p2pfl_torrent.overlay.stream import Stream
 from p2pfl_torrent.overlay.virtual_keys import is_refused, refuse_virtual_keys
 from p2pfl_torrent.peer.adapters import STREAM_TIMEOUT, StreamAdapter
+from p2pfl_torrent.peer.invitation_warnings import InvitationWarnings
 from p2pfl_torrent.peer.joining.refusals import other_swarm_reason
 from p2pfl_torrent.protocols.admission_protocol import (
     MAX_REASON,
@@ -85,6 +87,7 @@ class AdmissionController:
 
     Attributes:
         on_refusal: called with each peer that is not admitted, and the reason.
+        on_warning: called when an invitation ends soon, this peer's or another's.
 
     Raises:
         CredentialError: this peer itself is not admitted.
@@ -108,7 +111,9 @@ class AdmissionController:
         terms = config.admission_terms()
         self.machine = Admission(terms, config.swarm.name, verify, time.time())
         self.on_refusal: Callable[[PeerId, str], None] = lambda peer, reason: None
+        self.on_warning: Callable[[WarningIssued], None] = lambda warning: None
         self._local = local
+        self._warnings = InvitationWarnings(local)
         self._bootstrap_nodes = frozenset(bootstrap_nodes)
         self._relay_nodes = frozenset(relay_nodes)
         self._path = state_dir / "revocations.msgpack"
@@ -136,6 +141,11 @@ class AdmissionController:
         refusal = self.machine.refusal_reason(self._local)
         if refusal is not None:
             raise CredentialError(refusal)
+
+    @property
+    def invited_until(self) -> int:
+        """The Unix time at which this peer's invitation ends; 0 if its admission has no end."""
+        return self.machine.invitation_ends().get(self._local, 0)
 
     def attach(self, host: Host, gossip: Gossip) -> None:
         """Start to answer admission requests on this host."""
@@ -244,6 +254,7 @@ class AdmissionController:
             return
         async with trio.open_nursery() as nursery:
             read_at = trio.current_time()
+            self._warn_of_ends()
             while True:
                 self.machine.tick(time.time())
                 is_due = trio.current_time() >= read_at + RENEWAL_SECONDS
@@ -253,6 +264,7 @@ class AdmissionController:
                         listener.admission_changed(self._local, None)
                         for peer in self._host.connected_peers():
                             nursery.start_soon(self._present_again, PeerId(peer))
+                    self._warn_of_ends()
                 self._take_effects(nursery, listener)
                 self._save_revocations()
                 for stranger in self._unadmitted_too_long(trio.current_time()):
@@ -260,6 +272,10 @@ class AdmissionController:
                 with trio.move_on_after(TICK):
                     await self._wake.wait()
                     self._wake = trio.Event()
+
+    def _warn_of_ends(self) -> None:
+        for warning in self._warnings.take_due(self.machine.invitation_ends(), time.time()):
+            self.on_warning(warning)
 
     def _reload_own_credential(self) -> bool:
         """Read this peer's invitation again; return whether it is a new one."""

@@ -15,10 +15,12 @@ from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import ConfigError, P2PFLError, RemoteProtocolError, quoted
 from p2pfl_torrent.core.membership.credentials import (
+    DAY,
     MAX_DATE,
     VERSION,
     Invitation,
     Revocation,
+    format_date,
     invitation_to_text,
     sign_invitation,
     sign_revocation,
@@ -33,8 +35,6 @@ from p2pfl_torrent.overlay.virtual_keys import refuse_virtual_keys
 from p2pfl_torrent.peer.adapters import CONNECT_TIMEOUT
 from p2pfl_torrent.peer.admission_controller import send_admission_request
 from p2pfl_torrent.protocols.admission_protocol import Revoked
-
-DAY = 86400
 
 
 class IssuedCredential(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -122,17 +122,32 @@ class Authority:
         self._record(IssuedCredential(self._swarm, peer, issued))
         return Revoked(self._swarm, msgspec.msgpack.encode([wire]))
 
+    def revoked_at(self, peer: str) -> int:
+        """Return the Unix time of a peer's revocation; 0 if there is none, or it was lifted.
+
+        Other swarms count too: each run has a name of its own, but a stolen key stays stolen.
+        """
+        latest = (records.get(peer) for records in (self._latest(self._swarm), self._latest(None)))
+        return max((record.issued for record in latest if record and not record.until), default=0)
+
+    def other_swarms_of(self, peer: str) -> list[str]:
+        """Return the names of the other swarms for which this key's invitation admits a peer."""
+        latest = {
+            normalize_name(each.swarm): each for each in self._read_log() if each.peer == peer
+        }
+        now = time.time()
+        return [name for name, each in latest.items() if name != self._swarm and each.until >= now]
+
     def invitees(self) -> list[Invitee]:
         """Return the latest state of every peer that was ever invited or revoked with this key."""
         now = time.time()
-        last = {record.peer: record for record in self._read_records()}
         return [
             Invitee(
                 peer,
                 record.until,
                 "revoked" if not record.until else "invited" if record.until >= now else "ended",
             )
-            for peer, record in last.items()
+            for peer, record in self._latest(self._swarm).items()
         ]
 
     def _issue_time(self, peer: str) -> int:
@@ -143,11 +158,15 @@ class Authority:
                 "the state directory DIR."
             )
         before = max(
-            (record.issued for record in self._read_records() if record.peer == peer), default=0
+            (each.issued for each in self._read_log(self._swarm) if each.peer == peer), default=0
         )
         return max(int(time.time()), before + 1)
 
-    def _read_records(self) -> list[IssuedCredential]:
+    def _latest(self, swarm: str | None) -> dict[str, IssuedCredential]:
+        return {record.peer: record for record in self._read_log(swarm)}
+
+    def _read_log(self, swarm: str | None = None) -> list[IssuedCredential]:
+        """Return the entries of one swarm, or of all, in the order in which they were issued."""
         try:
             content = self._log_path.read_bytes()
             lines = content.removeprefix(codecs.BOM_UTF8)  # an editor may have added one
@@ -160,7 +179,7 @@ class Authority:
             raise ConfigError(
                 f"{self._log_path} is damaged ({error}): repair or delete it."
             ) from error
-        return [record for record in records if normalize_name(record.swarm) == self._swarm]
+        return [record for record in records if swarm in (None, normalize_name(record.swarm))]
 
     def _record(self, record: IssuedCredential) -> None:
         try:
@@ -174,6 +193,11 @@ class Authority:
             f"{self._log_path}, which records all invitations, cannot be used ({error.strerror}): "
             "see that its disk has free space and that this user may write there."
         )
+
+
+def describe_lifting(name: str, revoked_at: int) -> str:
+    """Return the note for a command that has admitted a revoked key again."""
+    return f"Note: this lifts the revocation of {name} from {format_date(revoked_at)}."
 
 
 class RevocationNotSentError(P2PFLError):

@@ -7,6 +7,7 @@ import random
 from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from p2pfl_torrent.config import PeerConfig
@@ -93,6 +94,7 @@ async def open_local_peer(
         relays = parse_nodes(config.network.relay_nodes)
         local = PeerId(identity.peer_id)
         admission = AdmissionController(config, local, bootstrap_nodes, state_dir, relays)
+        admission.on_warning = partial(feed.emit, is_urgent=True)
         announced = with_peer_id(config.network.announce, local)
         rng = random.Random(f"{config.swarm.seed}/{os.urandom(8).hex()}")
         configured = [

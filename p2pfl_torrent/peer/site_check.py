@@ -53,6 +53,11 @@ def check_admission(config: PeerConfig) -> str:
     return identity.peer_id if identity else ""
 
 
+def invited_until(config: PeerConfig) -> int:
+    """Return the Unix time at which an admitted site's invitation ends; 0 if it has none."""
+    return _admission(config, existing_key(config) or Identity.ephemeral()).invited_until
+
+
 def _admission(config: PeerConfig, identity: Identity) -> AdmissionController:
     nodes = parse_nodes(config.network.bootstrap)
     return AdmissionController(

@@ -368,6 +368,7 @@ class SwarmMember:
             changed_settings(config),
             describe_choice(config),
             self._names,
+            self._local.admission.invited_until,
         )
         self._local.feed.emit(self._joined)
 

@@ -6,6 +6,7 @@ import textwrap
 from collections import deque
 from collections.abc import Mapping
 from dataclasses import replace
+from datetime import datetime, timedelta, timezone
 
 from p2pfl_torrent import statistics as events
 from p2pfl_torrent.progress.event_text import describe_absence, describe_event
@@ -24,6 +25,7 @@ PRINTED = (
     events.SlowTraining, events.Participation,
 )  # fmt: skip
 """Events that always get a line. Python itself prints warnings and errors."""
+EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)  # on Windows, fromtimestamp fails for far dates
 
 
 class PeerProgress:
@@ -83,6 +85,9 @@ class PeerProgress:
                 self._line.print(describe_event(brief, self._name_of) or "")
                 for text in textwrap.wrap(event.choice, WIDTH, subsequent_indent="  "):
                     self._line.print(text)
+                if event.invited_until:
+                    end = EPOCH + timedelta(seconds=event.invited_until)
+                    self._line.print(f"invited until {end:%Y-%m-%d %H:%M:%S} UTC")
             case events.MemberChanged(change="returned" | "joined"):
                 # A member also returns from a mere suspicion, which is not printed.
                 is_printed = event.change == "returned" and event.member in self._absent_members

@@ -12,10 +12,12 @@ import pytest
 
 from p2pfl_torrent import PeerConfig
 from p2pfl_torrent.cli import main
+from p2pfl_torrent.cli.site_checks import check_site
 from p2pfl_torrent.core.membership.credentials import invitation_from_text, verify_credential
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.overlay.identity import verify
 from p2pfl_torrent.peer.admission_controller import load_credential
+from p2pfl_torrent.peer.authority import Authority
 
 OTHER = "12D3KooWK99VoVxNE7XzyBwXEzW7xhK7Gpv85r9F3V3fyKSUKPH5"
 
@@ -104,3 +106,64 @@ def test_errors_are_one_sentence(place: Path, capsys: pytest.CaptureFixture[str]
     run_command(capsys, *invite, "keys", "--days", "1")
     listed = run_command(capsys, "invite", "swarm.yaml", "--authority", "keys", "--json", "-")
     assert json.loads(listed)[0]["state"] == "invited"
+
+
+def revoke_east(capsys, config="swarm.yaml"):
+    """Revoke the key of east, and return it."""
+    east = PeerConfig.load(config).swarm.sites["east"]
+    Authority(PeerConfig.load(config), Path("keys")).revoke(east)
+    capsys.readouterr()
+    return east
+
+
+@pytest.fixture
+def consortium(place, capsys):
+    sites = [f"--site={name}" for name in ("north", "south", "east")]
+    return run_command(capsys, "init", *sites, "--authority=keys", "--yes")
+
+
+def test_init_and_doctor_give_the_end_of_the_invitations(consortium):
+    assert re.search(r"The sites stop on \d{4}-\d\d-\d\d .* UTC, unless", consortium)
+    config = PeerConfig.load("swarm.yaml", "site-east.yaml")
+
+    def check():
+        return next(each for each in check_site(config) if each.name == "invitation")
+
+    assert check().state == "works"
+    invitation = Authority(config, Path("keys")).invite(config.swarm.sites["east"], 6)
+    Path("invitation-east.txt").write_text(invitation, "ascii")
+    assert check().state == "missing"
+
+
+def test_next_invites_a_revoked_key_only_if_it_is_named(consortium, capsys):
+    east = revoke_east(capsys)
+    following = ("next", "swarm.yaml", "--authority=keys")
+    refusal = run_failing(capsys, *following)
+    assert "The key of east was revoked" in refusal
+    assert "--drop east" in refusal
+    assert not list(Path().glob("*-2.*"))
+    assert "lifts the revocation of east" in run_command(capsys, *following, f"--add=east={east}")
+    assert "revo" not in run_command(capsys, "next", "swarm-2.yaml", "--authority=keys")
+
+
+def test_a_key_stays_revoked_in_later_runs(consortium, capsys):
+    revoke_east(capsys)
+    run_command(capsys, "next", "swarm.yaml", "--authority=keys", "--drop=east")
+    again = ("next", "swarm-2.yaml", "--authority=keys", "--add=east")
+    assert "The key of east was revoked" in run_failing(capsys, *again)
+
+
+def test_invite_says_that_it_lifts_a_revocation(consortium, capsys):
+    revoke_east(capsys)
+    assert main(["invite", "swarm.yaml", "east", "--authority=keys"]) == 0
+    output = capsys.readouterr()
+    assert "lifts the revocation of east" in output.err
+    assert invitation_from_text(output.out)
+
+
+def test_a_revocation_points_to_the_invitation_for_the_next_run(consortium, capsys, monkeypatch):
+    run_command(capsys, "next", "swarm.yaml", "--authority=keys")
+    monkeypatch.setattr("p2pfl_torrent.peer.authority.publish_revocation", lambda *_: ["north"])
+    assert main(["invite", "swarm.yaml", "east", "--authority=keys", "--revoke"]) == 0
+    next_name = PeerConfig.load("swarm-2.yaml").swarm.name
+    assert f"invitation to {next_name} is still valid" in capsys.readouterr().err

@@ -177,14 +177,17 @@ def _write_for_named_sites(
     common = written_keys(config, set(keys) - {"network.listen", "task.recipe"})
     common.setdefault("security.admission", "allowlist")
     common |= SECURE_SUMS if arguments.secure_sums else {"federate.start_weights": "listed"}
+    named = [site.peer for site in sites]
     sites = with_local_keys(sites, path.parent)
     common |= member_keys(sites, common, arguments.bootstrap or ())
     own = {site: first_site_keys(site, part) for part, site in enumerate(sites, 1)}
     files = RunFiles(path, common, own)
     chosen = PeerConfig.from_mapping(common)
     commented = {key: attrgetter(key)(chosen) for key in offered if not key.startswith("storage.")}
-    files.write(commented, arguments.authority and Path(arguments.authority), arguments.days)
-    print(*files.instructions(PROGRAM, arguments.days), *_write_program(path, config), sep="\n")
+    authority = arguments.authority and Path(arguments.authority)
+    notes = files.write(commented, authority, arguments.days, named)
+    instructions = files.instructions(PROGRAM, arguments.days)
+    print(*notes, *instructions, *_write_program(path, config), sep="\n")
     return 0
 
 

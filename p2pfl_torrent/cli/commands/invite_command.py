@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from argparse import Namespace
 from collections.abc import Sequence
 from datetime import datetime, timezone
@@ -11,6 +12,7 @@ from typing import TYPE_CHECKING
 from p2pfl_torrent.cli.command_output import STDOUT, write_json, write_text
 from p2pfl_torrent.config import PeerConfig, SiteNames
 from p2pfl_torrent.core.errors import ConfigError
+from p2pfl_torrent.wording import some_of
 
 if TYPE_CHECKING:
     from p2pfl_torrent.peer.authority import Invitee
@@ -36,6 +38,7 @@ def run(arguments: Namespace) -> int:
     """Invite a peer, revoke its invitation, or list the peers that this key has invited."""
     from p2pfl_torrent.peer.authority import (  # imports libp2p, which is slow
         Authority,
+        describe_lifting,
         publish_revocation,
     )
     from p2pfl_torrent.peer.joining.swarm_discovery import parse_bootstrap
@@ -47,7 +50,10 @@ def run(arguments: Namespace) -> int:
     arguments.peer = config.swarm.sites.get(arguments.peer, arguments.peer)
     names = SiteNames(config)
     if not arguments.revoke:
+        revoked_at = authority.revoked_at(arguments.peer)
         text = authority.invite(arguments.peer, arguments.days)
+        if revoked_at:
+            print(describe_lifting(names.of(arguments.peer), revoked_at), file=sys.stderr)
         write_json(arguments.json, {"peer_id": arguments.peer, "invitation": text})
         if arguments.output is not None:
             write_text(arguments.output, text + "\n")
@@ -66,6 +72,12 @@ def run(arguments: Namespace) -> int:
     if arguments.json != STDOUT:
         told = ", ".join(map(names.at, reached))
         print(f"{names.of(arguments.peer)} is revoked. The revocation was sent to {told}")
+    if others := authority.other_swarms_of(arguments.peer):
+        print(
+            f"Note: its invitation to {some_of(others)} is still valid. If such a run is yet to "
+            "come or still goes on, repeat this command with that run's file.",
+            file=sys.stderr,
+        )
     return 0
 
 

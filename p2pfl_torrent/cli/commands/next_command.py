@@ -69,8 +69,10 @@ def run(arguments: Namespace) -> int:
             f"{target} instead; to write it again, first delete the files of its run."
         )
     files = RunFiles(target, common, own, number + 1)
-    files.write({}, arguments.authority and Path(arguments.authority), arguments.days)
-    print(*files.instructions("train.py", arguments.days), sep="\n")
+    authority = arguments.authority and Path(arguments.authority)
+    named = [parse_site(each).peer for each in arguments.add or ()]
+    notes = files.write({}, authority, arguments.days, named)
+    print(*notes, *files.instructions("train.py", arguments.days), sep="\n")
     print("If the current run is not over, all sites stop it first.")
     _print_start(arguments, [site.name for site in sites if site.peer not in before])
     if arguments.drop and common.get("security.admission", "open") == "open":

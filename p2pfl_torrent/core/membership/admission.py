@@ -12,16 +12,17 @@ from dataclasses import dataclass
 from typing import Annotated
 
 import msgspec
-import numpy as np
 
 from p2pfl_torrent.core.decoding import decode_remote, prepared
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.membership.credentials import (
     MAX_CREDENTIAL_BYTES,
+    MAX_DATE,
     AdmissionTerms,
     CredentialError,
     SignedRevocation,
     VerifiedCredential,
+    format_date,
     read_revocation,
     verify_credential,
 )
@@ -122,13 +123,13 @@ class Admission:
         if revoked is not None and credential.issued <= revoked.revocation.issued:
             return (
                 f"The access of {peer} to the swarm {self.swarm!r} was revoked on "
-                f"{_format_date(revoked.revocation.issued)} by {revoked.revocation.authority}: "
+                f"{format_date(revoked.revocation.issued)} by {revoked.revocation.authority}: "
                 "ask that authority for a new invitation."
             )
         if self._now > credential.until + CLOCK_TOLERANCE:
             return (
-                f"The invitation of {peer} ended on {_format_date(credential.until)}, and here "
-                f"it is {_format_date(int(self._now))}: ask for a new one, or set the clock."
+                f"The invitation of {peer} ended on {format_date(credential.until)}, and here "
+                f"it is {format_date(int(self._now))}: ask for a new one, or set the clock."
             )
         return None
 
@@ -139,6 +140,14 @@ class Admission:
     def credential(self, peer: PeerId) -> bytes:
         """The newest credential that a peer presented; empty if there is none."""
         return self._credentials[peer][0] if peer in self._credentials else b""
+
+    def invitation_ends(self) -> dict[PeerId, int]:
+        """The Unix time at which each admitted peer's invitation ends, unless it never does."""
+        return {
+            peer: credential.until
+            for peer, (_, credential) in self._credentials.items()
+            if credential.until < MAX_DATE and self.is_allowed(peer)
+        }
 
     # --- events --------------------------------------------------------------------------------
 
@@ -248,7 +257,3 @@ def _issue_order(revoked: SignedRevocation) -> tuple[int, str, bytes]:
 def _decode_revocations(data: bytes) -> tuple[bytes, ...]:
     wires: tuple[bytes, ...] = decode_remote(_decode_batch, data, "revocations")
     return wires
-
-
-def _format_date(seconds: int) -> str:
-    return str(np.datetime64(seconds, "s")).replace("T", " ") + " UTC"

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import Annotated, Literal
 
 import msgspec
+import numpy as np
 
 from p2pfl_torrent.core.decoding import MALFORMED, prepared
 from p2pfl_torrent.core.errors import P2PFLError, RemoteProtocolError
@@ -31,6 +32,7 @@ MAX_CREDENTIAL_BYTES = MAX_STATEMENT_BYTES + MAX_SIGNATURE_BYTES + 16
 """Bytes of an invitation or a revocation, with its signature."""
 MAX_DEPTH = 16  # of the allowlist's Merkle tree: 65,536 peers
 MAX_DATE = 253402300799  # the last second of the year 9999, in Unix time
+DAY = 86400  # seconds
 
 Name = Annotated[str, msgspec.Meta(min_length=1, max_length=MAX_PEER_ID)]
 SwarmName = Annotated[str, msgspec.Meta(min_length=1, max_length=MAX_SWARM_NAME)]
@@ -124,6 +126,11 @@ class VerifiedCredential:
 
     issued: int
     until: int
+
+
+def format_date(seconds: int) -> str:
+    """Return a Unix time as ``2030-01-31 12:00:00 UTC``."""
+    return str(np.datetime64(seconds, "s")).replace("T", " ") + " UTC"
 
 
 # --- invitations -----------------------------------------------------------------------------

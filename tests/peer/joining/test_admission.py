@@ -21,6 +21,7 @@ from p2pfl_torrent.core.membership.credentials import (
     CredentialError,
     Invitation,
     Revocation,
+    format_date,
     invitation_from_text,
     invitation_to_text,
     prove_listed,
@@ -33,6 +34,7 @@ from p2pfl_torrent.core.membership.statements import ACTIVE, encode_batch, sign_
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer import messages as m
 from p2pfl_torrent.core.transfer.messages import PROTOCOL_ID as CHUNK
+from p2pfl_torrent.core.user_events import Joined, WarningIssued
 from p2pfl_torrent.overlay.host import Host, open_host
 from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.overlay.pubsub.gossip import Gossip, open_gossip
@@ -55,6 +57,10 @@ from tests.peer.swarms import TEST_TIMEOUT, Member, all_done, config, identities
 BOSS = Identity.ephemeral(b"b" * 32)
 CLOSED = {"admission": "invitation", "authorities": [BOSS.peer_id]}
 HOUR = 3600
+DAY = 24 * HOUR
+
+# Most of these invitations last for an hour.
+pytestmark = pytest.mark.filterwarnings("ignore:.* invitation.* ends? (on|from) :UserWarning")
 
 
 def invitation(peer: str, ends_in: int = HOUR, name: str = "swarm", by: Identity = BOSS) -> str:
@@ -414,3 +420,32 @@ async def test_a_renewed_invitation_is_used_without_a_restart(
         stop.over.set()
         await all_done(members)
     assert [len(report.owners) for report in first.reports] == [2, 2]
+
+
+async def test_sites_warn_a_week_and_a_day_before_an_invitation_ends(tmp_path, monkeypatch):
+    start = time.time()
+    clock = SimpleNamespace(time=lambda: start)
+    monkeypatch.setattr(admission_controller, "time", clock)
+    for number, peer in enumerate(identities(tmp_path, 2), 1):
+        text = invitation(peer, ends_in=number * 90 * DAY)
+        (tmp_path / str(number) / "invitation").write_text(text, "ascii")
+
+    async def warnings_on_day(day):
+        clock.time = lambda: start + day * DAY
+        await trio.sleep(70)
+        events = (member.events_of(WarningIssued) for member in members)
+        return [[each.message for each in some if "invitation" in each.topic] for some in events]
+
+    stop = Stop()
+    async with swarm(
+        2, state_dirs=tmp_path, before_exchange=stop.before_exchange, security=CLOSED
+    ) as members:
+        await until(lambda: stop.waiting == 2)
+        end = members[0].events_of(Joined)[0].invited_until
+        assert end == pytest.approx(start + 90 * DAY, abs=60)
+        assert await warnings_on_day(82.9) == [[], []]
+        [own], [other] = await warnings_on_day(83.1)
+        assert own.startswith(f"This site's invitation ends on {format_date(end)}")
+        assert other.startswith(f"The invitation of {members[0].id} ends on {format_date(end)}")
+        assert await warnings_on_day(88) == [[own], [other]]
+        assert await warnings_on_day(89.5) == [[own, own], [other, other]]
