@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import json
+import re
+import shutil
 import socket
+import subprocess
 import urllib.request
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
@@ -85,3 +90,46 @@ def test_the_states_of_sites_are_served_without_their_scores() -> None:
     with closing(PrometheusEndpoint("127.0.0.1", 0, lambda: statistics)) as endpoint:
         found = {key: value for key, value in scrape(endpoint).items() if "south" in key}
     assert found == {("site_state", "south", "failed"): 1, ("site_awaited", "south"): 1}
+
+
+@pytest.mark.skipif(not shutil.which("promtool"), reason="needs promtool, of Prometheus")
+def test_the_alerts_of_the_manual_fire_only_on_their_faults(tmp_path):
+    page = (Path(__file__).parents[1] / "docs/reference/metrics.md").read_text("utf-8")
+    conditions = re.findall(r"^\| `([^`]* [=<>]+ [^`]*)`", page, re.MULTILINE)
+    # One sample each minute: the site waits for an hour, and its rounds then take five hours.
+    healthy = {
+        "up": "1x960",
+        "round": "0x59 1x299 2x299 3x300",
+        "members": "5x960",
+        "site_awaited": "0x960",
+        "neighbours": "0x59 4x900",
+        "last_round_completeness_ratio": "_x360 1x600",
+        "blocks_refused_total": "0x960",
+    }
+    faulty = {
+        "up": "0x960",
+        "round": "1x960",
+        "members": "4x960",
+        "site_awaited": "1x960",
+        "neighbours": "0x960",
+        "last_round_completeness_ratio": "0.5x960",
+        "blocks_refused_total": "0x99 1x860",
+    }
+
+    def case(values, minutes, firing):
+        names = {name: name if name == "up" else f"p2pfl_torrent_{name}" for name in values}
+        checks = [
+            {"expr": f"count({each})", "eval_time": f"{minute}m", "exp_samples": firing}
+            for each in conditions
+            for minute in minutes
+        ]
+        series = [{"series": names[name], "values": each} for name, each in values.items()]
+        return {"interval": "1m", "input_series": series, "promql_expr_test": checks}
+
+    cases = [
+        case(healthy, range(1, 960, 20), []),
+        case(faulty, [370], [{"labels": "{}", "value": 1}]),
+    ]
+    (tmp_path / "alerts.json").write_text(json.dumps({"tests": cases}), "utf-8")
+    assert len(conditions) == len(faulty)
+    subprocess.run(["promtool", "test", "rules", tmp_path / "alerts.json"], check=True)

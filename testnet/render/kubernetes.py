@@ -26,7 +26,8 @@ RETRIES = 3  # restarts of a peer that fails. Kubernetes starts a new pod each t
 # state directory.
 KEY = "key"
 HOW = """\
-  kubectl apply --filename fleet.yaml; kubectl logs --follow --selector {selector} --prefix
+  kubectl apply --filename fleet.yaml    # and once the pods are running:
+  kubectl logs --follow --selector {selector} --prefix --tail=-1 --max-log-requests {pods}
   kubectl delete --filename fleet.yaml
 This file has the bootstrap node's key, by which the peers recognise that node."""
 
@@ -43,7 +44,8 @@ def render(fleet: RenderedFleet) -> dict[str, str]:
             objects.append(_job(fleet, name, f"{name}-{_dns(device)}", peers))
         else:  # all pods of a Job are equal
             objects += [_job(fleet, name, f"{name}-{peer.name}", [peer]) for peer in peers]
-    how = HOW.format(selector=f"{fleet_objects.LABEL}={name}")
+    pods = 1 + len(fleet.plan.peers) * (1 + RETRIES)  # those that have failed keep their logs
+    how = HOW.format(selector=f"{fleet_objects.LABEL}={name}", pods=pods)
     return {"fleet.yaml": fleet.comment(how) + fleet_objects.to_yaml(*objects)}
 
 

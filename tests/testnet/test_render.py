@@ -7,6 +7,7 @@ Apache License 2.0. Kubernetes' schemas come with the package kubernetes-validat
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -100,6 +101,11 @@ def test_every_peer_has_its_limits_and_part_of_the_data() -> None:
     [container] = low["spec"]["template"]["spec"]["containers"]
     assert container["resources"]["limits"] == {"cpu": "0.3", "memory": "2000000000"}
     assert "--part $((3 + JOB_COMPLETION_INDEX))/10" in container["command"][2]
+
+
+def test_the_command_for_the_logs_follows_all_pods() -> None:
+    [text] = kubernetes.render(made()).values()
+    assert int(re.search(r"kubectl logs --follow .* --max-log-requests (\d+)", text)[1]) >= 11
 
 
 def test_other_containers_shape_the_links() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager
+from dataclasses import replace
 
 from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
@@ -11,7 +12,7 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.site_table import SiteFacts
 from p2pfl_torrent.core.user_events import Left
 from p2pfl_torrent.peer.local_peer import LocalPeer
-from p2pfl_torrent.peer.outputs.run_outputs import record_run
+from p2pfl_torrent.peer.outputs.run_outputs import export_metrics, record_run
 from p2pfl_torrent.peer.outputs.site_tracker import TableLog
 from p2pfl_torrent.peer.peer_runner import only_error
 
@@ -26,9 +27,13 @@ class MeetingLog:
 
     @asynccontextmanager
     async def recording(self) -> AsyncIterator[None]:
-        """Write the run directory during the block, and finally how the block has ended."""
+        """Serve metrics and write the run directory during the block, also how it has ended."""
         local = self._local
-        async with record_run(local.config.storage.run_dir, local.feed, self._snapshot):
+        endpoint = replace(local.config.metrics, tensorboard_dir="")  # there are no curves yet
+        async with (
+            record_run(local.config.storage.run_dir, local.feed, self._snapshot),
+            export_metrics(endpoint, local.feed, self._snapshot),
+        ):
             try:
                 yield
             except BaseException as group:

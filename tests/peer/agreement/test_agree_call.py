@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import os
 import signal
+import socket
+import time
 import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from datetime import date
 from decimal import Decimal
 from queue import Queue
+from urllib.request import urlopen
 
 import numpy as np
 import pandas as pd
@@ -254,3 +258,21 @@ def test_a_site_is_warned_if_its_texts_differ_from_the_returned_ones():
         one, _ = at_two_sites(lambda site, options: agree(names={"town": towns[site]}, **options))
     assert len(warned) == 1
     assert one.names == {"town": ["Bern", "Z\u00fcrich"]}
+
+
+def test_metrics_are_served_while_a_site_waits_in_agree():
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+
+    def program(number, options):
+        if number == 0:
+            return agree(names={"y": [0]}, metrics__prometheus_port=port, **options)
+        deadline = time.monotonic() + 30
+        page = ""
+        while not page and time.monotonic() < deadline:
+            with suppress(OSError), urlopen(f"http://127.0.0.1:{port}/metrics") as answer:
+                page = answer.read().decode()
+        agree(names={"y": [0]}, **options)
+        return page
+
+    assert "p2pfl_torrent_round 0.0" in at_two_sites(program)[1]
