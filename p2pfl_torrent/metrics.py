@@ -20,6 +20,7 @@ from p2pfl_torrent.core.lifecycle.phases import PeerPhase
 from p2pfl_torrent.core.peer_statistics import BytesByPurpose, PeerStatistics, SiteTable
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.user_events import PeerEvent, RoundFinished
+from p2pfl_torrent.system.sockets import keep_from_children
 
 PREFIX = "p2pfl_torrent"
 PHASES = get_args(PeerPhase)
@@ -56,6 +57,7 @@ class PrometheusEndpoint:
                 f"Metrics cannot be served at {host}:{port} ({error.strerror}): choose another "
                 "metrics.prometheus_port."
             ) from error
+        keep_from_children(self._server.socket)
 
     @property
     def url(self) -> str:

@@ -91,7 +91,7 @@ RULES = {
     "config": may_import("core system", "yaml msgspec"),
     "statistics": may_import("core", "msgspec"),
     "runlog": may_import("core statistics system wording", "msgspec"),
-    "metrics": may_import("core", "prometheus_client"),
+    "metrics": may_import("core system", "prometheus_client"),
     "peer": may_import(
         f"{BELOW_PEER} kernels progress system wording",
         f"{TRIO} blake3 multiaddr numpy msgspec safetensors",

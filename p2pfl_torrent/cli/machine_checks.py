@@ -300,8 +300,9 @@ def _check_bootstrap(config: PeerConfig) -> Iterator[CheckResult]:
     own_id, names = _own_id(config), SiteNames(config).by_id
     others = [(peer, address) for peer, address in listed if peer != own_id]
     can_be_first = len(others) < len(listed)  # this peer is listed, so it can start alone and wait
+    notes: list[str] = []
     for peer, address in others:
-        why = why_unreachable(peer, address, DIAL_SECONDS)
+        why = why_unreachable(peer, address, DIAL_SECONDS, on_note=notes.append)
         name = f"{names[peer]}: " if peer in names else ""
         yield CheckResult(
             "bootstrap", "works" if not why else "missing" if can_be_first else "broken",
@@ -310,9 +311,11 @@ def _check_bootstrap(config: PeerConfig) -> Iterator[CheckResult]:
         )  # fmt: skip
     for peer, address in relays:
         if peer != own_id:
-            why = why_unreachable(peer, address, DIAL_SECONDS, is_relay=True)
+            why = why_unreachable(peer, address, DIAL_SECONDS, is_relay=True, on_note=notes.append)
             text = f"{why}. Check network.relay_nodes." if why else f"{address} relays"
             yield CheckResult("relay", "missing" if why else "works", text)
+    for note in dict.fromkeys(notes):
+        yield CheckResult("packets", "missing", SiteNames(config).in_text(note))
 
 
 def _own_id(config: PeerConfig) -> str:

@@ -219,11 +219,13 @@ class ReachabilityChanged:
             could test it).
         address: where an open peer was reached; "" otherwise.
         relays: the addresses of the relays through which others can reach it.
+        reason: if it has lost its relays, the address of each and why it fails; "" otherwise.
     """
 
     status: str
     address: str = ""
     relays: tuple[str, ...] = ()
+    reason: str = ""
 
 
 @dataclass(frozen=True, slots=True)

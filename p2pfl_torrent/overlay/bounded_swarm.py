@@ -28,6 +28,7 @@ from p2pfl_torrent.overlay.connection.ciphers import noise_transports
 from p2pfl_torrent.overlay.connection.muxer import FURTHER_ID, YamuxNegotiator
 from p2pfl_torrent.overlay.connection.negotiation import BoundedSelector, select_protocol
 from p2pfl_torrent.overlay.connection.noise import NoiseSession
+from p2pfl_torrent.overlay.connection.packet_size import PacketSizeCheck
 from p2pfl_torrent.overlay.connection.receive_budget import ReceiveBudget
 from p2pfl_torrent.overlay.connection.socket_bridge import bridge, closed_on_error, socket_pair
 from p2pfl_torrent.overlay.connection.tcp_transport import BoundedTcp, ExactTcpStream
@@ -35,7 +36,7 @@ from p2pfl_torrent.overlay.connection.traffic_meter import TrafficMeter
 from p2pfl_torrent.overlay.connection.websocket_transport import unwrap_websocket
 from p2pfl_torrent.overlay.connection.yamux import YamuxConn
 from p2pfl_torrent.overlay.connection.yamux_stream import YamuxStream
-from p2pfl_torrent.overlay.connection_path import ConnectionPath
+from p2pfl_torrent.overlay.connection_path import ConnectionPath, Endpoint
 from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.overlay.limits import HostLimits, TokenBuckets
 
@@ -64,6 +65,7 @@ class BoundedSwarm(Swarm):
             end. It raises an error to refuse the connection. None refuses all.
         backoff: paces the dials to each address.
         connection_callbacks: called with each new connection. They must not raise.
+        packet_sizes: finds the paths that drop large packets.
         receive_budget: limits the memory for what all connections receive.
         traffic: the bytes of all connections.
     """
@@ -79,7 +81,8 @@ class BoundedSwarm(Swarm):
         self.receive_budget = ReceiveBudget()
         self._negotiator = YamuxNegotiator(self._is_stream_allowed, self.receive_budget)
         upgrader.muxer_multistream = self._negotiator
-        self._tcp = BoundedTcp(traffic.sockets)
+        self.packet_sizes = PacketSizeCheck()
+        self._tcp = BoundedTcp(traffic.sockets, self.packet_sizes.narrow)
         super().__init__(
             peer_id,
             peerstore,
@@ -153,6 +156,15 @@ class BoundedSwarm(Swarm):
             return await self.upgrade_outbound_raw_conn(RawConnection(stream, True), peer_id)
         except BaseException:
             stream.close_now()
+            raise
+
+    async def dial_narrow(self, endpoint: Endpoint, peer_id: ID) -> SwarmConn:
+        """Open a connection with small TCP segments."""
+        raw = await self._tcp.dial_endpoint(endpoint, is_narrow=True)
+        try:
+            return await self.upgrade_outbound_raw_conn(raw, peer_id)
+        except BaseException:
+            cast(ExactTcpStream, raw.stream).close_now()
             raise
 
     async def dial_further(self, main: YamuxConn) -> NoiseSession:

@@ -35,6 +35,7 @@ class ConnectionPath:
         source: for an inbound circuit, the peer that requested it according to the relay.
         is_limited: whether the relay ends the circuit too soon for chunks.
         redial: None unless this side has dialled in the usual way, and could again.
+        segment_size: bytes in a full TCP segment, if this side has dialled and knows that; else 0.
     """
 
     remote: Endpoint | None = None
@@ -43,6 +44,7 @@ class ConnectionPath:
     source: str = ""
     is_limited: bool = False
     redial: Redial | None = field(default=None, compare=False)
+    segment_size: int = field(default=0, compare=False)
 
     @property
     def origin(self) -> str:

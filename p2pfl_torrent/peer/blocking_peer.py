@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import os
 import threading
 import time
 import weakref
@@ -139,6 +140,7 @@ class Peer:
         self._inner.before_close = self._wait_for_scores
         self._ended = _Flag()
         self._is_ending = False
+        self._process = os.getpid()
         self._calls: trio.Nursery | None = None
         self._stop = trio.Event()
         self._interruption = self._parts.interruption
@@ -229,6 +231,8 @@ class Peer:
     def _running_token(self) -> trio.lowlevel.TrioToken:
         if self._token is None:
             raise PeerStoppedError("This peer is not running: use it in a with block.")
+        if self._process != os.getpid():
+            raise PeerStoppedError("This is a forked process: use the peer only in its parent.")
         return self._token
 
     def _stopped_error(self) -> PeerStoppedError:
@@ -256,6 +260,7 @@ class Peer:
         self._origins.enter_block()
         if self._thread.ident is not None:
             raise PeerStoppedError("This peer has been started before: make a new one.")
+        self._process = os.getpid()
         if _is_in_trio_task():  # no error, since the block may leave its calls to a thread
             warn_user(IN_TRIO_TASK)
         try:
@@ -287,6 +292,8 @@ class Peer:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
+        if self._process != os.getpid():  # a forked child leaves the peer to its parent
+            return
         if self._interruption.has_happened or (kind is None and self._interruption.is_away):
             error = SystemExit()
             kind = SystemExit

@@ -109,6 +109,7 @@ async def open_local_peer(
             _open_router_port(config, host, traversal) as mapped,
         ):
             host.connector.websockets.limit_to_configured(configured)
+            host.network.packet_sizes.on_finding = partial(_warn_of_packet_size, feed)
             admission.attach(host, gossip)
             serve_autonat(host)
             yield LocalPeer(
@@ -125,6 +126,10 @@ async def open_local_peer(
                 lan=lan,
                 resources=resources,
             )
+
+
+def _warn_of_packet_size(feed: EventFeed, peer: str, message: str) -> None:
+    feed.emit(WarningIssued(f"packet size to {peer}", message), is_urgent=True)
 
 
 async def _with_agreed_ports(config: PeerConfig, state_dir: Path, feed: EventFeed) -> list[str]:
@@ -155,7 +160,7 @@ async def _open_lan(
     if not (config.network.lan and config.bittorrent.enable):
         yield None
         return
-    async with open_lan_discovery(config.swarm.name, host.peer_id, host.addrs()) as discovery:
+    async with open_lan_discovery(config.swarm.name, host.peer_id, host.addrs) as discovery:
         yield LanSearch(host, discovery.peers, feed.emit, rng)
 
 

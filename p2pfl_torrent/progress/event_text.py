@@ -232,6 +232,8 @@ def _describe_reachability(event: events.ReachabilityChanged, name_of: NameOf) -
     if event.status == "open":
         return f"can be dialled from outside at {event.address}"
     state = "cannot be dialled" if event.status == "hidden" else "may not be reachable"
+    if event.reason:
+        return f"{state} from outside, and has lost its relay: {event.reason}"
     if not event.relays:
         return f"{state} from outside and has no relay: it reaches only members that can be dialled"
     hosts = dict.fromkeys(_host_in(relay, name_of) for relay in event.relays)

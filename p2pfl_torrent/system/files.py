@@ -7,6 +7,7 @@ that ends in ``.tmp``, and Windows deletes it when its last user closes it.
 
 from __future__ import annotations
 
+import atexit
 import ctypes
 import errno
 import os
@@ -20,6 +21,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from io import FileIO
 from pathlib import Path
 from typing import TypeVar
@@ -285,11 +287,20 @@ def temporary_directory(prefix: str) -> Iterator[Path]:
                         _remove_in_use(Path(folder, name), directory.parent)
             shutil.rmtree(directory, ignore_errors=True)
     else:
+        directory = Path(tempfile.mkdtemp(prefix=prefix, dir=temporary_root()))
+        # This also runs at exit, in case a thread is still in the block then.
+        remove_directory = atexit.register(partial(_remove_own_directory, os.getpid(), directory))
+        try:
+            yield directory
+        finally:
+            remove_directory()
+            atexit.unregister(remove_directory)
+
+
+def _remove_own_directory(owner: int, directory: Path) -> None:
+    if os.getpid() == owner:  # a forked child must leave its parent's directory alone
         # NFS keeps a mapped file under a hidden name, and deletes it when the process ends.
-        with tempfile.TemporaryDirectory(
-            prefix=prefix, dir=temporary_root(), ignore_cleanup_errors=True
-        ) as name:
-            yield Path(name)
+        shutil.rmtree(directory, ignore_errors=True)
 
 
 # --- locks and rights ---------------------------------------------------------------------------

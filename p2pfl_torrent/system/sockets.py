@@ -8,6 +8,9 @@ import socket
 import sys
 from contextlib import suppress
 from typing import Protocol
+from weakref import WeakSet
+
+from p2pfl_torrent.system.processes import after_fork_in_child
 
 if sys.platform == "win32":
     import ctypes
@@ -19,10 +22,36 @@ _FIRST_WINSOCK_ERROR = 10_000
 _LINUX_TCP_NOTSENT_LOWAT = 25  # conda-forge's Python is built with headers that lack the name
 
 
-class Configurable(Protocol):
+class AnySocket(Protocol):
     """A socket of Python or of trio."""
 
     def setsockopt(self, level: int, option: int, value: int, /) -> None: ...
+
+    def getsockopt(self, level: int, option: int, /) -> int: ...
+
+    def detach(self) -> int: ...
+
+
+_private: WeakSet[AnySocket] = WeakSet()
+
+
+def keep_from_children(sock: AnySocket) -> None:
+    """Close a socket in each child that this process forks, such as a data loader's worker.
+
+    If the child kept it, its port would stay in use after the peer has ended, and other peers would
+    not notice that their connections are closed.
+    """
+    _private.add(sock)
+
+
+def _close_inherited() -> None:
+    for sock in list(_private):
+        descriptor = sock.detach()  # the number may be reused, and must not be closed again
+        if descriptor >= 0:
+            os.close(descriptor)
+
+
+after_fork_in_child(_close_inherited)
 
 
 def receive_into(descriptor: int, buffer: memoryview) -> int:
@@ -44,14 +73,14 @@ def send(descriptor: int, data: memoryview) -> int:
     return os.write(descriptor, data)
 
 
-def wake_at_bytes(sock: Configurable, count: int) -> None:
+def wake_at_bytes(sock: AnySocket, count: int) -> None:
     """Report a socket as readable only when ``count`` bytes have arrived; only on Linux."""
     if sys.platform == "linux":
         with suppress(OSError):  # the socket is closed, which the next read reports
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, count)
 
 
-def limit_unsent(sock: Configurable, size: int) -> None:
+def limit_unsent(sock: AnySocket, size: int) -> None:
     """Limit the bytes that wait in the kernel to be sent. Windows has no such limit."""
     default = _LINUX_TCP_NOTSENT_LOWAT if sys.platform == "linux" else None
     if (option := getattr(socket, "TCP_NOTSENT_LOWAT", default)) is not None:
@@ -59,7 +88,20 @@ def limit_unsent(sock: Configurable, size: int) -> None:
             sock.setsockopt(socket.IPPROTO_TCP, option, size)
 
 
-def set_keep_alive(sock: Configurable, *, idle: int, interval: int, timeout: int) -> None:
+def segment_size(sock: AnySocket) -> int:
+    """Return the most bytes in a TCP segment of a connection; 0 if the system does not say."""
+    with suppress(OSError, AttributeError):
+        return sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG)
+    return 0
+
+
+def limit_segments(sock: AnySocket, size: int) -> None:
+    """Limit the TCP segments of both sides, before connecting. Some systems ignore that."""
+    with suppress(OSError, AttributeError):
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, size)
+
+
+def set_keep_alive(sock: AnySocket, *, idle: int, interval: int, timeout: int) -> None:
     """Let TCP probe a silent connection. Does nothing if the socket is closed, or not TCP.
 
     Args:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 import trio
 from libp2p.exceptions import BaseLibp2pError
@@ -12,7 +12,7 @@ from libp2p.peer.id import ID
 from multiaddr import Multiaddr
 
 from p2pfl_torrent.core.peers import CIRCUIT
-from p2pfl_torrent.overlay.addresses import dial_order, local_interfaces
+from p2pfl_torrent.overlay.addresses import dial_order, is_loopback, local_interfaces
 from p2pfl_torrent.overlay.bounded_swarm import BoundedSwarm
 from p2pfl_torrent.overlay.connection.dialing import (
     MAX_ADDRESSES,
@@ -22,15 +22,18 @@ from p2pfl_torrent.overlay.connection.dialing import (
     parse_peer_address,
 )
 from p2pfl_torrent.overlay.connection.name_lookup import DNSADDR, NameLookup
+from p2pfl_torrent.overlay.connection.tcp_transport import SMALL_SEGMENT
 from p2pfl_torrent.overlay.connection.websocket_transport import (
     ConnectOver,
     WebSocketAddress,
     WebSocketDialer,
 )
+from p2pfl_torrent.overlay.connection.yamux import YamuxConn
 from p2pfl_torrent.overlay.connection_path import ConnectionPath
 from p2pfl_torrent.overlay.peer_ids import libp2p_id
 
 if TYPE_CHECKING:
+    from libp2p.abc import INetConn
     from libp2p.network.connection.swarm_connection import SwarmConn
 
 _DIAL_ERRORS = (BaseLibp2pError, OSError, ValueError)
@@ -136,10 +139,19 @@ class Connector:
             raise DialError(f"{address}: {'; '.join(failures)}")
 
     async def _dial_ip(self, peer: ID, address: str) -> None:
-        try:
-            await self._network.dial_addr(Multiaddr(address), peer)
-        except _DIAL_ERRORS as error:
-            raise DialError(failure_reason(error)) from error
+        began_at = trio.current_time()
+        conn = await _muxer_of(self._network.dial_addr(Multiaddr(address), peer))
+        endpoint = conn.secured_conn.path.remote
+        if endpoint is None or is_loopback(address):
+            return
+        if conn.secured_conn.path.segment_size > SMALL_SEGMENT:
+            self._network.packet_sizes.begin(
+                conn,
+                endpoint[0],
+                trio.current_time() - began_at,
+                lambda: _muxer_of(self._network.dial_narrow(endpoint, peer)),
+                self._network.manager.run_task,
+            )
 
     async def connect_socket(
         self, socket: trio.SocketStream, peer: ID, path: ConnectionPath | None
@@ -153,3 +165,11 @@ class Connector:
             return await self._network.upgrade_socket(socket, peer, path)
         except _DIAL_ERRORS as error:
             raise DialError(failure_reason(error)) from error
+
+
+async def _muxer_of(dial: Awaitable[INetConn]) -> YamuxConn:
+    """Wait for a dial of py-libp2p; DialError if it fails."""
+    try:
+        return cast(YamuxConn, (await dial).muxed_conn)
+    except _DIAL_ERRORS as error:
+        raise DialError(failure_reason(error)) from error

@@ -13,6 +13,7 @@ from contextlib import asynccontextmanager, suppress
 import trio
 
 from p2pfl_torrent.overlay.connection.websocket import WebSocketStream
+from p2pfl_torrent.system.sockets import keep_from_children
 
 COPY_BYTES = 256 << 10
 CLOSE_TIMEOUT = 1.0  # seconds; the other side may be frozen
@@ -21,6 +22,8 @@ CLOSE_TIMEOUT = 1.0  # seconds; the other side may be frozen
 def socket_pair() -> tuple[trio.SocketStream, trio.SocketStream]:
     """Return two sockets that are connected to each other."""
     near, far = trio.socket.socketpair()
+    keep_from_children(near)
+    keep_from_children(far)
     return trio.SocketStream(near), trio.SocketStream(far)
 
 

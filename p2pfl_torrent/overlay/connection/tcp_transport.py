@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import os
 import socket as stdlib_socket
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Container
 from dataclasses import replace
 from functools import partial
-from weakref import WeakSet
 
 import trio
 from libp2p.abc import IListener, IRawConnection
@@ -21,8 +19,13 @@ from multiaddr import Multiaddr
 from p2pfl_torrent.overlay.connection.dial_backoff import DialBackoff
 from p2pfl_torrent.overlay.connection.traffic_meter import ByteCount
 from p2pfl_torrent.overlay.connection_path import ConnectionPath, Endpoint, Redial
-from p2pfl_torrent.system.processes import after_fork_in_child
-from p2pfl_torrent.system.sockets import error_text, set_keep_alive
+from p2pfl_torrent.system.sockets import (
+    error_text,
+    keep_from_children,
+    limit_segments,
+    segment_size,
+    set_keep_alive,
+)
 
 # Bytes, two Noise messages; during the handshake a peer may announce any length.
 MAX_READ = 128 << 10
@@ -43,22 +46,9 @@ CONNECT_RETRY = 2.0
 """Seconds between attempts to reach an address that is silent. TCP doubles its own pauses, and
 would notice only after up to 16 s that a link is back."""
 
-_sockets: WeakSet[trio.socket.SocketType] = WeakSet()
-
-
-def _close_inherited_sockets() -> None:
-    """Close this process's sockets in a forked child, such as a data loader's worker.
-
-    If the child kept them, the port would stay in use after the peer was killed, and other peers
-    would not notice that their connections are closed.
-    """
-    for socket in list(_sockets):
-        descriptor = socket.detach()  # the number may be reused, and must not be closed again
-        if descriptor >= 0:
-            os.close(descriptor)
-
-
-after_fork_in_child(_close_inherited_sockets)
+SMALL_SEGMENT = 1200
+"""Bytes in a segment on a path that drops large packets. With its headers, it fits into the 1,280
+bytes that every path of IPv6 must carry, and so into the usual tunnels."""
 
 
 def keep_alive(stream: trio.SocketStream) -> None:
@@ -104,7 +94,7 @@ class ExactTcpStream(TrioTCPStream):
         # The bytes of a circuit or a WebSocket are counted at the socket that carries them.
         self.byte_count = byte_count if byte_count and self.path.local else ByteCount()
         keep_alive(stream)
-        _sockets.add(stream.socket)
+        keep_from_children(stream.socket)
         self._read_ahead = bytearray()
         self._open_sockets = open_sockets
         open_sockets.add(self)
@@ -159,13 +149,17 @@ class ExactTcpStream(TrioTCPStream):
 class BoundedTcp(TCP):
     """Dials with :class:`ExactTcpStream`. Listening is done by :class:`Listener`.
 
+    Args:
+        narrow: the IP addresses to dial with small segments.
+
     Attributes:
         open_sockets: the sockets of all connections, so that all can be closed with the host.
         backoff: paces the dials to each address.
     """
 
-    def __init__(self, byte_count: ByteCount) -> None:
+    def __init__(self, byte_count: ByteCount, narrow: Container[str]) -> None:
         super().__init__()
+        self._narrow = narrow
         self.open_sockets: set[ExactTcpStream] = set()
         self.backoff = DialBackoff()
         self._byte_count = byte_count
@@ -183,31 +177,50 @@ class BoundedTcp(TCP):
         port = maddr.value_for_protocol("tcp")
         if host is None or port is None:
             raise OpenConnectionError(f"{maddr} has no TCP address")
+        return await self.dial_endpoint((host, int(port)), is_narrow=host in self._narrow)
+
+    async def dial_endpoint(self, endpoint: Endpoint, *, is_narrow: bool) -> RawConnection:
+        """Open a TCP connection, with small segments if its path is narrow."""
+        open_socket = partial(open_tcp_socket, is_narrow=is_narrow)
         try:
-            stream = await self.backoff.connect(open_tcp_socket, host, int(port))
+            stream = await self.backoff.connect(open_socket, *endpoint)
         except OSError as error:
             raise OpenConnectionError(plain_reason(error)) from error
-        endpoint = (host, int(port))
-        redial = Redial(endpoint, partial(self.backoff.connect, trio.open_tcp_stream, *endpoint))
-        return RawConnection(self.adopt(stream, replace(_tcp_path(stream), redial=redial)), True)
+        open_again = _open_narrow_stream if is_narrow else trio.open_tcp_stream
+        redial = Redial(endpoint, partial(self.backoff.connect, open_again, *endpoint))
+        path = replace(_tcp_path(stream), redial=redial, segment_size=segment_size(stream.socket))
+        return RawConnection(self.adopt(stream, path), True)
 
 
-async def open_tcp_socket(host: str, port: int) -> trio.SocketStream:
+async def open_tcp_socket(host: str, port: int, *, is_narrow: bool = False) -> trio.SocketStream:
     """Open a TCP connection that is kept alive, and that forked children do not keep open."""
-    stream = await _connect(host, port)
+    stream = await _connect(
+        partial(_open_narrow_stream if is_narrow else trio.open_tcp_stream, host, port)
+    )
     keep_alive(stream)
-    _sockets.add(stream.socket)
+    keep_from_children(stream.socket)
     return stream
 
 
-async def _connect(host: str, port: int) -> trio.SocketStream:
+async def _open_narrow_stream(ip: str, port: int) -> trio.SocketStream:
+    sock = trio.socket.socket(stdlib_socket.AF_INET6 if ":" in ip else stdlib_socket.AF_INET)
+    try:
+        limit_segments(sock, SMALL_SEGMENT)
+        await sock.connect((ip, port))
+        return trio.SocketStream(sock)
+    except BaseException:
+        sock.close()
+        raise
+
+
+async def _connect(open_stream: Callable[[], Awaitable[trio.SocketStream]]) -> trio.SocketStream:
     """Connect by one patient attempt and, while that gets no answer, by brief further ones."""
     outcome: trio.SocketStream | Exception | None = None
 
     async def attempt() -> None:
         nonlocal outcome
         try:
-            stream = await trio.open_tcp_stream(host, port)
+            stream = await open_stream()
         except (OSError, ValueError) as error:  # the latter for a malformed name
             outcome = outcome or error
         else:
@@ -255,7 +268,8 @@ class Listener(IListener):
 
     def __init__(self, sockets: list[trio.SocketListener]) -> None:
         self._sockets = sockets
-        _sockets.update(one.socket for one in sockets)
+        for one in sockets:
+            keep_from_children(one.socket)
         self._serving = trio.CancelScope()
 
     @classmethod

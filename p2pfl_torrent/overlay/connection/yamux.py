@@ -68,6 +68,10 @@ PROTOCOL_ERROR = 1
 TIMED_PING = 1
 """The value that tells the pings of ``ping_once`` from others."""
 
+FULL_PACKET_PING = 2
+FULL_PACKET_PINGS = 128
+"""The value and the number of the pings of ``ping_with_full_packet``, which have 1,536 bytes."""
+
 GO_AWAY_TIMEOUT = 1.0
 """Seconds to wait until that frame was sent."""
 
@@ -151,6 +155,7 @@ class YamuxConn(FrameReader, StreamCarrier):
         self._ending_stream: YamuxStream | None = None  # it ends after the current body
         self._pinged_at: float | None = None  # by ``ping_once``, until the answer
         self._latest_round_trip = 0.0
+        self._full_packet_answered = trio.Event()
 
     # Start and end
 
@@ -248,6 +253,16 @@ class YamuxConn(FrameReader, StreamCarrier):
         if self._pinged_at is None:
             self._pinged_at = trio.current_time()
             self.send_queue.send_control(PING, SYN, 0, TIMED_PING)
+
+    def ping_with_full_packet(self) -> trio.Event:
+        """Send more pings at once than fit into a packet, and return the event of their answer.
+
+        The answers are as long, and each side encrypts its frames together. So the first answer
+        shows that a full packet has passed in each direction.
+        """
+        for _ in range(FULL_PACKET_PINGS):
+            self.send_queue.send_control(PING, SYN, 0, FULL_PACKET_PING)
+        return self._full_packet_answered
 
     def latest_round_trip(self) -> float:
         """Return the latest measured seconds, or the age of an unanswered ping if that is more."""
@@ -366,6 +381,8 @@ class YamuxConn(FrameReader, StreamCarrier):
     def _on_ping(self, flags: int, value: int) -> None:
         if flags & SYN:
             self.send_queue.send_reply(PING, ACK, 0, value)
+        elif value == FULL_PACKET_PING:
+            self._full_packet_answered.set()
         elif value == TIMED_PING and self._pinged_at is not None:
             self._record_round_trip(self._pinged_at)
             self._pinged_at = None

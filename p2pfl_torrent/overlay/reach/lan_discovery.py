@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import hashlib
 import os
-from collections.abc import AsyncIterator, Collection, Iterator, Sequence
-from contextlib import ExitStack, asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Collection, Iterator, Sequence
+from contextlib import ExitStack, asynccontextmanager, suppress
 
 import trio
 from zeroconf import (
@@ -37,6 +37,7 @@ MAX_LAN_PEERS = 64
 MAX_LAN_ADDRESSES = 8
 """Addresses that are read from one announcement, and that are announced."""
 
+POLL_INTERVAL = 2.0  # seconds between two looks at this machine's addresses
 KEY = b"dnsaddr="
 
 
@@ -83,28 +84,77 @@ def _strings(data: bytes) -> Iterator[bytes]:
 
 
 class LanDiscovery:
-    """The peers that announce a swarm's name. Created by :func:`open_lan_discovery`."""
+    """Announces a peer, and finds others. Created by :func:`open_lan_discovery`."""
 
-    def __init__(
-        self, zeroconf: Zeroconf, service: str, peer_id: str, interfaces: Collection[Interface]
-    ) -> None:
-        self._cache = zeroconf.cache
+    def __init__(self, service: str, peer_id: str, addrs: Callable[[], Sequence[str]]) -> None:
         self._service = service
         self._peer_id = peer_id
-        self._interfaces = interfaces
+        self._addrs = addrs
+        self._interfaces: Collection[Interface] = ()
+        self._zeroconf: Zeroconf | None = None  # None without a network
+        self._running = ExitStack()
+
+    async def start(self) -> None:
+        """Announce and browse on the IPv4 networks in which the peer has an address now.
+
+        Raises:
+            HostError: it has no such address, or multicast DNS cannot be used.
+        """
+        addrs = self._addrs()
+        ips = {ip_of(address) for address in addrs}
+        self._interfaces = [
+            one
+            for one in local_interfaces()
+            if one.ip in ips and one.version == 4 and not one.is_loopback
+        ]
+        if not self._interfaces:
+            raise HostError(
+                "network.lan: this peer listens on no IPv4 network. Connect this machine to one, "
+                "and list /ip4/0.0.0.0/tcp/0 in network.listen."
+            )
+        own = [one for one in addrs if any(ip_of(one) == each.ip for each in self._interfaces)]
+        try:
+            self._zeroconf = await trio.to_thread.run_sync(
+                _start, self._service, own, self._running
+            )
+        except (OSError, ZeroconfError) as error:
+            raise HostError(
+                f"network.lan: multicast DNS cannot be used ({error!r}). Give the address of "
+                "another peer in network.bootstrap instead."
+            ) from error
+
+    async def stop(self) -> None:
+        """Withdraw the announcement, which takes a moment, and forget the other peers."""
+        self._zeroconf = None
+        with trio.CancelScope(shield=True):
+            await trio.to_thread.run_sync(self._running.close)
+
+    async def follow_interfaces(self, known: frozenset[Interface]) -> None:
+        """Begin anew whenever this machine's IPv4 addresses have changed, until cancelled."""
+        while True:
+            await trio.sleep(POLL_INTERVAL)
+            current = _ipv4_interfaces()
+            if current != known or self._zeroconf is None:
+                known = current
+                await self.stop()
+                with suppress(HostError):  # the next network may be yet to come
+                    await self.start()
 
     def peers(self) -> dict[PeerId, tuple[str, ...]]:
         """Return the other peers whose announcements are valid now, with their addresses."""
+        if self._zeroconf is None:
+            return {}
+        cache = self._zeroconf.cache
         now = current_time_millis()
         pointers = [
             record
-            for record in self._cache.entries_with_name(self._service)
+            for record in cache.entries_with_name(self._service)
             if isinstance(record, DNSPointer) and not record.is_expired(now)
         ]
         pointers.sort(key=lambda record: record.created, reverse=True)
         found: dict[PeerId, tuple[str, ...]] = {}
         for pointer in pointers[:MAX_LAN_PEERS]:
-            records = self._cache.entries_with_name(pointer.alias)
+            records = cache.entries_with_name(pointer.alias)
             data = next((one.text for one in records if isinstance(one, DNSText)), b"")
             announced = decode_announcement(data, self._interfaces)
             if announced is not None and announced[0] != self._peer_id:
@@ -114,39 +164,36 @@ class LanDiscovery:
 
 @asynccontextmanager
 async def open_lan_discovery(
-    swarm_name: str, peer_id: str, addrs: Sequence[str]
+    swarm_name: str, peer_id: str, addrs: Callable[[], Sequence[str]]
 ) -> AsyncIterator[LanDiscovery]:
     """Announce a peer, and look for others, on the IPv4 networks in which it has an address.
 
+    Args:
+        addrs: returns the peer's current addresses.
+
     Raises:
-        HostError: it has no such address, or multicast DNS cannot be used.
+        HostError: it has no such address at first, or multicast DNS cannot be used.
     """
-    ips = {ip_of(address) for address in addrs}
-    interfaces = [
-        one
-        for one in local_interfaces()
-        if one.ip in ips and one.version == 4 and not one.is_loopback
-    ]
-    if not interfaces:
-        raise HostError(
-            "network.lan: this peer listens on no IPv4 network. Connect this machine to one, and "
-            "list /ip4/0.0.0.0/tcp/0 in network.listen."
-        )
-    own = [one for one in addrs if any(ip_of(one) == each.ip for each in interfaces)]
-    service = service_name(swarm_name)
-    with ExitStack() as running:
-        try:
-            zeroconf = await trio.to_thread.run_sync(_start, service, own, running)
-        except (OSError, ZeroconfError) as error:
-            raise HostError(
-                f"network.lan: multicast DNS cannot be used ({error!r}). Give the address of "
-                "another peer in network.bootstrap instead."
-            ) from error
-        try:
-            yield LanDiscovery(zeroconf, service, peer_id, interfaces)
-        finally:
-            with trio.CancelScope(shield=True):  # takes a moment, to withdraw the announcement
-                await trio.to_thread.run_sync(running.close)
+    discovery = LanDiscovery(service_name(swarm_name), peer_id, addrs)
+    interfaces = _ipv4_interfaces()
+    failure: BaseException | None = None
+    try:
+        await discovery.start()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(discovery.follow_interfaces, interfaces)
+            try:
+                yield discovery
+            except BaseException as error:  # noqa: BLE001 - raised again below
+                failure = error
+            nursery.cancel_scope.cancel()
+    finally:
+        await discovery.stop()
+    if failure is not None:  # raised here, since a nursery would wrap it in an exception group
+        raise failure
+
+
+def _ipv4_interfaces() -> frozenset[Interface]:
+    return frozenset(one for one in local_interfaces() if one.version == 4)
 
 
 def _start(service: str, addresses: Sequence[str], running: ExitStack) -> Zeroconf:

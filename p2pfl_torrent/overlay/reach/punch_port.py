@@ -9,7 +9,7 @@ from contextlib import suppress
 import trio
 
 from p2pfl_torrent.overlay.connection_path import Endpoint
-from p2pfl_torrent.system.sockets import bind_shared
+from p2pfl_torrent.system.sockets import bind_shared, keep_from_children
 
 REDIAL_PAUSE = 0.2  # seconds after a refusal: the other side may not have dialled yet
 
@@ -39,6 +39,7 @@ class PunchPort:
         except OSError:
             bound.close()
             raise
+        keep_from_children(bound)
         return trio.socket.from_stdlib_socket(bound)
 
     async def dial(self, remote: Endpoint) -> trio.SocketStream:

@@ -70,13 +70,17 @@ class LanSearch:
         return [address for addrs in self._choose(self._announced()).values() for address in addrs]
 
     async def run(self, membership: MembershipDriver) -> None:
-        """Synchronise with announced peers that are not members, until cancelled.
+        """Synchronise with announced peers that are no members or have moved, until cancelled.
 
         If peers that started together have founded two swarms, this makes one of them give way.
         """
         while True:
             announced, now = self._announced(), trio.current_time()
-            members = {member.peer for member in membership.machine.roster()}
+            members = {
+                member.peer
+                for member in membership.machine.roster()
+                if not self._has_moved(member.peer, announced, membership)
+            }
             self._contacts = {
                 peer: one for peer, one in self._contacts.items() if peer in announced
             }
@@ -92,6 +96,11 @@ class LanSearch:
                 for peer, addrs in self._choose(due).items():
                     nursery.start_soon(self._contact, membership, peer, addrs)
             await trio.sleep(CONTACT_INTERVAL)
+
+    def _has_moved(self, peer: PeerId, announced: Announced, membership: MembershipDriver) -> bool:
+        """Whether a member without a connection announces an address that its record lacks."""
+        is_new = not set(announced.get(peer, ())).issubset(membership.machine.addrs(peer))
+        return is_new and self._host.path_to(peer) is None
 
     def _choose(self, peers: Announced) -> Announced:
         """Choose the peers to contact now."""

@@ -16,6 +16,7 @@ from p2pfl_torrent.core.user_events import (
 )
 from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver
 from p2pfl_torrent.drivers.membership_driver import MembershipDriver
+from p2pfl_torrent.overlay.connection.dialing import OTHER_KEY
 from p2pfl_torrent.overlay.reach.relay_server import HOP, serve_relay
 from p2pfl_torrent.overlay.unused_connections import ConnectionTrimmer
 from p2pfl_torrent.peer.adapters import HostDialer
@@ -63,6 +64,7 @@ class Connectivity:
         self._nodes = self._bootstrap_nodes | parse_nodes(network.relay_nodes)
         self._reported = ReachabilityChanged("untested")
         self._missing_since: dict[PeerId, float] = {}
+        self._used_relays: set[str] = set()  # the configured ones that have relayed for this peer
 
     async def run(self) -> None:
         """Follow the changes, and relay for the members if that is configured, until cancelled."""
@@ -102,14 +104,36 @@ class Connectivity:
     def _announce(self) -> None:
         traversal = self._traversal
         self._membership.moved(traversal.addrs)
+        self._used_relays.update(traversal.relays)
         relays = tuple(map(self._address_of, traversal.relays))
-        event = ReachabilityChanged(traversal.status, traversal.verdict.address, relays)
-        has_news = event.status in ("open", "hidden") or relays
+        lost = self._describe_lost_relays()
+        event = ReachabilityChanged(traversal.status, traversal.verdict.address, relays, lost)
+        has_news = event.status in ("open", "hidden") or relays or lost
         if traversal.has_result and has_news and event != self._reported:
             self._reported = event
             self._report(event)
-        if traversal.has_result and self._local.config.network.relay_nodes:
-            for relay, why in traversal.relay_failures.items():
+        if traversal.has_result:
+            self._warn_of_relays()
+
+    def _describe_lost_relays(self) -> str:
+        failures = self._traversal.relay_failures
+        return "; ".join(
+            why if self._address_of(relay) in why else f"{self._address_of(relay)}: {why}"
+            for relay, why in failures.items()
+            if relay in self._used_relays
+        )
+
+    def _warn_of_relays(self) -> None:
+        for relay, why in self._traversal.relay_failures.items():
+            if OTHER_KEY in why:
+                text = (
+                    f"The node {self._address_of(relay)} cannot relay for this peer, since it has "
+                    f"another key now: {why.rpartition(': ')[2]}. Members that cannot be dialled "
+                    "cannot reach this peer meanwhile. Give the node its old identity.key again, "
+                    "or put its new address into every site's configuration and restart the sites."
+                )
+                self._report(WarningIssued(f"key of relay {relay}", text))
+            elif self._local.config.network.relay_nodes:
                 text = (
                     f"network.relay_nodes: {self._address_of(relay)} does not relay for this peer: "
                     f"{why}. Members that cannot be dialled cannot reach it until a relay works: "
@@ -170,6 +194,8 @@ class Connectivity:
             )
             self._report(WarningIssued("relay limit", text))
             return f"the relay {limit}"
+        if lost := self._describe_lost_relays():
+            return f"this peer has lost its relay: {lost}"
         if not _lacks_relay(self._membership.machine.addrs(peer)):
             return self._dialer.failures.get(peer) or "neither it nor its relays answer"
         if not _lacks_relay(self._traversal.addrs):

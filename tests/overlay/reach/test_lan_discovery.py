@@ -5,9 +5,11 @@ from __future__ import annotations
 from ipaddress import ip_interface
 
 import pytest
+import trio
 
 from p2pfl_torrent.overlay.connection.listening import HostError
 from p2pfl_torrent.overlay.identity import Identity
+from p2pfl_torrent.overlay.reach import lan_discovery
 from p2pfl_torrent.overlay.reach.lan_discovery import (
     MAX_LAN_ADDRESSES,
     decode_announcement,
@@ -52,5 +54,31 @@ def test_the_number_of_addresses_is_limited() -> None:
 
 async def test_a_peer_that_listens_only_on_loopback_is_told_what_to_change() -> None:
     with pytest.raises(HostError, match=r"list /ip4/0\.0\.0\.0/tcp/0 in network\.listen"):
-        async with open_lan_discovery("digits", PEER, [f"/ip4/127.0.0.1/tcp/1/p2p/{PEER}"]):
+        async with open_lan_discovery("digits", PEER, lambda: [f"/ip4/127.0.0.1/tcp/1/p2p/{PEER}"]):
             pass
+
+
+async def test_the_announcement_follows_the_interfaces(monkeypatch):
+    ips = ["198.19.1.11"]
+    announced = []
+
+    def start(service, addresses, running):
+        announced.extend(addresses)
+        running.callback(announced.clear)
+        return object()
+
+    def addrs():
+        return [f"/ip4/{ip}/tcp/4001/p2p/{PEER}" for ip in ips]
+
+    monkeypatch.setattr(lan_discovery, "_start", start)
+    monkeypatch.setattr(lan_discovery, "POLL_INTERVAL", 0.01)
+    monkeypatch.setattr(
+        lan_discovery, "local_interfaces", lambda: {ip_interface(f"{ip}/24") for ip in ips}
+    )
+    async with open_lan_discovery("digits", PEER, addrs):
+        for network in (["198.19.1.11"], [], ["198.19.7.101"], ["198.19.7.101", "198.19.8.5"]):
+            ips[:] = network
+            with trio.fail_after(30):
+                while announced != addrs():  # noqa: ASYNC110 - another thread changes it
+                    await trio.sleep(0.01)
+    assert not announced

@@ -30,11 +30,11 @@ def network(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     network = SimpleNamespace(announced={}, delivers=True)
 
     @asynccontextmanager
-    async def open_discovery(name: str, own: str, addrs: Sequence[str]) -> AsyncIterator[object]:
+    async def open_discovery(name: str, own: str, addrs) -> AsyncIterator[object]:
         def peers() -> dict[str, Sequence[str]]:
             return {p: a for p, a in network.announced.items() if p != own and network.delivers}
 
-        network.announced[own] = addrs
+        network.announced[own] = addrs()
         yield SimpleNamespace(peers=peers)
 
     monkeypatch.setattr(local_peer, "open_lan_discovery", open_discovery)

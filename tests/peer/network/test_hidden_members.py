@@ -18,6 +18,7 @@ from p2pfl_torrent.core.user_events import (
     EdgeChanged,
     MemberChanged,
     ReachabilityChanged,
+    WarningIssued,
 )
 from p2pfl_torrent.overlay.reach import nat_traversal
 from p2pfl_torrent.overlay.reach.hole_punching import HolePuncher
@@ -190,3 +191,26 @@ async def test_members_that_cannot_reach_each_other_say_what_to_do(skipping_cloc
     ]
     for member, other in (members, members[::-1]):
         assert EdgeChanged(other.id, "unreachable", connectivity.NO_RELAY) in member.events
+
+
+@pytest.mark.filterwarnings("ignore::p2pfl_torrent.P2PFLWarning")
+async def test_a_relay_that_stops_and_returns_with_another_key_is_named():
+    async def train_on(member, round):
+        await trio.sleep_forever()
+
+    def reasons():
+        return "\n".join(each.reason for each in members[0].events_of(ReachabilityChanged))
+
+    async with bootstrap_nodes(1, 1e7) as nodes, trio.open_nursery() as nursery:
+        [node] = nodes
+        members = [hidden_member(number, [node]) for number in (1, 2)]
+        for member in members:
+            nursery.start_soon(member.take_part, train_on)
+        await until(lambda: bool(relays_used(members[0])))
+        nodes[node].cancel()
+        await until(lambda: f"{node}: Connection refused" in reasons())
+        nursery.start_soon(serve_bootstrap, [node.partition("/p2p/")[0]], None, lambda addrs: None)
+        await until(lambda: f"{node}: the peer that answers there is" in reasons())
+        warnings = [each.message for each in members[0].events_of(WarningIssued)]
+        assert any(node in each and "it has another key now" in each for each in warnings)
+        nursery.cancel_scope.cancel()
