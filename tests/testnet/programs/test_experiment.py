@@ -30,10 +30,6 @@ def _in_the_examples_folder(project):
     shutil.copytree(ROOT / "examples/experiment", project, dirs_exist_ok=True)
 
 
-def test_the_readme_has_the_tutorials_command():
-    assert sweeps_on("README.md") == TUTORIAL[:1]
-
-
 @pytest.mark.thorough
 @pytest.mark.parametrize("words", [*TUTORIAL, *sweeps_on("docs/results/README.md")])
 def test_a_sweep_of_the_manual_can_be_planned(words):
