@@ -246,7 +246,7 @@ def describe_weak_links(
     kinds = (
         ("{} trained from another model in {}", from_other_model),
         ("the link of {} carried no update in time in {}", cut_off),
-        ("nothing arrived from {} in the last {}, as if the site or its link were down", silent),
+        ("nothing arrived from {} in the last {}", silent),
     )
     clauses = []
     for clause, rounds in kinds:

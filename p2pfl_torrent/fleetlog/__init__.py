@@ -47,6 +47,7 @@ ENDED_EVENT = "ended"
 UNREADABLE_EVENT = "unreadable"
 """``what`` of the event that replaces an unreadable line."""
 
+SILENCE = 60.0  # seconds; a running peer writes its statistics at least every five
 EVENTS_BEFORE_JOINING = 50  # most that are read to find a site's name
 
 RUNS_VARIABLE = "P2PFL_TESTNET_RUNS"

@@ -367,7 +367,9 @@ class RunHistory(Generic[P]):
         def completed(row: SiteRow) -> SiteRow:
             if (peer := logs.get(row.peer)) is None:
                 return row
-            if peer.ending and (peer is observer or peer.ending == "finished"):
+            if peer.label in self.down:
+                row = replace(row, state="killed")
+            elif peer.ending and (peer is observer or peer.ending == "finished"):
                 row = replace(row, state=peer.ending, since=None)
             scores = peer.last_scored.scores("after") if peer.last_scored else {}
             return replace(row, scores={**row.scores, **scores})

@@ -29,7 +29,9 @@ def time_of_day(when: float, now: float) -> str:
     )
 
 
-def describe_wait(table: SiteTable, name_of: Callable[[str], str]) -> str:
+def describe_wait(
+    table: SiteTable, name_of: Callable[[str], str], *, is_real_time: bool = True
+) -> str:
     """Say for whom the round waits, and why; empty if it waits for nobody.
 
     Sites that merely train are named only if the round waits for no other.
@@ -41,7 +43,7 @@ def describe_wait(table: SiteTable, name_of: Callable[[str], str]) -> str:
     text = f"Waiting for {some_of([name_of(row.peer) for row in awaited])}"
     if len(awaited) == 1 and (row := awaited[0]).state in CAUSES:
         text += f", which {CAUSES[row.state]}"
-        if row.state in FAULT_STATES and row.since is not None:
+        if is_real_time and row.state in FAULT_STATES and row.since is not None:
             text += f" at {time_of_day(row.since, table.time)}"
     return f"{text}."
 

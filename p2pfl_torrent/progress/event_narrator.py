@@ -1,4 +1,4 @@
-"""Merges the events of many peers: an event that all of them report is described once."""
+"""Chooses the events that a view shows. What several events report is described once."""
 
 from __future__ import annotations
 
@@ -27,8 +27,63 @@ from p2pfl_torrent.wording import (
     sorted_names,
 )
 
+LACKS_ABSENT = "absent members"  # the topic of a warning that follows a wait for them
+MAX_WORDINGS = 5  # different warnings on one topic that are shown
 MAX_REPEATED = 60  # characters of a repeated warning: enough to recognise it
 MAX_ANNOUNCED = 12  # most peers to announce one by one; of more, only when half and all are there
+
+
+class SiteNarrator:
+    """Decides which events to show in the view of a single peer, and describes them."""
+
+    def __init__(self, run: RunHistory[PeerState]) -> None:
+        self._run = run
+        self._is_in_round = False  # whether a round has begun, and has no report yet
+        self._held: list[str] = []  # the start of the next round, until that report
+        self._dead: set[str] = set()
+        self._has_waited = False  # for absent members
+
+    def describe(self, label: str, event: events.PeerEvent) -> list[str]:
+        """Return the lines that describe an event, which may be none."""
+        if (text := describe_event(event, self._run.name_of)) is None:
+            return []
+        match event:
+            case events.RoundStarted():
+                # A peer opens the next round before its program has scored the last one.
+                overlaps = "federate.overlap" in self._run.peers[label].settings
+                if self._is_in_round and not overlaps:
+                    self._held.append(text)
+                    return []
+                self._is_in_round = True
+            case events.RoundFinished():
+                held = self._release()
+                self._is_in_round = bool(held)
+                return [text, *held]
+            case events.Joined() | events.Left():
+                self._is_in_round = False
+                return [*self._release(), text]
+            case events.EdgeChanged():
+                is_news = event.change != "closed" or event.reason
+                return [f"{label} {text}"] if is_news else []
+            case events.MemberChanged(change="suspected"):
+                return []
+            case events.MemberChanged(change="dead"):
+                self._dead.add(event.member)
+            case events.MemberChanged(change="returned"):
+                if event.member not in self._dead:
+                    return []
+                self._dead.remove(event.member)
+            case events.WaitingForAbsent():
+                self._has_waited = True
+                self._dead.update(event.causes)
+            case events.WarningIssued() if event.topic == LACKS_ABSENT and self._has_waited:
+                return []
+        return [text]
+
+    def _release(self) -> list[str]:
+        held = self._held
+        self._held = []
+        return held
 
 
 class EventNarrator:
@@ -45,8 +100,10 @@ class EventNarrator:
         self._has_begun = False
         self._held: dict[int, list[str]] = {}  # lines of a round, until the previous one is over
         self._shown_scores: dict[int, set[str]] = {}  # the lines of each round
-        self._first_warnings: dict[str, str] = {}  # the message of each topic
-        self._also_warned: dict[str, list[str]] = {}  # by topic, the peers yet to be named
+        self._shown_warnings: dict[str, set[str]] = {}  # the messages of each topic
+        # By message, the peers yet to be named; "" stands for the messages that were not shown.
+        self._also_warned: dict[str, list[str]] = {}
+        self._has_waited = False  # for absent members
         self._dead: set[str] = set()
         self._relay_of: dict[tuple[str, str], str] = {}  # of each peer's edge to each neighbour
         self._last_described_round = 0  # the last round whose result was described
@@ -72,9 +129,6 @@ class EventNarrator:
             case (
                 events.BlockRefused()
                 | events.JoinRefused()
-                | events.WaitingForWork()
-                | events.WaitingForAbsent()
-                | events.WaitingForData()
                 | events.PeerDiscovered()
                 | events.PeerDropped()
                 | events.ReachabilityChanged()
@@ -83,6 +137,12 @@ class EventNarrator:
                 | events.AverageRejected()
             ):
                 return [f"{label} {text}"]
+            case events.WaitingForWork() | events.WaitingForData():
+                return [text.replace("waits", f"{label} waits", 1)]
+            case events.WaitingForAbsent():
+                self._has_waited = True
+                text = text.replace("waits", f"{label} waits", 1)
+                key = (event.round, frozenset(event.causes.items()), bool(event.go_on_file))
             case events.ScoresShown():
                 return self._scores_shown(event.round, text)
             case events.EdgeChanged():
@@ -137,19 +197,25 @@ class EventNarrator:
         return lines
 
     def _warn(self, label: str, warning: events.WarningIssued, text: str) -> list[str]:
-        """Describe a topic's first warning. Further peers are named when the round is over."""
-        if warning.topic not in self._first_warnings:
-            self._first_warnings[warning.topic] = warning.message
+        """Describe a new warning. Peers that repeat one are named when the round is over."""
+        if warning.topic == LACKS_ABSENT and self._has_waited:
+            return []
+        shown = self._shown_warnings.setdefault(warning.topic, set())
+        if warning.message not in shown and len(shown) < MAX_WORDINGS:
+            shown.add(warning.message)
             return [f"{label}: {text}"]
-        self._also_warned.setdefault(warning.topic, []).append(label)
+        message = warning.message if warning.message in shown else ""
+        self._also_warned.setdefault(message, []).append(label)
         return []
 
     def _describe_repeated_warnings(self) -> list[str]:
         lines = []
-        for topic, labels in self._also_warned.items():
+        for message, labels in self._also_warned.items():
             names = some_of([label for label in self._run.peers if label in labels])
-            start = shorten(self._first_warnings[topic], MAX_REPEATED, placeholder=" ...")
-            lines.append(f'{names} had a warning like "{start}"')
+            if start := shorten(message, MAX_REPEATED, placeholder=" ..."):
+                lines.append(f'{names} also warned: "{start}"')
+            else:
+                lines.append(f"{names} had further warnings, which the report's page lists")
         self._also_warned.clear()
         return lines
 

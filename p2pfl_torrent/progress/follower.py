@@ -9,6 +9,7 @@ from pathlib import Path
 from p2pfl_torrent.fleetlog import (
     FAULTS,
     FLEET_EVENTS_FILE,
+    SILENCE,
     FleetEvent,
     FleetEventTail,
     FleetFile,
@@ -18,15 +19,19 @@ from p2pfl_torrent.fleetlog import (
 from p2pfl_torrent.progress.display import Display
 from p2pfl_torrent.progress.fleet_state import FleetState
 from p2pfl_torrent.runlog import STATISTICS, EventTail, read_statistics
-from p2pfl_torrent.statistics import Left, PeerEvent
-
-SILENCE = 60.0  # seconds; a running peer writes its statistics at least every five
+from p2pfl_torrent.statistics import Joined, Left, PeerEvent, SitesChanged
 
 
 class RunFollower:
-    """Reads the logs of a run's peers and passes new events and statistics to a display."""
+    """Reads the logs of a run's peers and passes new events and statistics to a display.
 
-    def __init__(self, directory: Path, fleet: FleetFile, display: Display) -> None:
+    Args:
+        renames_peers: whether a peer has its folder's name only until its log names its site.
+    """
+
+    def __init__(
+        self, directory: Path, fleet: FleetFile, display: Display, *, renames_peers: bool = False
+    ) -> None:
         self._directory = directory
         self._display = display
         self._dirs = {seat.label: directory / seat.run_dir for seat in fleet.seats}
@@ -34,6 +39,7 @@ class RunFollower:
         self._fleet_event_tails = [
             FleetEventTail(directory / name) for name in (FLEET_EVENTS_FILE, FAULTS)
         ]
+        self._renames_peers = renames_peers
         self._statistics_read: dict[str, int] = {}  # modification time of the last read
 
     def skip_fleet_events(self) -> None:
@@ -61,8 +67,11 @@ class RunFollower:
         events: list[tuple[float, str, FleetEvent | PeerEvent]] = [
             (event.t, "", event) for event in self._new_fleet_events()
         ]
-        for label, tail in self._tails.items():
-            events.extend((logged.t, label, logged.event) for logged in tail.poll())
+        for label, tail in list(self._tails.items()):
+            new = tail.poll()
+            if any(isinstance(logged.event, Joined | SitesChanged) for logged in new):
+                label = self._name_after_site(label)
+            events.extend((logged.t, label, logged.event) for logged in new)
         found: list[tuple[str, PeerEvent]] = []
         for _, label, event in sorted(events, key=lambda each: each[0]):
             if isinstance(event, FleetEvent):
@@ -75,6 +84,19 @@ class RunFollower:
                 self._update_statistics(label)
             self._display.refresh()
         return found
+
+    def _name_after_site(self, label: str) -> str:
+        """Rename a peer whose log has just named its site, and return its label."""
+        swarm = self._display.swarm
+        if not self._renames_peers or swarm.peers[label].ids:
+            return label
+        for seat in find_peers(self._directory):
+            if self._directory / seat.run_dir == self._dirs[label] and seat.label not in self._dirs:
+                swarm.rename_peer(label, seat)
+                self._dirs[seat.label] = self._dirs.pop(label)
+                self._tails[seat.label] = self._tails.pop(label)
+                return seat.label
+        return label
 
     def _new_fleet_events(self) -> list[FleetEvent]:
         return sorted(

@@ -9,8 +9,8 @@ from p2pfl_torrent.fleetlog.run_history import average_kind, count_models
 from p2pfl_torrent.fleetlog.site_text import describe_wait, describe_work_left, time_of_day
 from p2pfl_torrent.progress.peer_state import current_score
 from p2pfl_torrent.progress.swarm_state import SwarmState
-from p2pfl_torrent.progress.text_lines import Cell, Line, justified_line
-from p2pfl_torrent.statistics import SiteTable
+from p2pfl_torrent.progress.text_lines import BUSY, Cell, Line, justified_line
+from p2pfl_torrent.statistics import FAULT_STATES, SiteTable
 from p2pfl_torrent.wording import (
     NO_DEADLINE,
     counted,
@@ -21,8 +21,8 @@ from p2pfl_torrent.wording import (
 )
 
 PHASE_STYLES = {
-    "training": "cyan", "exchanging": "magenta", "waiting": "dim", "aggregating": "magenta",
-    "downloading": "magenta", "seeding": "green", "left": "green",
+    "training": "cyan", "exchanging": BUSY, "waiting": "dim", "aggregating": BUSY,
+    "downloading": BUSY, "seeding": "green", "left": "green",
     "left early": "yellow", "silent": "red", "stopped": "bold red",
     "failed": "bold red", "killed": "bold red", "gone": "bold red",
 }  # fmt: skip
@@ -41,7 +41,7 @@ PHASE_EXPLANATIONS = {
     "aggregating": "Each peer averages the updates into its next model.",
     "seeding": "The rounds are over; late peers can still download updates.",
     "left": "All rounds are over.",
-    "silent": "The logs have stood still for a minute, as after a kill or a power cut.",
+    "silent": "The logs have stood still for a minute.",
 }
 
 MODE_EXPLANATIONS = {
@@ -110,7 +110,8 @@ def _site_header(swarm: SwarmState, table: SiteTable, width: int) -> list[Line]:
         when = time_of_day(table.time, time.time())
         sentence = f"{name} {what}. This is what it knew at {when}.", "bold red"
     elif wait := describe_wait(table, swarm.name_of):
-        sentence = wait, "yellow"
+        is_fault = any(row.is_awaited and row.state in FAULT_STATES for row in table.rows)
+        sentence = wait, "yellow" if is_fault else ""
     else:
         phase = observer.shown_phase
         explanation = PHASE_EXPLANATIONS.get(phase, "")
@@ -160,7 +161,7 @@ def _phase_order(phase: str) -> int:
 
 
 def _swarm_summary(swarm: SwarmState) -> list[str]:
-    """Return the overlay, the mode, the number of members, and the model's accuracy."""
+    """Return the overlay, the mode, the members, the accuracy, and what protects updates."""
     snapshots = [
         peer.snapshot
         for peer in swarm.peers.values()
@@ -171,12 +172,16 @@ def _swarm_summary(swarm: SwarmState) -> list[str]:
     # A peer that is cut off declares all others dead, so it takes a majority.
     live = [peer for peer in swarm.peers.values() if 2 * dead[peer.peer] <= len(snapshots)]
     accuracy = None if swarm.lacks_logs else current_score(live, "accuracy")
+    settings = {key for peer in swarm.peers.values() for key in peer.settings}
+    protections = {"federate.secure_sums": "secure sums", "privacy.noise_multiplier": "noise"}
     parts = [
         swarm.topology,
         swarm.mode and f"mode {'auto' if swarm.choice else swarm.mode}",
         counted(members, "member") if members else "",
         f"{len(dead)} dead" if dead else "",
         f"accuracy {number(accuracy)}" if accuracy is not None else "",
+        # A narrow line loses its first parts.
+        " with ".join(name for key, name in protections.items() if key in settings),
     ]
     return [part for part in parts if part]
 

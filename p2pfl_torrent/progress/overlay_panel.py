@@ -8,7 +8,7 @@ from p2pfl_torrent.progress.glyphs import GlyphSet
 from p2pfl_torrent.progress.graph import Canvas, Edge, node_positions
 from p2pfl_torrent.progress.header import PHASE_STYLES
 from p2pfl_torrent.progress.swarm_state import SwarmState
-from p2pfl_torrent.progress.text_lines import Line
+from p2pfl_torrent.progress.text_lines import BUSY, Line
 
 MAX_NODES = 40  # a graph with more peers is unreadable
 MAX_NAME = 10  # columns of a name in the graph
@@ -29,7 +29,7 @@ def overlay_panel(swarm: SwarmState, width: int, height: int, glyphs: GlyphSet) 
     labels = [peer.label for peer in swarm.peers.values()]
     points = node_positions(labels, edges, canvas.width, canvas.height)
     for edge, is_busy in sorted(edges.items(), key=lambda each: each[1]):
-        canvas.draw_edge(points[edge[0]], points[edge[1]], "magenta" if is_busy else "dim")
+        canvas.draw_edge(points[edge[0]], points[edge[1]], BUSY if is_busy else "dim")
     for place, peer in enumerate(swarm.peers.values(), 1):
         style = PHASE_STYLES.get(peer.shown_phase, "")
         name = _short_label(peer.label, place)
@@ -37,7 +37,7 @@ def overlay_panel(swarm: SwarmState, width: int, height: int, glyphs: GlyphSet) 
     drawn = canvas.render(dots=glyphs.has_braille)
     while drawn[-1].is_empty:  # a graph of three peers does not use the full height
         drawn.pop()
-    return [Line(("connections: idle, ", "dim"), ("busy", "magenta")), *drawn]
+    return [Line(("connections: idle, ", "dim"), ("busy", BUSY)), *drawn]
 
 
 def _short_label(label: str, place: int) -> str:

@@ -18,6 +18,7 @@ from p2pfl_torrent.fleetlog.run_history import (
     mean_scores,
 )
 from p2pfl_torrent.progress.fitted_table import FittedTable
+from p2pfl_torrent.progress.text_lines import BUSY
 from p2pfl_torrent.statistics import RoundReport
 from p2pfl_torrent.wording import change, mean, number, printable, size
 
@@ -107,8 +108,8 @@ def model_hashes(reports: Sequence[RoundReport]) -> Text:
     if len(counts) == 1:
         return Text(f"{next(iter(counts))} equal on {len(reports)}", style="green")
     if len(counts) > MAX_HASHES:
-        return Text(f"{len(counts)} different", "magenta")
-    return Text(", ".join(f"{value} x{count}" for value, count in counts.most_common()), "magenta")
+        return Text(f"{len(counts)} different", BUSY)
+    return Text(", ".join(f"{value} x{count}" for value, count in counts.most_common()), BUSY)
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,8 +7,7 @@ from collections.abc import Iterable
 
 from p2pfl_torrent.fleetlog import FleetPeer
 from p2pfl_torrent.fleetlog.run_history import RunHistory
-from p2pfl_torrent.progress.event_narrator import EventNarrator
-from p2pfl_torrent.progress.event_text import describe_event
+from p2pfl_torrent.progress.event_narrator import EventNarrator, SiteNarrator
 from p2pfl_torrent.progress.peer_state import PeerState
 from p2pfl_torrent.progress.replication import ReplicationTracker
 from p2pfl_torrent.statistics import (
@@ -40,11 +39,19 @@ class SwarmState(RunHistory[PeerState]):
         self.latest_events: deque[str] = deque(maxlen=MAX_EVENTS)
         self.replication = ReplicationTracker()
         self._narrator = EventNarrator(self)
+        self._site_narrator = SiteNarrator(self)
 
     def add_peer(self, seat: FleetPeer) -> None:
         """Add a peer that started after the view."""
         self.seats[seat.label] = seat
         self.peers[seat.label] = PeerState(seat.label)
+
+    def rename_peer(self, label: str, seat: FleetPeer) -> None:
+        """Give a peer that has not joined yet the label of another seat. It keeps its place."""
+        self.peers[label].label = seat.label
+        self.peers = {peer.label: peer for peer in self.peers.values()}
+        seats = self.seats | {seat.label: seat}
+        self.seats = {each: seats[each] for each in self.peers}
 
     def handle_event(self, label: str, event: PeerEvent) -> list[str]:
         """Process a peer's event; return the lines that describe it, which may be none."""
@@ -56,8 +63,7 @@ class SwarmState(RunHistory[PeerState]):
             self.replication.record_chunk(label, event)
         if len(self.peers) > 1 or self.trains_alone:
             return self.add_lines(self._narrator.describe(label, event))
-        text = describe_event(event, self.name_of)
-        return [] if text is None else self.add_lines([text])
+        return self.add_lines(self._site_narrator.describe(label, event))
 
     def update_statistics(self, label: str, snapshot: PeerStatistics) -> None:
         """Process a peer's statistics."""

@@ -16,6 +16,9 @@ from p2pfl_torrent.wording import printable
 
 OMISSION = "..."
 
+BUSY = "bright_blue"
+"""The style of transfers and averaging. Red, and what looks like it, is kept for errors."""
+
 Cell = tuple[str, str]
 """Text and its style."""
 

@@ -11,7 +11,7 @@ from p2pfl_torrent.progress.glyphs import GlyphSet, resample
 from p2pfl_torrent.progress.peer_state import PeerState
 from p2pfl_torrent.progress.replication import chunks_by_importance
 from p2pfl_torrent.progress.swarm_state import SwarmState
-from p2pfl_torrent.progress.text_lines import Line, fitted
+from p2pfl_torrent.progress.text_lines import BUSY, Line, fitted
 
 MAX_CHUNK_WIDTH = 4  # most characters per chunk
 SHARE_WIDTH = 5  # columns for " 100%"
@@ -105,4 +105,4 @@ def _legend(full_means: str, width: int, glyphs: GlyphSet) -> Line:
 def _update_line(row: _UpdateRow, label: int, cells: int, glyphs: GlyphSet) -> Line:
     drawn = "".join(glyphs.shade(level) for level in resample(row.levels, cells))
     share = f"{row.share:>{SHARE_WIDTH}.0%}"
-    return Line((fitted(row.owner, label) + " ", ""), (drawn, "magenta"), (share, ""))
+    return Line((fitted(row.owner, label) + " ", ""), (drawn, BUSY), (share, ""))

@@ -491,7 +491,7 @@ def _name_observers(
 
 def _ends(run: RunSummary) -> Iterator[str]:
     """Describe the peers that did not finish the run."""
-    silent: list[PeerSummary] = []
+    unended: list[PeerSummary] = []
     killed: defaultdict[int, list[str]] = defaultdict(list)
     left: defaultdict[tuple[int, str], list[str]] = defaultdict(list)
     for peer in run.peers.values():
@@ -503,25 +503,21 @@ def _ends(run: RunSummary) -> Iterator[str]:
         elif peer.stopped is None and peer.label in run.down:
             killed[run.ending_round(peer.label)].append(peer.label)
         elif peer.stopped is None:
-            silent.append(peer)
+            unended.append(peer)
         elif peer.stopped[1] != "finished":
             left[peer.round, peer.stopped[1].rstrip(".")].append(peer.label)
     for number, labels in sorted(killed.items()):
         yield describe_rounds("{who} {was} killed {when} and not started again.", labels, [number])
     for (number, why), labels in left.items():
         yield f"{named(labels)} left in round {number}: {why}."
-    if not silent:
-        return
-    names = named([peer.label for peer in silent])
-    many = len(silent) > 1
-    if run.is_running:
-        yield f"{names} {'were' if many else 'was'} still running when this report was written."
-    else:
+    if running := [peer for peer in unended if peer.is_running]:
+        verb = "were" if len(running) > 1 else "was"
+        names = named([peer.label for peer in running])
+        yield f"{names} {verb} still running when this report was written."
+    if silent := [peer for peer in unended if not peer.is_running]:
+        logs, ends = ("logs", "break") if len(silent) > 1 else ("log", "breaks")
         where = in_rounds(peer.round for peer in silent)
-        yield (
-            f"The log{'s' if many else ''} of {names} end{'' if many else 's'} {where}: "
-            f"{'they were' if many else 'it was'} killed, or still run{'' if many else 's'}."
-        )
+        yield f"The {logs} of {named([peer.label for peer in silent])} {ends} off {where}."
 
 
 def _restarts(run: RunSummary) -> Iterator[str]:

@@ -177,10 +177,13 @@ def _sites(run: RunSummary) -> Iterator[str]:
     heads, *cells = site_cells(rows, table.time, run.name_of)
     notes = [rest]
     if not observer.ending:
-        notes += [describe_wait(table, run.name_of).removesuffix("."), describe_work_left(table)]
+        wait = describe_wait(table, run.name_of, is_real_time=not run.simulated_time)
+        notes += [wait.removesuffix("."), describe_work_left(table)]
     if run.lacks_logs:
         notes.append(f"The scores, times and bytes below were measured{where_logged(run)}")
     when = datetime.fromtimestamp(table.time, timezone.utc).astimezone().strftime("%H:%M %Z")
+    if run.simulated_time:
+        when = f"{duration(max(0.0, table.time - run.began))} of simulated time"
     title = f"All sites, as {observer.label} saw them at {when}"
     yield html_table(title, heads, cells, " ".join(f"{note}." for note in notes if note))
 
@@ -332,6 +335,8 @@ def _peer(
         end = peer.stopped[1]
     elif peer.joined and peer.label in run.down:
         end = f"killed in round {run.ending_round(peer.label)}"
+    elif peer.joined and peer.is_running:
+        end = "running"
     else:
         end = f"log ends {in_rounds([peer.round])}" if peer.joined else "never joined"
     return (

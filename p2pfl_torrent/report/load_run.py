@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import time
 from array import array
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
@@ -15,7 +17,9 @@ from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.site_table import FAULT_STATES, STARTING_STATES
 from p2pfl_torrent.fleetlog import (
     FAULTS,
+    FLEET,
     FLEET_EVENTS_FILE,
+    SILENCE,
     UNREADABLE_EVENT,
     FleetEventTail,
     NoRunError,
@@ -45,6 +49,7 @@ def load_run(directory: Path) -> RunSummary:
         NoRunError: there are no logs in it.
         RunLogError: a file cannot be read, or has a newer format.
     """
+    now = time.time()  # long logs take a while to read
     run = RunSummary(read_run(directory), is_running=launcher_pid(directory) is not None)
     run.origin = read_origin(directory)
     logs = [FleetEventTail(directory / name) for name in (FLEET_EVENTS_FILE, FAULTS)]
@@ -69,6 +74,7 @@ def load_run(directory: Path) -> RunSummary:
             if snapshot is not None and snapshot.sites.time > peer.sites.time:
                 reader.count_waits(snapshot.sites.time)
                 peer.sites = snapshot.sites
+                peer.last_event = max(peer.last_event, snapshot.sites.time)
         samples = list(_accumulate_counts(read_samples(run_dir, errors.append)))
         count_received(peer, samples)
         measure_peak_rates(peer, samples)
@@ -80,9 +86,28 @@ def load_run(directory: Path) -> RunSummary:
             f"{directory} has no events yet, so there is nothing to report: try again later."
         )
     _mark_early_ends(run)
+    _mark_running(run, now=None if (directory / FLEET).exists() else now)
     if run.lacks_logs and run.observer is not None:
         run.name = run.observer.sites.name or run.name
     return run
+
+
+def _mark_running(run: RunSummary, now: float | None) -> None:
+    """Mark the peers whose logs are still being written.
+
+    Args:
+        now: the time at which the logs were read; None if a launcher shows whether they run.
+    """
+    table = run.site_table()
+    rows = table.rows if table else ()
+    silent_since = {row.peer: row.since or math.inf for row in rows if row.state == "silent"}
+    for label, peer in run.peers.items():
+        if peer.stopped is not None or label in run.down:
+            continue
+        if now is None:
+            peer.is_running = run.is_running
+        else:  # a peer that is only cut off goes on writing after the others have lost it
+            peer.is_running = peer.last_event > max(now - SILENCE, silent_since.get(peer.peer, 0.0))
 
 
 def _mark_early_ends(run: RunSummary) -> None:

@@ -129,8 +129,9 @@ class PeerSummary(PeerHistory):
     Attributes:
         joined: the time of each time it joined the swarm, also after restarts.
         stopped: when it stopped, and why; None if its log does not say.
+        is_running: whether its log has no end, and is still being written.
         first_event: time of its first event; 0 if there is none.
-        last_event: time of its last event.
+        last_event: time of its last event or, if its log has no end, of its last statistics.
         rounds: its rounds; of a repeated one, the last attempt.
         bytes_by_sender: bytes of chunks received, by sender.
         neighbours: the peers to which it had an edge.
@@ -155,6 +156,7 @@ class PeerSummary(PeerHistory):
 
     joined: list[float] = field(default_factory=list)
     stopped: tuple[float, str] | None = None
+    is_running: bool = False
     first_event: float = 0.0
     last_event: float = 0.0
     rounds: dict[int, PeerRound] = field(default_factory=dict)

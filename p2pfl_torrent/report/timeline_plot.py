@@ -150,7 +150,7 @@ def _draw_rows(axes: Axes, run: RunSummary, peers: Sequence[PeerSummary]) -> Non
     for (name, colour), of_phase in zip(styles, found, strict=True):
         draw_boxes(axes, of_phase, color=colour, label=name)
     for row, peer in enumerate(peers):
-        silent = peer.stopped is None and not run.is_running and peer.label not in run.down
+        silent = peer.stopped is None and not peer.is_running and peer.label not in run.down
         if silent or (peer.stopped is not None and peer.stopped[1] != "finished"):
             axes.plot(peer.last_event - run.began, row, "x", color=WRONG, ms=6, mew=1.8)
 

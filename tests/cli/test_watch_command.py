@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 import subprocess
 import sys
@@ -10,9 +11,11 @@ from subprocess import PIPE
 from types import SimpleNamespace
 
 import pytest
+from rich.console import Console
 
 from p2pfl_torrent.cli import main
 from p2pfl_torrent.cli.commands import watch_command
+from p2pfl_torrent.cli.commands.watch_command import create_view
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.user_events import Joined, Left, RoundFinished, RoundStarted
@@ -124,6 +127,19 @@ def test_one_peer_is_watched_until_it_leaves(
         "joined swarm ffffffff with 2 members as me",
         "has finished",
     ]
+
+
+def test_a_site_gets_its_name_when_it_joins(tmp_path):
+    with RunLogWriter(tmp_path / "run-north") as log:
+        log.flush()
+        display, follower = create_view(tmp_path / "run-north", Console(file=io.StringIO()))
+        follower.poll()
+        assert list(display.swarm.peers) == ["run-north"]
+        log.write(Joined("f" * 64, PeerId("me"), 1, 2, names={"me": "north"}))
+    follower.poll()
+    follower.add_new_peers()
+    assert list(display.swarm.peers) == list(display.swarm.seats) == ["north"]
+    assert display.swarm.name_of("me") == "north"
 
 
 def test_the_peers_of_a_demo_are_watched_together(

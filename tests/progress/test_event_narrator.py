@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import (
     DeadlineSet,
@@ -18,6 +20,7 @@ from p2pfl_torrent.core.user_events import (
     RoundStarted,
     ScoresShown,
     StorageChanged,
+    WaitingForAbsent,
     WaitingToLeave,
     WarningIssued,
 )
@@ -189,12 +192,53 @@ def test_a_warning_is_shown_once_and_the_other_peers_are_named_after_the_round()
     assert apply_to_all(swarm, WarningIssued("slow", "A is slow.")) == [
         "peer-1: warning: A is slow."
     ]
-    assert swarm.handle_event("peer-2", WarningIssued("slow", "B is slow.")) == []
+    assert swarm.handle_event("peer-2", WarningIssued("slow", "B is slow.")) == [
+        "peer-2: warning: B is slow."
+    ]
     assert swarm.handle_event("peer-2", WarningIssued("gone", "B is gone.")) == [
         "peer-2: warning: B is gone."
     ]
     others, _ = apply_to_all(swarm, RoundFinished(report(1)))
-    assert others == 'peer-2 and peer-3 had a warning like "A is slow."'
+    assert others == 'peer-2 and peer-3 also warned: "A is slow."'
+
+
+def test_many_different_warnings_on_a_topic_are_not_quoted_as_the_first() -> None:
+    swarm, _ = joined(7)
+    shown = [swarm.handle_event(label, WarningIssued("slow", label)) for label in swarm.peers]
+    assert shown == [*([f"peer-{n}: warning: peer-{n}"] for n in range(1, 6)), [], []]
+    others, _ = apply_to_all(swarm, RoundFinished(report(1)))
+    assert others == "peer-6 and peer-7 had further warnings, which the report's page lists"
+
+
+@pytest.mark.parametrize("logs", [1, 3])
+def test_a_death_takes_two_entries(logs) -> None:
+    swarm, _ = joined(logs)
+    death = [
+        EdgeChanged(IDS[5], "closed"),
+        MemberChanged(IDS[5], "suspected", 3),
+        MemberChanged(IDS[5], "dead", 3),
+        WaitingForAbsent(round=1, causes={IDS[5]: "silent"}, in_seconds=600, go_on_file="go-on"),
+        WarningIssued("absent members", "The average lacks it."),
+    ]
+    happened, advice = (line for event in death for line in apply_to_all(swarm, event))
+    assert happened.startswith("..FFFFFF is considered dead")
+    assert "create the file go-on" in advice
+
+
+@pytest.mark.parametrize(
+    ("settings", "order"),
+    [
+        ({}, ["1 begins", "1 finished:", "2 begins", "2 finished:"]),
+        ({"federate.overlap": "True"}, ["1 begins", "2 begins", "1 finished:", "2 finished:"]),
+    ],
+)
+def test_a_single_site_finishes_a_round_before_the_next_unless_they_overlap(settings, order):
+    swarm = SwarmState("s", "", 2, ["north"])
+    swarm.handle_event("north", Joined("f" * 64, IDS[0], 1, 2, settings=settings))
+    logged = [RoundStarted(n, "ab" * 32, 2) for n in (1, 2)]
+    logged += [RoundFinished(report(n)) for n in (1, 2)]
+    lines = [line for event in logged for line in swarm.handle_event("north", event)]
+    assert [" ".join(line.split()[1:3]) for line in lines] == order
 
 
 def test_the_peers_of_a_fleet_do_not_repeat_each_other_when_they_leave() -> None:
@@ -202,9 +246,7 @@ def test_the_peers_of_a_fleet_do_not_repeat_each_other_when_they_leave() -> None
     apply_to_all(swarm, RoundFinished(report(1)))
     assert len(apply_to_all(swarm, WaitingToLeave((IDS[0],), 5.0))) == 1
     assert len(apply_to_all(swarm, WarningIssued("final model", "It lacks A."))) == 1
-    assert apply_to_all(swarm, Left("finished")) == [
-        'peer-2 and peer-3 had a warning like "It lacks A."'
-    ]
+    assert apply_to_all(swarm, Left("finished")) == ['peer-2 and peer-3 also warned: "It lacks A."']
 
 
 def test_a_peer_that_merged_nothing_lowers_the_share() -> None:

@@ -141,3 +141,11 @@ def test_a_round_takes_one_line_in_80_columns() -> None:
     _, row = drawn(rounds_table(run_of([lossy] * 10)), 80)
     assert "9.0% of bytes" in row
     assert row.rstrip().endswith("equal on 10")
+
+
+def test_the_header_says_what_protects_the_updates():
+    swarm = swarm_in("reduce")
+    assert "secure sums" not in view(swarm)[0]
+    for peer in swarm.peers.values():
+        peer.settings = {"federate.secure_sums": "True", "privacy.noise_multiplier": "1.0"}
+    assert drawn(live_frame(swarm, 60, 24), 60)[0].endswith("secure sums with noise")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from dataclasses import replace
 from pathlib import Path
 
@@ -22,8 +23,16 @@ from p2pfl_torrent.report.round_attendance import (
 from p2pfl_torrent.report.run_summary import MAX_POINTS, DownsampledSeries
 from p2pfl_torrent.report.traffic_table import traffic_rows
 from p2pfl_torrent.runlog import EVENTS, RunLogError, RunLogWriter, Sample
-from p2pfl_torrent.statistics import BytesByPurpose, SiteRow, SitesChanged, SiteTable
+from p2pfl_torrent.statistics import (
+    BytesByPurpose,
+    Joined,
+    RoundStarted,
+    SiteRow,
+    SitesChanged,
+    SiteTable,
+)
 from p2pfl_torrent.wording import in_rounds, ranges
+from tests.progress.swarms import IDS, snapshot
 from tests.report.written_runs import BEGAN, Written, peer_id, write_demo, write_run
 
 
@@ -230,11 +239,22 @@ def test_a_killed_run_with_damaged_logs(tmp_path: Path) -> None:
     run_summary = load_run(tmp_path)
     assert headline(run_summary) == "1 round by 4 peers, all complete."
     sentences = highlights(run_summary)
-    assert (
-        "The logs of peer-1, peer-2, peer-3 and peer-4 end in round 2: they were killed, or still "
-        "run."
-    ) in sentences
+    assert "The logs of peer-1, peer-2, peer-3 and peer-4 break off in round 2." in sentences
     assert "Skipped 1 line of the logs that could not be read." in sentences
+
+
+@pytest.mark.parametrize(("age", "is_running"), [(5, True), (100, False)])
+def test_a_site_runs_while_it_writes_its_statistics(tmp_path, age, is_running):
+    written = time.time() - age
+    table = SiteTable("s", IDS[0], written, 1, None, (SiteRow(IDS[0], "north", "waiting"),))
+    with RunLogWriter(tmp_path, clock=lambda: written - 44) as log:
+        log.write(Joined("f" * 64, IDS[0], 1, 2, names={IDS[0]: "north"}))
+        log.write(RoundStarted(1, "ab" * 32, 2))
+        log.write_statistics(replace(snapshot(0), sites=table))
+    run = load_run(tmp_path)
+    assert run.peers["north"].is_running == is_running
+    assert run.ended - run.began == pytest.approx(44, abs=0.01)
+    assert ("The log of north breaks off in round 1." in highlights(run)) != is_running
 
 
 def test_a_fleet_with_faults(tmp_path: Path) -> None:

@@ -396,7 +396,7 @@ def test_lossy_rounds_are_named_with_the_setting_that_makes_them_exact(page_of):
             "is killed",
             [
                 "Some training may have been lost: nothing arrived from s2 in the last 2 rounds",
-                "The log of s2 ends in round 2: it was killed, or still runs.",
+                "The log of s2 breaks off in round 2.",
             ],
             True,
         ),

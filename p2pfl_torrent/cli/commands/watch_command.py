@@ -45,7 +45,8 @@ def create_view(directory: Path, console: Console) -> tuple[Display, RunFollower
     else:
         state = SwarmState(*about, [seat.label for seat in fleet.seats])
     display = Display(state, console)
-    return display, RunFollower(directory, fleet, display)
+    is_fleet = isinstance(state, FleetState)
+    return display, RunFollower(directory, fleet, display, renames_peers=not is_fleet)
 
 
 def _follow(follower: RunFollower, display: Display, directory: Path) -> None:
