@@ -142,6 +142,23 @@ Made by `python scripts/api_reference.py` from the docstrings, which `help(Peer)
 
 Import every name from the top: `from p2pfl_torrent import Peer`. [Compatibility](stability.md) says
 what stays the same. Modules below the top may change at any time.
+
+## The names that most programs need
+
+| Name | Use it to |
+| --- | --- |
+| [`attach`](#attach) | federate a training loop that you already have |
+| [`Site`](#site) | count that loop's steps, and see when the run is over |
+| [`HuggingFaceCallback`](#huggingfacecallback) | federate a `Trainer` of transformers |
+| [`LightningCallback`](#lightningcallback) | federate a `Trainer` of Lightning |
+| [`agree`](#agree) | agree on classes, columns and scales before you build the model |
+| [`join`](#join) | write the loop over the rounds yourself |
+| [`Peer`](#peer) | embed a peer in an application, which prints nothing by itself |
+| [`RoundReport`](events.md#roundreport) | see how a round went: `print(report)` |
+| [`GradientStats`](#gradientstats) | rank chunks by gradients |
+| [`P2PFLError`](#p2pflerror) | catch any error of the library |
+
+## All names
 """
 
 

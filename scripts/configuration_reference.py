@@ -7,7 +7,7 @@ python scripts/configuration_reference.py --check   # exit 1 if it is not up to 
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from itertools import groupby
 from pathlib import Path
 
@@ -19,52 +19,83 @@ PAGE = Path(__file__).resolve().parent.parent / "docs" / "reference" / "configur
 
 MAX_COUNT = 2**31
 
-INTRODUCTION = f"""\
+INTRODUCTION = """\
 # Configuration reference
 
 Made by `python scripts/configuration_reference.py` from `p2pfl_torrent/config/config_schema.py`,
 which also gives the reason for each default.
 
 `p2pfl-torrent init` writes a file with comments, and `PeerConfig.load` reads it. Every key has a
-default, and an unknown key is an error. Integers without an upper bound go up to {MAX_COUNT:,}.
+default, and an unknown key is an error.
 
 Eight keys also have a *plain name*, such as `deadline` for `bittorrent.timeout`. It works at the
 top of a file or dictionary, in `with_values` and `--set`, and as an argument of `attach`, `join`,
 `agree` and the callbacks. A file or dictionary may not give the two spellings different values.
 
+A key with the scope *genesis* must be the same at all peers; a peer with another value is refused,
+with the key's name. With the scope *local*, each peer may have its own value.
+"""
+
+NOTATION = f"""\
+## How to write values
+
 By default, rounds have no deadline. Some time-outs are `automatic`: they follow the pace of the
 run, and a number in their place [can set a deadline](failures.md#deadlines). To remove the value of
 an earlier file, write `none` or `automatic`, or pass `None`.
-
-| Scope | Means |
-| --- | --- |
-| *genesis* | the same at all peers; one with another value is refused, with the key's name |
-| *local* | each peer may have its own value |
 
 Values may be written as people type them: `1e-3` and `"7"` are numbers, `MESH` is `mesh`, and a
 single value is a list of one. Times, rates, sizes and shares may have units: `10 min`, `30 Mbit`,
 `64 KiB`, `80 %`. Relative paths count from the directory in which the configuration
 was read, and `~` is the home directory. Files are UTF-8 or UTF-16 text of at most 1 MiB. YAML's
 merge keys (`<<: *base`) work. If you load two files, a key in the later one replaces the
-same key of the earlier one.
+same key of the earlier one. Integers without an upper bound go up to {MAX_COUNT:,}.
 """
+
+USUAL = (
+    "federate.client_num", "federate.total_round_num", "network.bootstrap", "network.listen",
+    "storage.state_dir", "bittorrent.timeout", "topology.type", "chunk.importance_method",
+    "swarm.name", "storage.run_dir", "federate.mode", "federate.aggregator",
+    "federate.min_members", "chunk.compression", "chunk.exclude",
+)  # fmt: skip
+"""The keys that most users need, with which the page begins."""
+
+READERS = {
+    "swarm": "For studies with named sites. `p2pfl-torrent init` and `next` write these keys.",
+    "federate": "For those who tune how the model learns, or how long rounds wait.",
+    "topology": "For those who study overlays, or draw their own.",
+    "bittorrent": "For those who study or tune the transfer of chunks.",
+    "chunk": "For large or partly frozen models, slow links, and studies of importance.",
+    "network": "For sites behind routers and firewalls.",
+    "security": "For swarms that admit only known sites.",
+    "storage": "For those who continue one run in another, or must save disk space.",
+    "metrics": "For those who watch a run with Prometheus or TensorBoard.",
+    "task": "For the built-in recipes of `p2pfl-torrent join`. Your own program needs none.",
+    "privacy": "For runs with differential privacy.",
+}
+"""Who needs the other keys of each section."""
 
 
 def markdown(rows: Iterable[KeyReference]) -> str:
     """Return the page."""
-    parts = [INTRODUCTION]
-    for section, keys in groupby(rows, key=lambda row: row.path.partition(".")[0]):
-        parts.append(f"\n## {section}\n")
-        parts.append("| Key | Type | Default | Scope | Meaning |")
-        parts.append("| --- | --- | --- | --- | --- |")
-        for row in keys:
-            key = f"`{row.path.partition('.')[2]}`"
-            if row.path in PLAIN_NAME_OF:
-                key += f", plain name `{PLAIN_NAME_OF[row.path]}`"
-            default = unset_word(row.path) if row.path in PACE_KEYS else row.default
-            cells = (key, _type(row), f"`{default}`", row.scope, row.meaning)
-            parts.append(f"| {' | '.join(cell.replace('|', chr(92) + '|') for cell in cells)} |")
-    return "\n".join(parts) + "\n"
+    by_path = {row.path: row for row in rows}
+    usual = [by_path.pop(path) for path in USUAL if path in by_path]
+    parts = [INTRODUCTION, "## The keys that most runs need\n", *_table(usual, ""), "", NOTATION]
+    for section, keys in groupby(by_path.values(), key=lambda row: row.path.partition(".")[0]):
+        parts += [f"## {section}\n", f"{READERS[section]}\n", *_table(keys, f"{section}."), ""]
+    return "\n".join(parts)
+
+
+def _table(rows: Iterable[KeyReference], prefix: str) -> Iterator[str]:
+    """Yield the lines of a table, in which the keys lack a prefix."""
+    yield "| Key | Type | Default | Scope | Meaning |"
+    yield "| --- | --- | --- | --- | --- |"
+    for row in rows:
+        key = f"`{row.path.removeprefix(prefix)}`"
+        if row.path in PLAIN_NAME_OF:
+            key = f"`{PLAIN_NAME_OF[row.path]}`, or {key}"
+        default = unset_word(row.path) if row.path in PACE_KEYS else row.default
+        cells = (key, _type(row), f"`{default}`", row.scope, row.meaning)
+        yield f"| {' | '.join(cell.replace('|', chr(92) + '|') for cell in cells)} |"
 
 
 def _type(row: KeyReference) -> str:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import inspect
 import re
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import fields
 from itertools import groupby
 from pathlib import Path
@@ -183,6 +183,13 @@ def attributes(kind: type[Any]) -> Mapping[str, str]:
     return found
 
 
+USUAL_FIELDS = (
+    "round", "total_rounds", "closed_by", "expected", "owners", "seconds", "metrics",
+    "scores_before", "scores_after", "model_hash",
+)  # fmt: skip
+"""The fields of a round's report that are listed first."""
+
+
 def type_name(hint: Any) -> str:
     """Name a type by its JSON, for readers who may not know Python."""
     if hint in _NAMES:
@@ -204,10 +211,10 @@ def _linked(kind: type[Any]) -> str:
     return f"[{kind.__name__}](#{kind.__name__.lower()})"
 
 
-def field_list(kind: type[Any]) -> Iterator[str]:
+def field_list(kind: type[Any], only: Sequence[str] = ()) -> Iterator[str]:
     """Yield a list of a class's fields; neighbours with the same description share an item."""
     hints, meanings = get_type_hints(kind), attributes(kind)
-    names = (each.name for each in fields(kind))
+    names = only or [each.name for each in fields(kind)]
     for (hint, meaning), alike in groupby(names, lambda name: (hints[name], meanings[name])):
         yield f"- {', '.join(f'`{name}`' for name in alike)} ({type_name(hint)}): {meaning}"
     yield ""
@@ -225,6 +232,17 @@ def section(kind: type[Any], *example: str) -> Iterator[str]:
     yield f"{summary(kind)}\n"
     yield from (f"`{line}`\n" for line in example)
     yield from field_list(kind)
+
+
+def report_section() -> Iterator[str]:
+    """Yield the section on a round's report, which begins with the fields that most users need."""
+    yield "### RoundReport\n"
+    yield f"{summary(RoundReport)} `print(report)` gives [its line](reports.md#a-sites-own-lines)."
+    yield "Most programs need no other fields than these:\n"
+    yield from field_list(RoundReport, USUAL_FIELDS)
+    yield "The others are for those who study transfers, aggregation or privacy:\n"
+    others = [each.name for each in fields(RoundReport) if each.name not in USUAL_FIELDS]
+    yield from field_list(RoundReport, others)
 
 
 def properties(kind: type[Any]) -> Iterator[str]:
@@ -250,7 +268,7 @@ def markdown() -> str:
     parts = [INTRODUCTION]
     for event in EXAMPLES:
         parts += section(type(event), encode_event(T, event).decode())
-    parts += [*section(RoundReport), *properties(RoundReport)]
+    parts += [*report_section(), *properties(RoundReport)]
     parts += [*section(OwnerReport), *section(PrivacyLoss)]
     parts += [SAMPLES, *field_list(Sample), "## Snapshots\n", *section(PeerStatistics)]
     parts += [*section(SiteTable), *section(SiteRow)]

@@ -161,7 +161,7 @@ class RoundReport:
             otherwise.
         loss_before, accuracy_before, loss_after, accuracy_after: results of ``evaluate``, if given,
             before and after merging.
-        scores_before, scores_after: all results of ``evaluate`` by name, those two included.
+        scores_before, scores_after: all results of ``evaluate`` by name, before and after merging.
         metrics: the values that the caller passed to ``exchange``.
         expected: number of members whose updates the round should have had: all that have not left,
             and at least ``federate.client_num`` less the revoked ones. 0 if it is unknown: in a

@@ -100,7 +100,9 @@ def _mark_running(run: RunSummary, now: float | None) -> None:
     """
     table = run.site_table()
     rows = table.rows if table else ()
-    silent_since = {row.peer: row.since or math.inf for row in rows if row.state == "silent"}
+    silent_since: dict[str, float] = {
+        row.peer: row.since or math.inf for row in rows if row.state == "silent"
+    }
     for label, peer in run.peers.items():
         if peer.stopped is not None or label in run.down:
             continue
