@@ -4,6 +4,7 @@ python steps_with_checkpoints.py 1             # prints its ADDRESS
 python steps_with_checkpoints.py 2 ADDRESS     # in another terminal
 """
 
+import os
 import sys
 from pathlib import Path
 
@@ -28,9 +29,11 @@ if checkpoint.exists():
 
 
 def save(step):
-    """Replace the checkpoint at once, so that a kill cannot damage it."""
+    """Replace the checkpoint at once, so that neither a kill nor a power cut can damage it."""
     unfinished = checkpoint.with_suffix(".part")
     save_file({**model.state_dict(), "step": torch.tensor(step)}, unfinished)
+    with unfinished.open("r+b") as file:
+        os.fsync(file.fileno())
     unfinished.replace(checkpoint)
 
 

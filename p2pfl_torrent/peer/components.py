@@ -233,13 +233,6 @@ async def restore_updates(store: Store, exchange: ExchangeDriver, feed: EventFee
         for chunk, verified in blocks.items():
             if verified.complete:
                 held.add(chunk)
-        lost = set(map(manifest.chunk_of, recorded.difference(held)))
-        if lost:
-            detail = (
-                f"chunks {', '.join(map(str, sorted(lost)))} of {manifest.owner}'s update of round "
-                f"{manifest.round} are damaged, and are fetched again"
-            )
-            feed.emit(StorageChanged("damaged", detail))
         is_own = manifest.owner == exchange.machine.local and not manifest.has_averages
         is_finished = last is not None and manifest.round <= last[0]  # its files may be deleted
         is_interrupted = not is_finished and len(recorded) < len(held)
@@ -248,6 +241,19 @@ async def restore_updates(store: Store, exchange: ExchangeDriver, feed: EventFee
             # update for this round must be the only one, since two would look like equivocation.
             store.forget([manifest.update])
             continue
+        if is_own and not is_finished and not held.complete:
+            detail = (
+                f"this site has lost files of its update of round {manifest.round}, as after a "
+                "power cut. It must not send a second one, so that training counts only in the "
+                "chunks that any site still has"
+            )
+            feed.emit(StorageChanged("damaged", detail))
+        elif lost := set(map(manifest.chunk_of, recorded.difference(held))):
+            detail = (
+                f"chunks {', '.join(map(str, sorted(lost)))} of {manifest.owner}'s update of round "
+                f"{manifest.round} are damaged, and are fetched again"
+            )
+            feed.emit(StorageChanged("damaged", detail))
         exchange.feed(ev.Restored(manifest, held, blocks, merged.get(manifest.update)))
 
 

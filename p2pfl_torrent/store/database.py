@@ -36,6 +36,7 @@ class Database:
     def __init__(self, state_dir: Path, swarm: bytes) -> None:
         self._path = state_dir / DATABASE_NAME
         self._queue: list[tuple[str, tuple[object, ...]]] = []
+        self._ends_round = False  # whether the queue has the row of a finished round
         try:
             # isolation_level=None: this class begins and ends all transactions itself.
             self._db = sqlite3.connect(self._path, check_same_thread=False, isolation_level=None)
@@ -56,9 +57,8 @@ class Database:
         # drives do not support.
         db.execute("PRAGMA locking_mode = EXCLUSIVE")
         db.execute("PRAGMA journal_mode = WAL")
-        db.execute("PRAGMA synchronous = NORMAL")
+        _configure_commits(db, ends_round=False)
         db.execute("PRAGMA fullfsync = ON")  # macOS's fsync leaves data in the drive's cache
-        db.execute(f"PRAGMA wal_autocheckpoint = {MAX_LOG_PAGES}")
         _check_integrity(db)
         version = _version(db)
         check_version(version, state_dir)
@@ -116,25 +116,31 @@ class Database:
         if not self._queue:
             return
         try:
+            if self._ends_round:
+                _configure_commits(self._db, ends_round=True)
             with self._transaction():
                 for statement, values in self._queue:
                     self._db.execute(statement, values)
+            if self._ends_round:
+                _configure_commits(self._db, ends_round=False)
         except sqlite3.Error as error:
             raise self._to_store_error(error) from error
         self._queue.clear()
+        self._ends_round = False
 
-    @contextmanager
-    def between_rounds(self) -> Iterator[None]:
-        """Let transactions in the block move a log of the usual size into the database."""
-        self.query(f"PRAGMA wal_autocheckpoint = {USUAL_LOG_PAGES}")
-        try:
-            yield
-        finally:
-            self.query(f"PRAGMA wal_autocheckpoint = {MAX_LOG_PAGES}")
+    def end_round(self) -> None:
+        """Make the next successful transaction survive a power cut, with all earlier ones."""
+        self._ends_round = True
 
     def close(self) -> None:
         """Close the files. Queued statements are lost."""
         self._db.close()
+
+
+def _configure_commits(db: sqlite3.Connection, *, ends_round: bool) -> None:
+    """Let commits wait for the disk only at the end of a round."""
+    db.execute(f"PRAGMA synchronous = {'FULL' if ends_round else 'NORMAL'}")
+    db.execute(f"PRAGMA wal_autocheckpoint = {USUAL_LOG_PAGES if ends_round else MAX_LOG_PAGES}")
 
 
 def _version(db: sqlite3.Connection) -> int:

@@ -7,7 +7,7 @@ from pathlib import Path
 from p2pfl_torrent.core.record.earlier_runs import digest_of
 from p2pfl_torrent.store.atomic_files import replace_file
 from p2pfl_torrent.store.store_errors import storage_error
-from p2pfl_torrent.system.files import open_file
+from p2pfl_torrent.system.files import make_directory, open_file
 
 
 class EarlierRecords:
@@ -28,7 +28,7 @@ class EarlierRecords:
     def save(self, data: bytes) -> None:
         """Store a record; StoreError if the disk is full or fails."""
         try:
-            self._directory.mkdir(exist_ok=True)
+            make_directory(self._directory)
         except OSError as error:
             raise storage_error(self._directory, error) from error
         replace_file(self._directory / digest_of(data), [data])

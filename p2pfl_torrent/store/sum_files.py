@@ -15,7 +15,7 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.value_sums.places import Place, Stage
 from p2pfl_torrent.store.atomic_files import replace_file
 from p2pfl_torrent.store.store_errors import StoreError, storage_error
-from p2pfl_torrent.system.files import open_file, remove, sync_directory
+from p2pfl_torrent.system.files import make_directory, open_file, remove
 
 _HASH_BYTES = 32
 
@@ -80,9 +80,7 @@ class SumFiles:
 
     def _write(self, path: Path, contents: bytes) -> None:
         try:
-            if not self._directory.is_dir():
-                self._directory.mkdir(exist_ok=True)
-                sync_directory(self._directory.parent)
+            make_directory(self._directory)
         except OSError as error:
             raise storage_error(self._directory, error) from error
         replace_file(path, [self._hash(contents), contents])

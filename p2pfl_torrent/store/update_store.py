@@ -1,8 +1,8 @@
 """Stores updates: an index in ``chunks.sqlite``, and their chunks in ``UpdateFiles``.
 
 The database says which chunks are complete. After a restart their hashes are checked again, so a
-kill at any moment loses no verified data. A power cut may lose the last moments, but the state can
-always be opened.
+kill at any moment loses no verified data. A power cut may lose chunks, but neither a finished round
+nor the manifest that this peer has published.
 """
 
 from __future__ import annotations
@@ -290,11 +290,14 @@ class Store:
         report: bytes,
         merged_updates: Iterable[UpdateId],
     ) -> None:
-        """Record a finished round, whose checkpoint must have been written. Its row stays."""
+        """Record a finished round, whose checkpoint must have been written. Its row stays.
+
+        This waits for the disk, because the next round deletes the checkpoints of earlier rows.
+        """
         row = (round, closed_by, model_hash, report)
         self._db.enqueue("INSERT OR REPLACE INTO rounds VALUES (?, ?, ?, ?)", *row)
-        with self._db.between_rounds():
-            self.record_merged(dict.fromkeys(merged_updates, round))
+        self._db.end_round()
+        self.record_merged(dict.fromkeys(merged_updates, round))
         remove(self._dir / QUARANTINED_NAME)
 
     def record_merged(self, merged_updates: Mapping[UpdateId, int]) -> None:

@@ -174,6 +174,14 @@ def sync_directory(path: AnyPath) -> None:
             os.close(descriptor)
 
 
+def make_directory(path: Path) -> None:
+    """Create a directory and its parents, unless they exist, so that they survive a power cut."""
+    if not path.is_dir():
+        make_directory(path.parent)
+        path.mkdir(exist_ok=True)
+        sync_directory(path.parent)
+
+
 # --- renaming and removing ----------------------------------------------------------------------
 
 

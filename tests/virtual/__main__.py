@@ -16,6 +16,7 @@ from tests.virtual.cases import (
 from tests.virtual.checks import INVARIANTS
 from tests.virtual.deadline_cases import DEADLINE_INVARIANTS, draw_deadline_case
 from tests.virtual.healthy_cases import draw_healthy_case
+from tests.virtual.power_cuts import draw_cut_case, run_against_kill
 from tests.virtual.runner import open_runner
 from tests.virtual.stepwise import add_machine_options, with_min_work
 from tests.virtual.unused_deadlines import draw_case_without_deadline, run_twice
@@ -30,6 +31,7 @@ def main() -> int:
     kinds = parser.add_mutually_exclusive_group()
     kinds.add_argument("--deadlines", action="store_true", help="draw slow links and a deadline")
     kinds.add_argument("--relayed", action="store_true", help="let a distant node relay for all")
+    kinds.add_argument("--power-cuts", action="store_true", help="lose what disks have not synced")
     kinds.add_argument("--healthy", action="store_true", help="draw swarms in which nothing fails")
     kinds.add_argument(
         "--unused-deadline",
@@ -53,6 +55,10 @@ def main() -> int:
             if is_healthy:
                 case = draw_healthy(seed)
                 summary = f"{len(case.sites)} sites, {case.settings.get('federate.mode', 'auto')}"
+            elif options.power_cuts:
+                case = draw_cut_case(run, seed)
+                summary = f"{len(case.trainings)} sites, {case.settings}, {case.cut}"
+                drawn += 1
             else:
                 case = draw(seed) if options.no_holds else with_holds(draw(seed))
                 case = with_new_key(case)
@@ -61,7 +67,10 @@ def main() -> int:
                 case = with_min_work(case, options.min_work)
                 summary = f"{len(case.trainings)} sites, {case.program}"
                 drawn += len(case.faults)
-            outcome = run_twice(run, case) if options.unused_deadline else run(case)
+            if options.power_cuts:
+                outcome = run_against_kill(run, case)
+            else:
+                outcome = run_twice(run, case) if options.unused_deadline else run(case)
             exemptions.append(outcome.exemptions)
             if options.log:
                 print(case, *outcome.log, sep="\n")
@@ -80,12 +89,14 @@ def main() -> int:
                 failed.append(seed)
     if not is_healthy:
         invariants = DEADLINE_INVARIANTS if options.deadlines else INVARIANTS
-        print(*describe_exemptions(invariants, exemptions), sep="\n")
+        if not options.power_cuts:
+            print(*describe_exemptions(invariants, exemptions), sep="\n")
         print(f"{drawn - missed} of {drawn} faults were injected.")
     print(f"Failed seeds: {failed or 'none'}")
     if failed and not options.log:
         kind = " --deadlines" if options.deadlines else ""
         kind += " --relayed" if options.relayed else ""
+        kind += " --power-cuts" if options.power_cuts else ""
         kind += " --healthy" if options.healthy else ""
         kind += " --unused-deadline" if options.unused_deadline else ""
         kind += " --no-holds" if options.no_holds else ""

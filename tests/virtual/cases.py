@@ -20,6 +20,7 @@ Kind = Literal[
     "gone",
 ]
 Phase = Literal["training", "waiting", "transfer"]
+Loss = Literal["nothing", "everything", "contents", "some"]
 
 PAUSES = ("outage", "freeze")  # the process survives these
 FOR_GOOD = ("early end", "gone")
@@ -50,6 +51,22 @@ class Fault:
     delay: float
     seconds: float
     has_new_key: bool = False
+
+
+@dataclass(frozen=True)
+class Cut:
+    """A power cut, ``delay`` seconds after a sync has begun. The syncs of all sites count from 0.
+
+    Attributes:
+        hits_all: whether all sites lose power, and not only the site of that sync.
+        loss: of what is not synced. With "contents", files keep their names; "some" is drawn.
+    """
+
+    sync: int
+    delay: float
+    hits_all: bool
+    loss: Loss
+    seed: int = 0
 
 
 @dataclass(frozen=True)
@@ -92,6 +109,7 @@ class Case:
             schedule. A loop with "own count" has attach too, but reads nothing from its site.
         go_on_after: the seconds after which users follow the advice to create ``go-on``, if ever.
         held_share: as in ``Timeline``.
+        cut: if there is one, ``CutSwarm`` runs the case.
     """
 
     trainings: tuple[float, ...]
@@ -113,6 +131,7 @@ class Case:
     go_on_after: float | None = None
     held_share: float = 0.0
     node_delay: float = NODE_DELAY
+    cut: Cut | None = None
 
     @property
     def momentum(self) -> float:

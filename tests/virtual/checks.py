@@ -21,31 +21,38 @@ ACCUSATIONS = (
 
 def problems_of(case: Case, sites: Sequence[Site], ledger: Ledger) -> Iterator[str]:
     """Describe everything that a run has got wrong."""
+    yield from failures_of(sites)
+    remaining = [site for site in sites if not site.is_gone]
+    if any(site.final is None for site in remaining):
+        return
+    if _has_new_key(sites) and not any(site.is_gone for site in sites):
+        yield from _goes_on_after_restart(case, sites)
+    if not _why_impatient(case, sites):
+        yield from one_model(sites)
+        yield from _everybody_counts(case, sites, ledger)
+    else:
+        yield from one_model([site for site in remaining if not _is_warned(site)])
+        if not _why_dependent(case, sites):
+            yield from _undisturbed_sites_count(sites, ledger)
+
+
+def failures_of(sites: Sequence[Site]) -> Iterator[str]:
+    """Describe the sites that have raised an error, blamed another, or have no final model."""
     for site in sites:
         yield from (f"{site.name} raises {error}" for error in site.errors)
         for _, event in site.history:
             if isinstance(event, ACCUSATIONS):
                 yield f"{site.name} blames an honest site: {event}"
-    remaining = [site for site in sites if not site.is_gone]
-    if unfinished := [site for site in remaining if site.final is None]:
-        yield from (f"{s.name} has no model: {s.phase} in round {s.round}" for s in unfinished)
-        return
-    if _has_new_key(sites) and not any(site.is_gone for site in sites):
-        yield from _goes_on_after_restart(case, sites)
-    if not _why_impatient(case, sites):
-        yield from _one_model(sites)
-        yield from _everybody_counts(case, sites, ledger)
-    else:
-        yield from _one_model([site for site in remaining if not _is_warned(site)])
-        if not _why_dependent(case, sites):
-            yield from _undisturbed_sites_count(sites, ledger)
+    for site in sites:
+        if site.final is None and not site.is_gone:
+            yield f"{site.name} has no model: {site.phase} in round {site.round}"
 
 
 def exemptions_of(case: Case, sites: Sequence[Site]) -> dict[str, str]:
     """Return ``Outcome.exemptions``."""
     everybody = _why_impatient(case, sites)
     undisturbed = everybody and _why_dependent(case, sites)
-    if not everybody and _spoilt_rounds(case, sites):
+    if not everybody and spoilt_rounds(case, sites):
         everybody = undisturbed = "restart with secrets"
     reasons = {"everybody_counts": everybody, "undisturbed_sites_count": undisturbed}
     return {name: reason for name, reason in reasons.items() if reason}
@@ -91,7 +98,7 @@ def _why_dependent(case: Case, sites: Sequence[Site]) -> str:
     return "secure sums" if case.is_secure else ""
 
 
-def _spoilt_rounds(case: Case, sites: Sequence[Site]) -> set[int]:
+def spoilt_rounds(case: Case, sites: Sequence[Site]) -> set[int]:
     """Return the rounds that a restart may cost: a site never draws secrets twice in a round."""
     if SHORT_PATIENCE.items() <= case.settings.items():  # stranded sites restart without a fault
         return {round for site in sites for round in site.lost_secrets}
@@ -105,7 +112,7 @@ def _averaged_rounds(sites: Sequence[Site]) -> set[int]:
     return {report.round for report in reports if report.counted}
 
 
-def _one_model(sites: Sequence[Site]) -> Iterator[str]:
+def one_model(sites: Sequence[Site]) -> Iterator[str]:
     if len({tuple(site.final[name].tobytes() for name in TENSORS) for site in sites}) > 1:
         yield "the final models differ"
 
@@ -117,9 +124,9 @@ def _is_warned(site: Site) -> bool:
 
 def _everybody_counts(case: Case, sites: Sequence[Site], ledger: Ledger) -> Iterator[str]:
     """Check that the model and the sums are those of an undisturbed run."""
-    lost = _spoilt_rounds(case, sites) - _averaged_rounds(sites)
+    lost = spoilt_rounds(case, sites) - _averaged_rounds(sites)
     for round, trainers in ledger.trainers.items():
-        if round in _spoilt_rounds(case, sites):
+        if round in spoilt_rounds(case, sites):
             continue
         if len(trainers) != case.settings.get("federate.sample", len(sites)):
             yield f"the sites {sorted(trainers)} have trained round {round}"

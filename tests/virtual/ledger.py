@@ -68,9 +68,7 @@ class Ledger:
                 of an earlier round may also count in this one, which lowers them.
             lost: rounds without an average, which take no outer step.
         """
-        starts = map(self.start_weights, range(self._sites))
-        changes = (np.stack([final[name] - each[name] for name in TENSORS]) for each in starts)
-        change = min(changes, key=lambda each: np.abs(each).sum())  # any site may be the founder
+        change = self._change(final)
         later_steps = sum(later not in lost for later in range(round + 1, self._rounds + 1))
         change /= sum(self._momentum**power for power in range(later_steps + 2))
         trainers = self.trainers[round]
@@ -94,6 +92,16 @@ class Ledger:
                     f"s{site} has a share of {shares.min():.3f} to {shares.max():.3f} in round "
                     f"{round}, and {least:.3f} with FedAvg"
                 )
+
+    def shares(self, final: Weights, round: int) -> list[np.ndarray]:
+        """Return, for each site, how much its training of a round has counted in each value."""
+        change = self._change(final)
+        return [change[:, self._places(site, round)] / STEP for site in range(self._sites)]
+
+    def _change(self, final: Weights) -> np.ndarray:
+        starts = map(self.start_weights, range(self._sites))
+        changes = (np.stack([final[name] - each[name] for name in TENSORS]) for each in starts)
+        return min(changes, key=lambda each: np.abs(each).sum())  # any site may be the founder
 
     def _places(self, site: int, round: int) -> slice:
         return slice((round - 1) * self._sites + site, None, self._sites * self._rounds)

@@ -105,6 +105,7 @@ def _run_and_exit(case: AnyCase) -> NoReturn:
     import trio
 
     from tests.virtual import world
+    from tests.virtual.cut_swarm import CutSwarm
     from tests.virtual.deadline_swarm import DeadlineSwarm
     from tests.virtual.healthy_swarm import HealthySwarm
     from tests.virtual.learning_swarm import LearningSwarm
@@ -120,6 +121,8 @@ def _run_and_exit(case: AnyCase) -> NoReturn:
                     swarm = LearningSwarm(case)
                 elif isinstance(case, HealthyCase):
                     swarm = HealthySwarm(case, nursery)
+                elif case.cut is not None:
+                    swarm = CutSwarm(case, nursery)
                 else:
                     swarm = DeadlineSwarm(case) if case.slow_links else Swarm(case, nursery)
                 _answer(await swarm.run())

@@ -25,6 +25,7 @@ from p2pfl_torrent.progress.round_lines import RoundLines
 from p2pfl_torrent.simulation.wait_watch import Terminal, WaitEvent, WaitWatch
 from tests.virtual import threads
 from tests.virtual.cases import FOR_GOOD, PAUSES, Case, Fault
+from tests.virtual.disks import State, write_state
 from tests.virtual.ledger import TENSORS, Ledger, Weights
 from tests.virtual.network import Machine
 from tests.virtual.timeline import PROCESS, Process
@@ -106,6 +107,7 @@ class Site:
         self.has_gone_on = False
         self.lost_secrets: set[int] = set()
         self.errors: list[str] = []
+        self._state_after_cut: State | None = None
         self._waits = waits
         self._make_program = make_program
         self._on_phase = on_phase
@@ -190,6 +192,12 @@ class Site:
         file = Path(paths[-1]) if paths else self.state_dir / "go-on"
         file.write_text("\n".join(sorted(members or ())))
 
+    def lose_power(self, state: State) -> None:
+        """Stop the site at once. The fault "power cut" must follow, and leaves these files."""
+        self._process.is_frozen = True
+        self.machine.is_online = False
+        self._state_after_cut = state
+
     async def suffer(self, fault: Fault, nursery: trio.Nursery) -> None:
         """Inject a fault when earlier ones are over, unless the program has ended by then."""
         async with self.away:
@@ -239,6 +247,8 @@ class Site:
         dead = self.state_dir.rename(f"dead-{self.name}-{len(self.suffered)}")
         lost = ["round-*.safetensors"] if fault.kind == "lost weights" else []
         shutil.copytree(dead, self.state_dir, ignore=shutil.ignore_patterns(*lost))
+        if self._state_after_cut is not None:
+            write_state(self._state_after_cut, self.state_dir)
         if lost:
             self.checkpoint = None
         self.enter("ended")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import io
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import redirect_stderr, redirect_stdout
 from typing import Any
 
@@ -58,7 +58,7 @@ class Swarm:
             site.start(self._nursery)
             await trio.sleep(timeline.rng.uniform(0.1, 0.5))
         problems = await self._watch()
-        problems += problems_of(self._case, self._sites, self._ledger)
+        problems += self._problems()
         if logged := self._logged.getvalue():
             problems.append(f"an error was logged: {logged}")
         injected = {fault for site in self._sites for fault, _ in site.suffered}
@@ -71,6 +71,9 @@ class Swarm:
             trace=network.trace.hexdigest()[:16],
             exemptions=exemptions_of(self._case, self._sites),
         )
+
+    def _problems(self) -> Iterator[str]:
+        return problems_of(self._case, self._sites, self._ledger)
 
     def _configure(self, node: str | None) -> None:
         case, first = self._case, self._sites[0]

@@ -49,7 +49,8 @@ class ExchangeMachine:
                     the same, after the deadline or when left behind        missed
         exchanging  all updates are complete, nothing that is missing can   closed
                     be downloaded any more, or the deadline passes
-                    a quorum is more than one round ahead (left behind)     missed
+                    a quorum is more than one round ahead (left behind),    missed
+                    or only members in the next round have a lost average
         missed      CloseMissedRound                                        closed
 
     On the way to ``closed`` the machine returns the effect ``CloseRound``: the caller averages the
@@ -178,8 +179,18 @@ class ExchangeMachine:
         return self._members_now(self._roster, now)
 
     def _activity_changed(self, event: ev.ActivityChanged, now: float) -> list[TransferEffect]:
-        self.state.pace.set_activity(event.member, event.activity, now)
-        return []
+        state, member = self.state, event.member
+        was_ahead = state.has_skipped_ahead(member)
+        had_lost = state.lost_files.pop(member, frozenset())
+        state.pace.set_activity(member, event.activity, now)
+        if event.activity is not None and event.activity.lost:
+            state.lost_files[member] = event.activity.lost
+        lost = state.lost_files.get(member, frozenset())
+        if lost == had_lost and state.has_skipped_ahead(member) == was_ahead:
+            return []
+        if lost - had_lost:
+            self.announcer.reannounce_all()  # others may need what that member had
+        return self._members_now(self._roster, now)
 
     def _downlink_changed(self, event: ev.DownlinkChanged, now: float) -> list[TransferEffect]:
         self.state.seen.downlinks[event.member] = event.rate
@@ -456,6 +467,8 @@ class ExchangeMachine:
         decision = self.route.close_decision(now)
         if decision is None:
             return []
+        if decision == "missed":
+            return [self._miss_round(now)]
         if decision == "extend":
             return [self._report_deadline(clock.extend(now), now)]
         return self._close_round(decision, now)

@@ -18,6 +18,7 @@ from p2pfl_torrent.core.exchange.round_closing import DeadlineWindow
 from p2pfl_torrent.core.exchange.sampling import Draw
 from p2pfl_torrent.core.exchange.waiting import LONG_ROUND
 from p2pfl_torrent.core.genesis import Terms
+from p2pfl_torrent.core.membership.activity import LostFiles
 from p2pfl_torrent.core.membership.credentials import OPEN_ADMISSION
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.peers import PeerId
@@ -76,6 +77,7 @@ class ExchangeState:
         dead: the members that were declared dead, or whose access was revoked.
         members: the current and former members; the updates of former ones remain.
         former: as in ``RosterUpdated``. This peer may never have seen them alive.
+        lost_files: what each member announces that it has lost, this peer included.
         registry: the known updates, which of their chunks are here, and when they were merged.
         downloader: requests manifests and blocks from holders, and verifies what arrives.
         picker: chooses which block to request from which holder.
@@ -120,6 +122,7 @@ class ExchangeState:
         self.dead: frozenset[PeerId] = frozenset()
         self.members: set[PeerId] = {local}
         self.former: frozenset[PeerId] = frozenset()
+        self.lost_files: dict[PeerId, frozenset[LostFiles]] = {}
         self.registry = UpdateRegistry(self.num_files, self.round_terms.critical_share)
         self.picker = Picker(layout=layout, policy=policy.picker, rng=rng)
         self.reputation = Reputation()
@@ -189,6 +192,39 @@ class ExchangeState:
     def may_own_updates(self, peer: PeerId) -> bool:
         """Whether a peer is a member, or has been one."""
         return peer in self.members or peer in self.dead or peer in self.former
+
+    def has_lost(self, member: PeerId, *, averages: bool = False) -> bool:
+        """Whether a member announces that it lacks files of its update or averages in this round.
+
+        Only those of their chunks that a peer announces can still be fetched, as after a death.
+        """
+        return (self.round, averages) in self.lost_files.get(member, ())
+
+    @property
+    def has_losses(self) -> bool:
+        """Whether any live member announces that it lacks files of this round."""
+        return any(
+            loss.round == self.round
+            for member, losses in self.lost_files.items()
+            if member in self.live
+            for loss in losses
+        )
+
+    def has_skipped_ahead(self, member: PeerId) -> bool:
+        """Whether files of this round are lost, and a member has gone on without replacing them."""
+        activity = self.pace.activities.get(member)
+        return activity is not None and activity.round > self.round and self.has_losses
+
+    def own_lost_files(self) -> frozenset[LostFiles]:
+        """Return what this peer has signed in this round or the one before, and no longer has."""
+        return frozenset(
+            LostFiles(known.manifest.round, known.manifest.has_averages)
+            for known in self.registry
+            if known.manifest.owner == self.local
+            and self.round - 1 <= known.manifest.round <= self.round
+            and known.has_files
+            and any(file not in known.held for file in known.manifest.listed_files)
+        )
 
     def training(self, members: Set[PeerId]) -> Set[PeerId]:
         """Those of these members that train in this round."""

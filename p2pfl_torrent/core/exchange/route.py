@@ -253,7 +253,7 @@ class Route(ABC):
 
     @abstractmethod
     def close_decision(self, now: float) -> str | None:
-        """As ``round_closing.close_decision``."""
+        """As ``round_closing.close_decision``; or "missed", to download the round's result."""
 
     @abstractmethod
     def contributions(self, *, without_late: bool) -> tuple[ev.Contribution, ...]:

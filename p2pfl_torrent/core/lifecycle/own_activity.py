@@ -256,8 +256,11 @@ class OwnActivity:
         is_long = self._long_round >= state.round - 1 or usual >= self._terms.exchange_timeout
         absences = self._pace.absences
         task = Task.STUCK if self._is_out_until_space else self._task
+        lost = state.own_lost_files()
         if not (
             is_long
+            or lost
+            or any(member in state.live for member in state.lost_files)
             or self._is_prompt
             or self.has_late_weights
             or task is Task.STUCK
@@ -278,6 +281,7 @@ class OwnActivity:
             has_late_weights=self.has_late_weights,
             stances=absences.stances(now),
             is_disk_full=state.is_disk_full,
+            lost=lost,
         )
 
     def _is_transferring(self, now: float) -> bool:

@@ -6,6 +6,7 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum
+from typing import NamedTuple
 
 from p2pfl_torrent.core.membership.statements import RESULT
 from p2pfl_torrent.core.peers import PeerId
@@ -43,6 +44,23 @@ class Stance(Enum):
         return self in (Stance.AWAITED, Stance.WAIVED)
 
 
+class LostFiles(NamedTuple):
+    """A member lacks files that it has signed in a round: of its update, or else of averages."""
+
+    round: int
+    are_averages: bool
+
+
+def _loss_flags(round: int) -> dict[str, LostFiles]:
+    """Return the losses that a member can announce in a round, by their flags."""
+    return {
+        "u": LostFiles(round, are_averages=False),
+        "a": LostFiles(round, are_averages=True),
+        "v": LostFiles(round - 1, are_averages=False),
+        "b": LostFiles(round - 1, are_averages=True),
+    }
+
+
 def short_id(member: PeerId) -> str:
     """Return the end of a PeerId, by which a stance names a member."""
     return member[-SHORT_ID:]
@@ -65,6 +83,7 @@ class Activity:
         has_late_weights: whether it hands in weights that it trained for an earlier round.
         stances: on other members, each with its ``short_id``.
         is_disk_full: whether it waits for space in its state directory.
+        lost: what it cannot send any more of that round and the one before, as after a power cut.
     """
 
     round: int
@@ -75,6 +94,7 @@ class Activity:
     has_late_weights: bool = False
     stances: tuple[tuple[str, Stance], ...] = ()
     is_disk_full: bool = False
+    lost: frozenset[LostFiles] = frozenset()
 
     @property
     def is_working(self) -> bool:
@@ -110,6 +130,7 @@ class Activity:
             "t": self.is_transferring,
             "e": self.has_late_weights,
             "f": self.is_disk_full,
+            **{flag: loss in self.lost for flag, loss in _loss_flags(self.round).items()},
         }
         flags = "".join(letter for letter, applies in letters.items() if applies)
         return f"{ACTIVITY}{self.round}/{self.task.value}/{self.usual_seconds}/{flags}"
@@ -132,4 +153,5 @@ def read_activity(addrs: Sequence[str]) -> Activity | None:
         has_late_weights="e" in flags,
         stances=stances,
         is_disk_full="f" in flags,
+        lost=frozenset(loss for flag, loss in _loss_flags(int(round)).items() if flag in flags),
     )

@@ -321,7 +321,7 @@ class EverybodyRoute(Route):
         return {
             peer: round if self._is_ahead(peer) and self._has_published(peer) else live[peer]
             for peer in members
-            if self.waits_for(peer, round)
+            if self.waits_for(peer, round) and not self.exchange.has_lost(peer)
         }
 
     def _is_ahead(self, member: PeerId) -> bool:

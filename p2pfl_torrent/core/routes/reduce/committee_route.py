@@ -523,6 +523,8 @@ class CommitteeRoute(Route):
                 return "complete"
             return "deadline" if now >= self.state.early_until else "settled"
         window = self.exchange.window(now)
+        if window.settled and self.exchange.has_losses and self._result.is_beyond_repair:
+            return "missed" if any(map(self.exchange.has_skipped_ahead, self.group)) else "settled"
         if not window.is_over:
             return None
         least = self.exchange.round_terms.min_completion_ratio

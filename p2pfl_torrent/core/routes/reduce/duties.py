@@ -288,7 +288,8 @@ class Duties:
     def _can_be_checked(self, average: Average, chunk: int) -> bool:
         """Whether a signer of an average, or other members, can still send all its sources."""
         state = self._state
-        return any(signer in state.live for signer in average.signatures) or all(
+        has_signer = any(signer in state.live for signer in average.signatures)
+        return (has_signer and (self._is_masked or not state.exchange.has_losses)) or all(
             state.can_get(update, chunk, average.depths.get(update, EXACT))
             for update in average.sources
         )
@@ -341,7 +342,8 @@ class Duties:
         updates = state.inputs(chunk)
         duty.needs = list(updates.values())
         duty.task = duty.check = None
-        awaited = {*state.awaited(), *(updates.keys() & state.live.keys())}
+        senders = (peer for peer in state.live if not state.exchange.has_lost(peer))
+        awaited = {*state.awaited(), *(updates.keys() & senders)}
         known = [update for contributor, update in updates.items() if contributor in awaited]
         duty.collector = duty.collector or self._collector_type(state, chunk, self._layout)
         depths, is_enough = duty.collector.review(known, now, has_all=len(known) == len(awaited))

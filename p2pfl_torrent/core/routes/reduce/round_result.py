@@ -114,6 +114,13 @@ class RoundResult:
         return len(self._final) == len(self._layout.chunks)
 
     @property
+    def is_beyond_repair(self) -> bool:
+        """Whether all averages that are missing were lost, and no member is left to sign others."""
+        state = self._state
+        missing = set(range(len(self._layout.chunks))) - self._final
+        return not any(state.averages(chunk) or state.next_signers(chunk) for chunk in missing)
+
+    @property
     def is_downloading(self) -> bool:
         """Whether an average is chosen, but not here yet."""
         return bool(self._missing)

@@ -26,7 +26,7 @@ from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.routes.reduce.committees import Signers
 from p2pfl_torrent.core.routes.reduce.tally import Average, Tally
-from p2pfl_torrent.core.transfer.manifest import UpdateId
+from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
 
 GRACE_PERIODS_AFTER_COLLECTING = 5  # two remain to spread an average that had to be computed anew
 UNCONFIRMED_AFTER = 3  # grace periods after collecting
@@ -121,7 +121,9 @@ class RoundState:
         return [
             peer
             for peer, joined_round in self.live.items()
-            if joined_round <= self.round and not self.registry.has_equivocated(peer, self.round)
+            if joined_round <= self.round
+            and not self.registry.has_equivocated(peer, self.round)
+            and not self.exchange.has_lost(peer)
         ]
 
     def inputs(self, chunk: int) -> dict[Contributor, UpdateId]:
@@ -161,10 +163,16 @@ class RoundState:
     def can_get(self, update: UpdateId, chunk: int, depth: int = EXACT) -> bool:
         """Whether a chunk of a known update is here, or its owner or another peer can send it."""
         known = self.registry[update]
-        return known.manifest.owner in self.live or all(
+        return self.can_send(known.manifest) or all(
             file in known.held or self.downloader.is_announced(update, file)
             for file in known.manifest.files(chunk, depth)
         )
+
+    def can_send(self, manifest: Manifest) -> bool:
+        """Whether the signer of a manifest is live, and can be expected to have the files."""
+        signer = manifest.owner
+        has_lost = self.exchange.has_lost(signer, averages=manifest.has_averages)
+        return signer in self.live and not (has_lost or self.exchange.has_skipped_ahead(signer))
 
     def available_depth(self, update: UpdateId, chunk: int) -> int:
         """Return the depth of all layers that can be fetched; the least depth if none can."""
@@ -198,8 +206,13 @@ class RoundState:
         return bool(lacking) and average.seen_at < self.early_until
 
     def outvoted(self, chunk: int, confirmed: Average) -> Iterator[tuple[PeerId, str]]:
-        """Yield the members that have signed a worse average than the confirmed one, and why."""
-        return self.tally.outvoted(chunk, confirmed, self._was_due)
+        """Yield the members that have signed a worse average than the confirmed one, and why.
+
+        A member that has lost its files may have signed again, without knowing it.
+        """
+        for peer, why in self.tally.outvoted(chunk, confirmed, self._was_due):
+            if not (self.exchange.has_lost(peer) or self.exchange.has_lost(peer, averages=True)):
+                yield peer, why
 
     def _was_due(self, update: UpdateId, average: Average) -> bool:
         """Whether this peer has seen an average signed too early, while an owner was present.
@@ -234,7 +247,10 @@ class RoundState:
         """
         members, signers = self.committees.of(chunk), self.tally.signers(chunk)
         after = max((place + 1 for place, peer in enumerate(members) if peer in signers), default=0)
-        return [peer for peer in (*members[after:], *members[:after]) if peer not in signers]
+        waiting = [peer for peer in (*members[after:], *members[:after]) if peer not in signers]
+        if self.exchange.has_losses:
+            return [peer for peer in waiting if not self.exchange.has_skipped_ahead(peer)]
+        return waiting
 
     def choose(self, chunk: int, now: float) -> Average | None:
         """The average of a chunk that goes into the model; None while it has none.
