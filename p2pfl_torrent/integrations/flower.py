@@ -19,8 +19,8 @@ from p2pfl_torrent.integrations.caller_advice import FOR_FLOWER
 from p2pfl_torrent.integrations.flower_metrics import COUNT, Metrics, weighted_means
 from p2pfl_torrent.learning.tensor_module import Tensors, as_module
 from p2pfl_torrent.peer.entry_point import join
+from p2pfl_torrent.peer.local.program_state import load_program_state, save_program_state
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
-from p2pfl_torrent.system import files
 
 Reply = tuple[list[Any], int, Metrics]
 
@@ -58,8 +58,8 @@ def run_client_app(
         context = Context(1, node_id, dict(node_config or {}), RecordDict(), dict(run_config or {}))
         state_dir = peer.config.storage.state_dir
         saved = Path(state_dir, "flower-context") if state_dir else None
-        if saved and saved.exists():
-            context.state = context_from_bytes(saved.read_bytes()).state
+        if saved and (stored := load_program_state(saved)) is not None:
+            context.state = context_from_bytes(stored).state
         for round in peer.rounds():
             config, count = {**round_config(round), "server-round": round}, 0
             metrics: Metrics = {}
@@ -79,8 +79,7 @@ def run_client_app(
                     peer, count, _only(metrics, int, float, list), warn_once
                 )
             if saved:
-                saved.with_suffix(".part").write_bytes(context_to_bytes(context))
-                files.replace(saved.with_suffix(".part"), saved)
+                save_program_state(saved, context_to_bytes(context))
     return ArrayRecord(tensors), evaluations
 
 

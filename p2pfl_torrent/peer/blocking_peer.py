@@ -500,6 +500,9 @@ class Peer:
 
         Returns:
             Whether the model was changed.
+
+        Raises:
+            StoreError: the file of those weights is damaged. The model stays as it is.
         """
         self._running_token()
         return self._parts.restore_weights()

@@ -30,6 +30,7 @@ from p2pfl_torrent.peer.site_key import KEY_FILE, existing_key, warn_of_second_d
 from p2pfl_torrent.store import StoreError, check_format, locked
 from p2pfl_torrent.store.previous_run import inherit_account
 from p2pfl_torrent.store.stored_agreement import has_agreement
+from p2pfl_torrent.store.stored_peer_id import bind_to_key
 from p2pfl_torrent.store.temporary_state import temporary_state_dir
 from p2pfl_torrent.system.processes import allow_open_files
 
@@ -93,6 +94,8 @@ async def open_local_peer(
         bootstrap_nodes = parse_nodes(config.network.bootstrap)
         relays = parse_nodes(config.network.relay_nodes)
         local = PeerId(identity.peer_id)
+        if config.storage.state_dir:
+            bind_to_key(state_dir / KEY_FILE, local)
         admission = AdmissionController(config, local, bootstrap_nodes, state_dir, relays)
         admission.on_warning = partial(feed.emit, is_urgent=True)
         announced = with_peer_id(config.network.announce, local)

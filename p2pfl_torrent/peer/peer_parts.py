@@ -266,6 +266,7 @@ class PeerParts:
     def restore_weights(self) -> bool:
         """As ``Peer.restore_weights``."""
         if (final := self.inner.final_weights) is not None:  # a temporary state directory is gone
+            final.check()
             return self.model.restore(final.weights)
         return self.model.restore(self.inner.start_weights())
 

@@ -90,11 +90,13 @@ class FinalWeights:
         is_average: whether this peer's last round has averaged anything. If not, the user's model
             may have learned more than these weights.
         has_noise: whether the privacy account covers only these weights.
+        check: raises StoreError if the file of the weights is damaged.
     """
 
     weights: dict[str, Array]
     is_average: bool
     has_noise: bool
+    check: Callable[[], None]
 
 
 class SwarmMember:
@@ -494,9 +496,17 @@ class SwarmMember:
         return False
 
     def start_weights(self) -> dict[str, Array]:
-        """Return the weights to train this round from, with the swarm's control variates."""
-        resumed, self._resumed = self._resumed, None
-        return resumed or self.rounds.start_weights()
+        """Return the weights to train this round from, with the swarm's control variates.
+
+        Raises:
+            StoreError: their file is damaged.
+        """
+        resumed = self._resumed
+        self._resumed = None
+        if resumed:  # they were checked while this peer joined
+            return resumed
+        self.checkpoints.map(self.life.round - 1).check()
+        return self.rounds.start_weights()
 
     async def exchange(
         self,
@@ -538,7 +548,7 @@ class SwarmMember:
             if not self.has_schedule:  # a schedule issues this warning itself
                 warning = describe_open_round(Ending.GIVEN_UP, self.life.round, self.life.total)
                 self._local.feed.emit(WarningIssued(f"{FINAL_MODEL}: stranded", warning))
-            result = self.rounds.abandoned_result(metrics, started_at)
+            result = await self.rounds.abandoned_result(metrics, started_at)
             return replace(result, report=with_context(result.report, self.life.total, {}))
         # A program with its own loop trains an open round again. A schedule would use up its steps
         # that way, so it ends the rounds if no member is going to return.
@@ -748,4 +758,5 @@ class SwarmMember:
             self.rounds.start_weights(),
             is_average=self.adopted is not None or not is_empty,
             has_noise=self.plan.has_noise,
+            check=self.checkpoints.map(self.life.round - 1).check,
         )

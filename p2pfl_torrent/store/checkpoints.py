@@ -1,6 +1,9 @@
 """Checkpoints: ``<state>/checkpoints/round-N.safetensors`` has the weights after round N.
 
 ``round-0`` has the initial weights of the swarm. Each file is written atomically.
+
+``MappedWeights.check`` checks all stored weights. The database has the hashes of checkpoints. Other
+files of weights have theirs in ``NAME.hash``, unless an earlier version has written them.
 """
 
 from __future__ import annotations
@@ -8,6 +11,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from io import FileIO
 from pathlib import Path
 
@@ -29,12 +33,14 @@ from p2pfl_torrent.core.model.tensors import (
     array_bytes,
     model_hash,
 )
-from p2pfl_torrent.store.atomic_files import atomic_file
+from p2pfl_torrent.store.atomic_files import atomic_file, replace_file
 from p2pfl_torrent.store.mapped import map_file, write_all
 from p2pfl_torrent.store.store_errors import StoreError, storage_error
 from p2pfl_torrent.system.files import (
     begin_sync,
+    make_directory,
     read_at,
+    read_file,
     remove,
     remove_without_waiting,
     wait_for_room,
@@ -132,6 +138,28 @@ class CheckpointWriter:
             raise LocalProtocolError(f"{self._missing} bytes of the checkpoint were not written")
 
 
+@dataclass(frozen=True, slots=True)
+class MappedWeights:
+    """The weights in a file, which stay readable if it is deleted.
+
+    Attributes:
+        arrays: read-only views of the memory-mapped file.
+        expected: their model_hash; None if it is unknown.
+    """
+
+    path: Path
+    spec: ModelSpec
+    arrays: dict[str, Array]
+    expected: bytes | None
+
+    def check(self) -> None:
+        """Read all weights once, and raise StoreError if they are damaged."""
+        if self.expected is None:
+            return
+        if model_hash(self.spec, self.arrays, worker_threads()) != self.expected:
+            raise StoreError(f"{self.path} holds other weights than were saved: {REMEDY}")
+
+
 class Checkpoints:
     """The checkpoints in one state directory.
 
@@ -160,8 +188,9 @@ class Checkpoints:
         self._is_durable = is_durable
         self.directory = state_dir / "checkpoints"
         self._layout = checkpoint_layout(spec)
+        self._hashes: dict[int, bytes] = {}  # of the rounds that were written or checked here
         try:
-            self.directory.mkdir(parents=True, exist_ok=True)
+            make_directory(self.directory)
             for leftover in self.directory.glob("*.tmp"):  # from a crash during a write
                 remove(leftover)
         except OSError as error:
@@ -209,7 +238,8 @@ class Checkpoints:
         with atomic_file(self.path(round), is_durable=self._is_durable) as file:
             writer = CheckpointWriter(self._layout, file, will_sync=self._is_durable)
             yield writer
-            writer.check_complete()
+            written = writer.model_hash()
+        self._hashes[round] = written
 
     def load(self, round: int, expected: bytes | None = None) -> dict[str, Array]:
         """Load the weights after a round as read-only views of the memory-mapped file.
@@ -220,7 +250,19 @@ class Checkpoints:
         Raises:
             StoreError: there is no checkpoint, or it is damaged.
         """
-        return _read(self.path(round), self._layout, expected)
+        weights = _map(self.path(round), self._layout, expected)
+        weights.check()
+        if expected is not None:
+            self._hashes[round] = expected
+        return weights.arrays
+
+    def map(self, round: int) -> MappedWeights:
+        """Return weights that were written or checked earlier, so that they can be checked again.
+
+        Raises:
+            StoreError: there is no checkpoint, or its header is damaged.
+        """
+        return _map(self.path(round), self._layout, self._hashes.get(round))
 
     def prune(self, keep: int) -> None:
         """Delete all checkpoints but the ``keep`` newest, and that of the best round."""
@@ -232,6 +274,7 @@ class Checkpoints:
         if round != self.best_round:
             with suppress(PermissionError):  # open in another program: deleted in a later round
                 remove_without_waiting(self.path(round))
+                self._hashes.pop(round, None)
 
 
 def checkpoint_files(state_dir: Path) -> dict[int, Path]:
@@ -247,16 +290,40 @@ def checkpoint_files(state_dir: Path) -> dict[int, Path]:
 
 
 def read_checkpoint(path: Path, spec: ModelSpec, expected: bytes | None) -> dict[str, Array]:
-    """As ``Checkpoints.load``, but without changing the directory, which a peer may be using."""
-    return _read(path, checkpoint_layout(spec), expected)
+    """As ``Checkpoints.load``, but without changing the directory, which a peer may be using.
+
+    Args:
+        expected: by default the hash in the file of ``save_hash``, if there is one.
+    """
+    weights = _map(path, checkpoint_layout(spec), expected or saved_hash(path))
+    weights.check()
+    return weights.arrays
 
 
-def _read(path: Path, layout: Layout, expected: bytes | None) -> dict[str, Array]:
+def hash_path(path: Path) -> Path:
+    """Return the file that has the hash of a file of weights."""
+    return path.with_name(f"{path.name}.hash")
+
+
+def save_hash(path: Path, weights_hash: bytes) -> None:
+    """Save the model_hash of a file of weights; StoreError if the disk is full or fails."""
+    replace_file(hash_path(path), [weights_hash])
+
+
+def saved_hash(path: Path) -> bytes | None:
+    """Return what ``save_hash`` has saved; None if there is none, StoreError if that fails."""
+    try:
+        return read_file(hash_path(path))
+    except FileNotFoundError:
+        return None
+    except OSError as error:
+        raise StoreError(f"{hash_path(path)} cannot be read ({error}): delete it.") from error
+
+
+def _map(path: Path, layout: Layout, expected: bytes | None) -> MappedWeights:
     try:
         values = decode_plain_chunk(layout, 0, map_file(path))
     except (OSError, ValueError, RemoteProtocolError) as error:
         raise StoreError(f"{path} cannot be read ({error}): {REMEDY}") from error
     arrays = {tensor.name: array for tensor, array in zip(layout.spec.tensors, values, strict=True)}
-    if expected is not None and model_hash(layout.spec, arrays, worker_threads()) != expected:
-        raise StoreError(f"{path} holds other weights than were saved: {REMEDY}")
-    return arrays
+    return MappedWeights(path, layout.spec, arrays, expected)

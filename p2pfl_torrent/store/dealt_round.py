@@ -6,10 +6,9 @@ from pathlib import Path
 
 import msgspec
 
-from p2pfl_torrent.core.decoding import MALFORMED, prepared
-from p2pfl_torrent.store.atomic_files import replace_file
+from p2pfl_torrent.core.decoding import MALFORMED
+from p2pfl_torrent.store.checksums import read_checked_json, save_checked_json
 from p2pfl_torrent.store.store_errors import StoreError
-from p2pfl_torrent.system.files import read_file
 
 
 class _DealtRound(msgspec.Struct):
@@ -25,10 +24,10 @@ def load_dealt_round(state_dir: Path, swarm: bytes) -> int:
     """
     path = _path(state_dir)
     try:
-        stored = msgspec.json.decode(read_file(path), type=prepared(_DealtRound))
+        stored = read_checked_json(path, _DealtRound)
     except FileNotFoundError:
         return 0
-    except (OSError, *MALFORMED) as error:
+    except (OSError, ValueError, *MALFORMED) as error:
         raise StoreError(
             f"{path} cannot be read ({error}): wait until the other members have finished their "
             "current round, delete the file, and start this peer again."
@@ -38,7 +37,7 @@ def load_dealt_round(state_dir: Path, swarm: bytes) -> int:
 
 def save_dealt_round(state_dir: Path, swarm: bytes, round: int) -> None:
     """Save the round durably; StoreError if the disk is full or fails."""
-    replace_file(_path(state_dir), [msgspec.json.encode(_DealtRound(swarm.hex(), round))])
+    save_checked_json(_path(state_dir), _DealtRound(swarm.hex(), round))
 
 
 def _path(state_dir: Path) -> Path:

@@ -8,10 +8,15 @@ from pathlib import Path
 
 from p2pfl_torrent.core.model.server_optimizers import SliceWriter
 from p2pfl_torrent.core.model.tensors import Arrays, ModelSpec
-from p2pfl_torrent.store.atomic_files import replace_file
-from p2pfl_torrent.store.checkpoints import Checkpoints, checkpoint_files, read_checkpoint
+from p2pfl_torrent.store.checkpoints import (
+    Checkpoints,
+    checkpoint_files,
+    hash_path,
+    read_checkpoint,
+    save_hash,
+)
 from p2pfl_torrent.store.store_errors import StoreError
-from p2pfl_torrent.system.files import read_file, remove
+from p2pfl_torrent.system.files import remove
 
 
 class StoredArrays:
@@ -36,8 +41,8 @@ class StoredArrays:
             return None
         path = checkpoint_files(self._directory)[last]
         try:
-            return read_checkpoint(path, self._spec, _stored_hash(path))
-        except (OSError, StoreError):  # losing them costs some accuracy; failing would end the run
+            return read_checkpoint(path, self._spec, None)
+        except StoreError:  # losing them costs some accuracy; failing would end the run
             self._delete(lambda saved: saved <= last)  # older ones have been used already
             self._on_damage(path)
             return None
@@ -60,7 +65,7 @@ class StoredArrays:
             yield draft.write_slice
             arrays_hash = draft.model_hash()
             self._delete(lambda saved: saved == round)  # a kill must not leave them with this hash
-            replace_file(_hash_path(checkpoints.path(round)), [arrays_hash])
+            save_hash(checkpoints.path(round), arrays_hash)
         before = self.last_before(round) or 0  # needed if this round is trained again
         self._delete(lambda saved: saved < before)
 
@@ -73,15 +78,4 @@ class StoredArrays:
             if is_deleted(round):
                 with suppress(OSError):  # open in another program: deleted in a later round
                     remove(path)
-                    remove(_hash_path(path))
-
-
-def _hash_path(path: Path) -> Path:
-    return path.with_name(f"{path.name}.hash")
-
-
-def _stored_hash(path: Path) -> bytes | None:
-    try:
-        return read_file(_hash_path(path))
-    except FileNotFoundError:
-        return None
+                    remove(hash_path(path))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 from p2pfl_torrent.core.genesis import PreviousRun
@@ -74,9 +75,18 @@ def previous_models(
             )
     for round in sorted(files, reverse=True):
         spec = stored or spec_of_file(files[round])
-        expected = recorded_hash(previous, round) if stored and round else None
+        expected = _known_hash(previous, round) if stored else None
         arrays = read_checkpoint(files[round], spec, expected)
         yield round, spec, arrays | {alias: arrays[name] for alias, name in spec.aliases}
+
+
+def _known_hash(previous: Path, round: int) -> bytes | None:
+    if round:
+        return recorded_hash(previous, round)
+    with suppress(StoreError):
+        if (genesis := load_genesis(previous)) is not None:
+            return bytes.fromhex(genesis.initial_hash)
+    return None
 
 
 def inherit_account(previous: Path, state_dir: Path) -> None:

@@ -4,13 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import msgspec
-
-from p2pfl_torrent.core.decoding import MALFORMED, prepared
+from p2pfl_torrent.core.decoding import MALFORMED
 from p2pfl_torrent.core.privacy.accounting import PrivacyAccount
-from p2pfl_torrent.store.atomic_files import replace_file
+from p2pfl_torrent.store.checksums import read_checked_json, save_checked_json
 from p2pfl_torrent.store.store_errors import StoreError
-from p2pfl_torrent.system.files import read_file
 
 
 def load_account(state_dir: Path) -> PrivacyAccount:
@@ -21,10 +18,10 @@ def load_account(state_dir: Path) -> PrivacyAccount:
     """
     path = _path(state_dir)
     try:
-        return msgspec.json.decode(read_file(path), type=prepared(PrivacyAccount))
+        return read_checked_json(path, PrivacyAccount)
     except FileNotFoundError:
         return PrivacyAccount(0, 0.0)
-    except (OSError, *MALFORMED) as error:
+    except (OSError, ValueError, *MALFORMED) as error:
         raise StoreError(
             f"The privacy account {path} cannot be read ({error}): restore it from a backup, or "
             "delete it, after which reports count only the rounds of this run."
@@ -33,7 +30,7 @@ def load_account(state_dir: Path) -> PrivacyAccount:
 
 def save_account(state_dir: Path, account: PrivacyAccount) -> None:
     """Save the account durably; StoreError if the disk is full or fails."""
-    replace_file(_path(state_dir), [msgspec.json.encode(account)])
+    save_checked_json(_path(state_dir), account)
 
 
 def _path(state_dir: Path) -> Path:

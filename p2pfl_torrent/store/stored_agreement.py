@@ -10,8 +10,8 @@ from p2pfl_torrent.core.agreement.messages import Result, decode_response, encod
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.store.atomic_files import replace_file
+from p2pfl_torrent.store.checksums import read_checked, save_checked
 from p2pfl_torrent.store.store_errors import StoreError, storage_error
-from p2pfl_torrent.system.files import read_file
 
 FILE = "agreement.bin"
 OWNERS_FILE = "agreement-owners.txt"
@@ -53,7 +53,7 @@ def load_owners(state_dir: Path) -> tuple[PeerId, ...]:
 
 def save_owners(state_dir: Path, owners: tuple[PeerId, ...]) -> None:
     """Save those owners; StoreError if the disk is full or fails."""
-    replace_file(state_dir / OWNERS_FILE, [" ".join(owners).encode()])
+    save_checked(state_dir / OWNERS_FILE, " ".join(owners).encode())
 
 
 def load_fingerprint(state_dir: Path) -> bytes | None:
@@ -63,13 +63,18 @@ def load_fingerprint(state_dir: Path) -> bytes | None:
 
 def save_fingerprint(state_dir: Path, fingerprint: bytes) -> None:
     """Save that fingerprint; StoreError if the disk is full or fails."""
-    replace_file(state_dir / INPUT_FILE, [fingerprint])
+    save_checked(state_dir / INPUT_FILE, fingerprint)
 
 
 def _read(path: Path) -> bytes | None:
     try:
-        return read_file(path)
+        return read_checked(path)
     except (FileNotFoundError, NotADirectoryError):
         return None
     except OSError as error:
         raise storage_error(path, error) from error
+    except ValueError as error:
+        raise StoreError(
+            f"{path} is damaged, so this site might reveal its values by taking part again: "
+            "restore it from a backup, or delete it once the other members have agreed."
+        ) from error

@@ -8,12 +8,11 @@ from pathlib import Path
 import msgspec
 
 from p2pfl_torrent.core.decoding import prepared
-from p2pfl_torrent.core.model.chunking import safetensors_header
-from p2pfl_torrent.core.model.tensors import DTYPE_NAMES, Arrays, array_bytes
+from p2pfl_torrent.core.model.tensors import DTYPE_NAMES, Arrays, ModelSpec, TensorSpec
 from p2pfl_torrent.store.atomic_files import replace_file
 from p2pfl_torrent.store.checkpoints import read_checkpoint
 from p2pfl_torrent.store.store_errors import StoreError
-from p2pfl_torrent.store.stored_model import spec_of_file
+from p2pfl_torrent.store.stored_model import save_with_hash, spec_of_file
 from p2pfl_torrent.system.files import read_file
 
 VERSION = 3
@@ -93,10 +92,8 @@ class Unshared(msgspec.Struct, frozen=True):
 def save_unshared(state_dir: Path, unshared: Unshared, constants: Arrays) -> None:
     """Save the file, and the adapters' tensors that are not exchanged; StoreError if that fails."""
     if constants:
-        shapes = {name: (DTYPE_NAMES[a.dtype], a.shape) for name, a in constants.items()}
-        header, order = safetensors_header(shapes)
-        values = (array_bytes(constants[name]) for name in order)
-        _save_if_changed(state_dir / CONSTANTS, b"".join([header, *values]))
+        tensors = (TensorSpec(name, DTYPE_NAMES[a.dtype], a.shape) for name, a in constants.items())
+        save_with_hash(state_dir / CONSTANTS, ModelSpec(tuple(tensors)), constants)
     _save_if_changed(_path(state_dir), msgspec.json.encode(unshared))
 
 

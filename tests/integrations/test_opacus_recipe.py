@@ -58,6 +58,9 @@ def test_an_old_account_is_completed_and_a_missing_one_stops_the_site():
     assert counted_steps(rounds=2) == 8
     account.write_bytes(backup)
     assert counted_steps(rounds=3) == 12
+    account.write_bytes(backup.replace(b"history", b"histors"))
+    with pytest.raises(SystemExit, match="is damaged"):
+        counted_steps(rounds=3)
     account.unlink()
     with pytest.raises(SystemExit, match="is missing"):
         counted_steps(rounds=3)

@@ -166,10 +166,10 @@ class RoundRunner:
         """
         life, ranker = self.life, self.context.ranker
         if life.has_run_ended:
-            return self._final_result(metrics, began)
+            return await self._final_result(metrics, began)
         if self.round > life.total and self._spare_calls:
             self._spare_calls -= 1
-            return self._final_result(metrics, began)
+            return await self._final_result(metrics, began)
         if (last := await self._skip_missed_rounds(num_samples, began)) is not None:
             self._hand_in.finish()
             return last
@@ -207,7 +207,7 @@ class RoundRunner:
         self._model_check.begin()
         outcome = await life.wait_for_close()
         if life.has_run_ended and not isinstance(outcome, TakenState):  # no other loop has gone on
-            return self._final_result(metrics, began)
+            return await self._final_result(metrics, began)
         if isinstance(outcome, TakenState):
             close, report = None, reporter.report_taken(outcome, metrics)
         else:
@@ -225,7 +225,7 @@ class RoundRunner:
             self._hand_in.finish(was_lost=report.late)
         return result
 
-    def abandoned_result(self, metrics: Mapping[str, float], began: float) -> ExchangeResult:
+    async def abandoned_result(self, metrics: Mapping[str, float], began: float) -> ExchangeResult:
         """Return the last aggregate, for a call that was cancelled and has left its round open."""
         report = report_without_merging(
             round=self.round,
@@ -236,6 +236,7 @@ class RoundRunner:
             model_hash=self.base_hash.hex(),
             metrics=metrics,
         )
+        await self._check_start()
         return ExchangeResult(self.start_weights(), report)
 
     async def drain(self) -> None:
@@ -273,7 +274,7 @@ class RoundRunner:
                 return result
         return None
 
-    def _final_result(self, metrics: Mapping[str, float], began: float) -> ExchangeResult:
+    async def _final_result(self, metrics: Mapping[str, float], began: float) -> ExchangeResult:
         """Answer a call after the last round with the final weights."""
         message = (
             f"The run has ended after round {self.life.total}, but exchange was called again, so "
@@ -290,12 +291,17 @@ class RoundRunner:
             model_hash=self.base_hash.hex(),
             metrics=metrics,
         )
+        await self._check_start()
         return ExchangeResult(self.start_weights(), report)
 
     async def _check(self, arrays: Arrays, num_samples: int) -> None:
-        if self._plan.reads_start:  # the file has lain on the disk during the training
-            await self._storage.check_checkpoint(self.round - 1, self.base_hash)
+        if self._plan.reads_start:
+            await self._check_start()
         await self.updates.check(self.round, arrays, num_samples)
+
+    async def _check_start(self) -> None:
+        """Check the start weights, whose file has lain on the disk during the training."""
+        await self._storage.check_checkpoint(self.round - 1, self.base_hash)
 
     async def make_update(self, arrays: Arrays, num_samples: int) -> Manifest | None:
         """Protect, encode, sign and store this round's update; None if it cannot be masked."""
@@ -303,6 +309,9 @@ class RoundRunner:
         return await self.updates.make(self.round, self.base_hash, arrays, num_samples, offer)
 
     async def _merge(self, close: ev.CloseRound) -> MergedRound:
+        has_whole_update = any(each.status == "complete" for each in close.contributions)
+        if not (has_whole_update or self._plan.reads_start):  # some chunks may keep their values
+            await self._check_start()
         common = await self._model_check.run()
         contained_in = partial(find_contained, self._machine, close)
         merged = await self.merger.merge(

@@ -26,7 +26,12 @@ from p2pfl_torrent.peer.export.exported_tensors import (
     guessed_adapter_tensors,
     tensors_of_base,
 )
-from p2pfl_torrent.peer.export.model_record import NoRecordError, record_path, sealed_record
+from p2pfl_torrent.peer.export.model_record import (
+    NoRecordError,
+    record_path,
+    sealed_record,
+    signed_hash,
+)
 from p2pfl_torrent.peer.export.pretrained_folder import (
     check_folder,
     has_adapter,
@@ -96,7 +101,10 @@ def export_model(
     spec.validate()
 
     def read(round: int) -> Arrays:
-        expected = None if stored is None else recorded_hash(state_dir, round)
+        if stored is None:  # a hash depends on the order of the tensors, which is unknown
+            return read_checkpoint(files[round], spec, None)
+        # A running peer has locked its database.
+        expected = recorded_hash(state_dir, round) or signed_hash(state_dir, genesis, round)
         return read_checkpoint(files[round], spec, expected)
 
     arrays = read(round)

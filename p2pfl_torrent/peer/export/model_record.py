@@ -66,12 +66,7 @@ def sealed_record(
     exported = {dict(weights.aliases).get(name, name) for name in names.values()}
     if not exported.issuperset(tensor.name for tensor in weights.tensors):
         raise NoRecordError("the members have signed the whole model, and this is a part of it.")
-    try:
-        if not (state_dir / KEY_FILE).is_file():
-            raise NoRecordError(f"{state_dir} has no {KEY_FILE} to sign one with.")
-        identity = Identity.load_or_create(state_dir / KEY_FILE)
-    except P2PFLError as error:
-        raise NoRecordError(str(error)) from error
+    identity = _identity(state_dir)
     local, weights_hash = PeerId(identity.peer_id), model_hash(weights, arrays)
     same = (each for each in record.entries(round) if each.entry.weights_hash == weights_hash)
     if not any(signature.signer == local for each in same for signature in each.signatures):
@@ -91,6 +86,28 @@ def sealed_record(
         None if genesis.previous is None else tuple(each.data for each in chain),
     )
     return seal(contents, local, identity.sign)
+
+
+def signed_hash(state_dir: Path, genesis: Genesis, round: int) -> bytes | None:
+    """Return the hash of the state that this site has last signed for a round; None if unknown."""
+    try:
+        local = _identity(state_dir).peer_id
+    except NoRecordError:
+        return None
+    found = None
+    for signed in RecordLog(state_dir, genesis.swarm_id).read():
+        if signed.entry.round == round and any(each.signer == local for each in signed.signatures):
+            found = signed.entry.model_hash
+    return found
+
+
+def _identity(state_dir: Path) -> Identity:
+    if not (state_dir / KEY_FILE).is_file():
+        raise NoRecordError(f"{state_dir} has no {KEY_FILE} to sign one with.")
+    try:
+        return Identity.load_or_create(state_dir / KEY_FILE)
+    except P2PFLError as error:
+        raise NoRecordError(str(error)) from error
 
 
 def verify_files(model: Path, record: Path) -> Verified:

@@ -87,6 +87,7 @@ NOT_AVERAGED = (
     "the other sites' models. Start all peers again. If no round is left, start them "
     f"{FOR_ROUNDS.add_round}."
 )
+NOT_LOADED = "The final model was not loaded, so this site's model may differ from the swarm's."
 PRUNED = (
     "AdaLoRA prunes the ranks that matter least on this site's data, so each site prunes others, "
     "and undoes a part of every average. The sites may save different models. Use LoRA instead."
@@ -370,6 +371,11 @@ class LocalModel:
             return
         held = self._hash()
         if held == model_hash(self.spec, final.weights):
+            return
+        try:
+            final.check()
+        except StoreError as error:
+            self._emit(WarningIssued("final model", f"{NOT_LOADED} {error}"))
             return
         is_changed = held != self._given
         is_newer = is_changed or not final.is_average

@@ -6,7 +6,6 @@ import numpy as np
 import trio
 
 from p2pfl_torrent.core.model.change_watch import ChangeWatch, Mixture, Outlier, Sample
-from p2pfl_torrent.core.model.chunking import checkpoint_layout, write_tensors
 from p2pfl_torrent.core.model.drift_correction import POSSIBLE_CAUSE
 from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.round.plan import Plan
@@ -15,9 +14,8 @@ from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.store import Checkpoints, StoreError
-from p2pfl_torrent.store.atomic_files import atomic_file
-from p2pfl_torrent.store.checkpoints import CheckpointWriter
 from p2pfl_torrent.store.previous_run import saved_before
+from p2pfl_torrent.store.stored_model import save_with_hash
 
 HARMLESS_FOR_WEIGHTS, HARMLESS_FOR_VARIANCES = 0.5, 10.0  # changes, as multiples of the norm
 HIDDEN_IMBALANCE = 10.0  # assumed ratio of the sites' samples where the report lacks them
@@ -103,11 +101,11 @@ class OutlierCheck:
         """Copy a round's start weights, whose checkpoint is deleted soon; return how to go back."""
         if not self._local.config.storage.state_dir:
             return "To go back, correct the cause and start the run again."
-        path, spec = saved_before(self._local.state_dir, round), self._plan.model
+        path = saved_before(self._local.state_dir, round)
         try:
-            with atomic_file(path) as file:
-                writer = CheckpointWriter(checkpoint_layout(spec), file)
-                write_tensors(spec, self._checkpoints.load(round - 1), writer.write_slice)
+            start = self._checkpoints.map(round - 1)
+            start.check()
+            save_with_hash(path, self._plan.model, start.arrays)
         except StoreError:
             return "The model from before could not be saved: correct the cause in a new run."
         return (

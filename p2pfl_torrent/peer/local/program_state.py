@@ -1,0 +1,26 @@
+"""Keeps bytes for an integration in the state directory, such as the context of a Flower app."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from p2pfl_torrent.store import StoreError
+from p2pfl_torrent.store.checksums import read_checked, save_checked
+
+
+def load_program_state(path: Path) -> bytes | None:
+    """Return the saved bytes; None if there are none, and StoreError if they are damaged."""
+    try:
+        return read_checked(path)
+    except FileNotFoundError:
+        return None
+    except (OSError, ValueError) as error:
+        raise StoreError(
+            f"{path} cannot be read ({error}): restore it from a backup, or delete it to go on "
+            "without what the program has kept between rounds."
+        ) from error
+
+
+def save_program_state(path: Path, data: bytes) -> None:
+    """Save the bytes so that they survive a power cut; StoreError if the disk is full or fails."""
+    save_checked(path, data)

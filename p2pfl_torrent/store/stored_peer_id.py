@@ -1,0 +1,33 @@
+"""``<state>/peer-id.txt``: shows damage to ``identity.key``, in which any bytes are a valid key."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.store.atomic_files import replace_file
+from p2pfl_torrent.store.database import has_database
+from p2pfl_torrent.store.store_errors import StoreError
+from p2pfl_torrent.system.files import read_file
+
+
+def bind_to_key(key_file: Path, peer: PeerId) -> None:
+    """Record the PeerId of a state directory's key, which may change until a run has begun.
+
+    Raises:
+        StoreError: the run has begun with another key.
+    """
+    path = key_file.with_name("peer-id.txt")
+    recorded = b""
+    with suppress(OSError):
+        recorded = read_file(path).strip()
+    if recorded == peer.encode():
+        return
+    if recorded and has_database(key_file.parent):
+        raise StoreError(
+            f"{key_file} is damaged or has been replaced, since its PeerId is not that in {path}: "
+            f"restore the key from a backup. To go on with it as another peer, delete {path.name}."
+        )
+    with suppress(StoreError):  # a restart must need no room on the disk
+        replace_file(path, [f"{peer}\n".encode()])
