@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from textwrap import shorten
 
 from p2pfl_torrent import statistics as events
@@ -39,7 +40,7 @@ class SiteNarrator:
     def __init__(self, run: RunHistory[PeerState]) -> None:
         self._run = run
         self._is_in_round = False  # whether a round has begun, and has no report yet
-        self._held: list[str] = []  # the start of the next round, until that report
+        self._held: dict[int, str] = {}  # the starts of later rounds, until that report
         self._dead: set[str] = set()
         self._has_waited = False  # for absent members
 
@@ -52,13 +53,16 @@ class SiteNarrator:
                 # A peer opens the next round before its program has scored the last one.
                 overlaps = "federate.overlap" in self._run.peers[label].settings
                 if self._is_in_round and not overlaps:
-                    self._held.append(text)
+                    self._held[event.round] = text
                     return []
                 self._is_in_round = True
             case events.RoundFinished():
-                held = self._release()
-                self._is_in_round = bool(held)
-                return [text, *held]
+                # A site that hands in its weights has begun rounds without a report.
+                earlier = self._release(before=event.report.next_round)
+                self._is_in_round = bool(self._held)
+                return [*earlier, text, *self._release()]
+            case events.DeadlineSet():
+                return [*self._release(before=event.round + 1), text]
             case events.Joined() | events.Left():
                 self._is_in_round = False
                 return [*self._release(), text]
@@ -80,10 +84,8 @@ class SiteNarrator:
                 return []
         return [text]
 
-    def _release(self) -> list[str]:
-        held = self._held
-        self._held = []
-        return held
+    def _release(self, before: float = math.inf) -> list[str]:
+        return [self._held.pop(round) for round in sorted(self._held) if round < before]
 
 
 class EventNarrator:

@@ -241,6 +241,14 @@ def test_a_single_site_finishes_a_round_before_the_next_unless_they_overlap(sett
     assert [" ".join(line.split()[1:3]) for line in lines] == order
 
 
+def test_a_round_that_a_site_has_skipped_to_begins_before_it_finishes():
+    swarm = SwarmState("s", "", 4, ["north"])
+    logged = [*(RoundStarted(n, "ab" * 32, 2) for n in (1, 3, 4)), RoundFinished(report(3))]
+    lines = [line for event in logged for line in swarm.handle_event("north", event)]
+    order = ["1 begins", "3 begins", "3 finished:", "4 begins"]
+    assert [" ".join(line.split()[1:3]) for line in lines] == order
+
+
 def test_the_peers_of_a_fleet_do_not_repeat_each_other_when_they_leave() -> None:
     swarm, _ = joined(3)
     apply_to_all(swarm, RoundFinished(report(1)))
