@@ -122,7 +122,7 @@ class SiteRow:
         state: before its rounds "missing", "agreeing", "preparing", "joining" or "downloading". In
             a round "training", "waiting", "exchanging" or "excused". Afterwards "serving",
             "finished", "left" or "revoked". After a fault "silent", "stopped", "failed", "stuck" or
-            "full". Empty if it is unknown.
+            "full"; "replaced" if a new key claims to be the same site. Empty if it is unknown.
         since: when the peer saw that state begin, in seconds since 1970; None if it did not.
         is_awaited: whether the site holds up the peer's round, or the start of the run.
         usual_seconds: the longest of its recent trainings; 0 if it is unknown.
@@ -130,6 +130,7 @@ class SiteRow:
         rounds: the number of rounds for which the peer knows whether it has.
         scores: the latest that it has shown by ``show=``. The peer's own row also has those of
             ``evaluate``.
+        replaced_by: the peer that makes that claim, which is only a guess; else empty.
     """
 
     peer: PeerId
@@ -141,6 +142,7 @@ class SiteRow:
     counted: int = 0
     rounds: int = 0
     scores: Mapping[str, float] = field(default_factory=dict, hash=False)
+    replaced_by: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -59,8 +59,9 @@ class OwnerReport:
             "dropped" (older than max_staleness), "refused" (its values could not be averaged),
             "another base" (only in logs of earlier versions; see is_rebased), "absent" (its owner
             did not take part in the round: it was disconnected, stopped without leaving, returned
-            too late, or had no data) or "left" (its owner left, and no other member has replaced
-            it).
+            too late, or had no data), "left" (its owner left, and no other member has replaced
+            it) or "repeated" (its owner has a new key, and the update of the key that it takes for
+            its former one has counted instead).
         critical: share of its critical chunks that had arrived when the round closed, 0-1. These
             are the chunks that its owner ranked highest; ``bittorrent.critical_share`` sets how
             many.

@@ -32,6 +32,7 @@ class SiteFacts:
         has_groups: whether the round also needs the members of other groups.
         may_run_ahead: whether a member that has published may go on before this peer does.
         counts: for each member, ``SiteRow.counted`` and ``SiteRow.rounds``.
+        claimants: for a key that is not live, the member that claims to have had it.
     """
 
     local: PeerId
@@ -49,6 +50,7 @@ class SiteFacts:
     usual_seconds: Mapping[PeerId, int] = field(default_factory=dict)
     counts: Mapping[PeerId, tuple[int, int]] = field(default_factory=dict)
     scores: Mapping[PeerId, Mapping[str, float]] = field(default_factory=dict)
+    claimants: Mapping[PeerId, PeerId] = field(default_factory=dict)
 
 
 def site_rows(facts: SiteFacts, previous: Sequence[SiteRow], now: float) -> tuple[SiteRow, ...]:
@@ -86,6 +88,7 @@ def site_rows(facts: SiteFacts, previous: Sequence[SiteRow], now: float) -> tupl
             counted=counted,
             rounds=rounds,
             scores=facts.scores.get(site, {}),
+            replaced_by=facts.claimants[site] if state == "replaced" else "",
         )
         rows.append(row)
     return tuple(rows)
@@ -93,6 +96,9 @@ def site_rows(facts: SiteFacts, previous: Sequence[SiteRow], now: float) -> tupl
 
 def _state(facts: SiteFacts, site: PeerId) -> str:
     """Return a site's state, with "exchanging" also if it waits."""
+    is_awaited = site in facts.blocking
+    if site in facts.claimants and facts.states.get(site) in FAULT_STATES and not is_awaited:
+        return "replaced"
     if site in facts.states:
         return facts.states[site]
     if site not in facts.live:

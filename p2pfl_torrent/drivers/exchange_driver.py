@@ -6,6 +6,7 @@ ever sees the machine between two states.
 
 from __future__ import annotations
 
+import logging
 import math
 import random
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -41,6 +42,8 @@ from p2pfl_torrent.drivers.interfaces import (
     MessageStreamOpener,
     UpdateStore,
 )
+
+log = logging.getLogger(__name__)
 
 HELLO_TIMEOUT = 30.0  # seconds; enough for a process that starts on a tenth of a CPU
 MIN_TIMER = 0.005  # seconds; a lower limit, so that a wrong timer cannot use all CPU time
@@ -361,7 +364,7 @@ class ExchangeDriver:
                 begun = stream.channel.partial_bytes
                 self._mark_seen(edge, now)
                 if edge.peer in self.machine.picker.owing_holders():
-                    self.machine.inbox.record_progress(edge.peer, now)
+                    self.machine.inbox.record_progress(edge.peer, now, begun)
             # The neighbour's Pings are signs of life too, so one of the two ends is enough.
             is_second = edge.is_pinged and self.machine.local > edge.peer
             is_silent = now - edge.seen_at >= (2 * interval if is_second else interval)
@@ -543,6 +546,8 @@ class ExchangeDriver:
                 self.disk_writer.write(effect)
             elif isinstance(effect, ev.ReportEvent):
                 self._callbacks.report_event(effect.event)
+            elif isinstance(effect, ev.LogDecision):
+                log.debug("%s: %s", self.machine.local, effect.text)
             elif isinstance(effect, ev.PublishManifest):
                 self._callbacks.gossip_manifest(effect.data)
             elif isinstance(effect, ev.PublishAvailability):

@@ -78,6 +78,8 @@ def site_cells(
     lines = [["site", "state", "for", "usually", "counted", *map(printable, scores)]]
     for row in rows:
         state = "disk full" if row.state == "full" else row.state
+        if row.replaced_by:
+            state = f"restarted as {name_of(row.replaced_by)}?"
         cells = [
             name_of(row.peer),
             state.upper() if row.state in FAULT_STATES else state,

@@ -147,9 +147,16 @@ class PeerRuntime:
         )
 
     async def fetch_by_patches(
-        self, holders: Callable[[], Sequence[PeerId]], base_hash: bytes, patience: float
+        self,
+        holders: Callable[[], Sequence[PeerId]],
+        base_hash: bytes,
+        patience: float,
+        *,
+        is_hurried: bool = False,
     ) -> dict[str, Array] | None:
-        return await self._state_fetcher.fetch_by_patches(holders, base_hash, patience)
+        return await self._state_fetcher.fetch_by_patches(
+            holders, base_hash, patience, is_hurried=is_hurried
+        )
 
     def bytes_sent(self) -> int:
         return self._bytes_sent()

@@ -404,6 +404,8 @@ def _absent(run: RunSummary, links: Sequence[SlowLink]) -> Iterator[str]:
                 is_explained = owner.status == "partial" and slow & {ids[label], owner.owner}
                 if is_explained or owner.status in HEADLINE_STATUSES or owner.owner in dead:
                     continue
+                if owner.status == "repeated":  # its site has counted under another key
+                    continue
                 if owner.status == "dropped":  # reported some rounds after it was trained
                     dropped.add(owner.owner, owner.trained_round, label)
                     continue

@@ -18,7 +18,7 @@ HEADS = ("member", "counted in rounds", "not counted")
 REASONS = {
     "missing": "did not arrive in time", "absent": "took no part", "left": "had left",
     "late": "too late", "dropped": "too late", "refused": "could not be averaged",
-    "another base": "could not be averaged",
+    "another base": "could not be averaged", "repeated": "its former key counted",
 }  # fmt: skip
 """Why an update was not merged, by its status in the round's report."""
 

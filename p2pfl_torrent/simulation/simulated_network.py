@@ -152,6 +152,7 @@ class SimulatedNetwork:
             ev.CloseRound: self._close_round,
             ev.MissedRound: self._miss_round,
             ev.ReportEvent: self._report,
+            ev.LogDecision: lambda node, effect: None,
         }
 
     # --- peers and connections ---------------------------------------------------------------

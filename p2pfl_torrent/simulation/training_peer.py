@@ -232,7 +232,12 @@ class TrainingPeer(ABC):
         return None
 
     async def fetch_by_patches(
-        self, holders: Callable[[], Sequence[PeerId]], base_hash: bytes, patience: float
+        self,
+        holders: Callable[[], Sequence[PeerId]],
+        base_hash: bytes,
+        patience: float,
+        *,
+        is_hurried: bool = False,
     ) -> dict[str, Array] | None:
         """See ``Runtime.fetch_by_patches``. They are assumed to have ``PATCH_SHARE`` of a model."""
         if not (self._plan.shares_averages and self._plan.layout.compression.is_layered):

@@ -28,6 +28,13 @@ def test_without_activities_the_manifests_give_the_states():
     assert states(published=set("abc"))[:3] == ["exchanging"] * 3
 
 
+def test_a_lost_key_that_a_newcomer_claims_keeps_a_row_that_names_the_newcomer():
+    changes = {"states": {"a": "exchanging", "d": "silent"}, "claimants": {"d": "c"}}
+    *_, row = site_rows(replace(FACTS, **changes), (), 0.0)
+    assert (row.peer, row.state, row.replaced_by) == ("d", "replaced", "c")
+    assert states(blocking={"d"}, **changes)[-1] == "silent*"
+
+
 def test_a_manifest_overrules_an_older_activity():
     assert states(activities={"b": Activity(4, Task.TRAINING)})[1] == "waiting"
 

@@ -11,7 +11,14 @@ from p2pfl_torrent.core.adaptation.rules import rate_candidates
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.routes.reduce.committees import Committees
 from p2pfl_torrent.core.transfer import messages as m
-from tests.simulation.test_reduce_rounds import MEAN, NAMES, reducing, rejections, values_of
+from tests.simulation.test_reduce_rounds import (
+    MEAN,
+    NAMES,
+    allow_stand_ins,
+    reducing,
+    rejections,
+    values_of,
+)
 
 COMMITTEES = Committees(0, 2, 6, rate_candidates(dict.fromkeys(NAMES, 1), 2, {}, ()))
 LEAD = COMMITTEES.of(0)[0]
@@ -46,7 +53,10 @@ def test_no_chunk_is_requested_and_each_goes_only_where_it_is_needed():
 
 @pytest.mark.parametrize("aggregator", ["fedavg", "fedmedian"])
 @pytest.mark.parametrize("cheat", ["shift", "omit", "double"])
-def test_a_false_average_that_was_delivered_to_all_is_outvoted(cheat, aggregator):
+def test_a_false_average_that_was_delivered_to_all_is_outvoted(cheat, aggregator, monkeypatch):
+    if cheat == "omit":
+        allow_stand_ins(monkeypatch)
+
     def begin_cheating(run):
         run.world.nodes[LEAD].cheat = cheat
 

@@ -17,7 +17,7 @@ from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk, make_ave
 from p2pfl_torrent.core.transfer.manifest import Level
 from p2pfl_torrent.core.transfer.messages import GetSums, ManifestData, Request
 from p2pfl_torrent.core.user_events import AverageRejected
-from p2pfl_torrent.simulation import Link, SharedLinks
+from p2pfl_torrent.simulation import Link, SharedLinks, simulated_network
 from p2pfl_torrent.simulation.simulated_links import EqualLinks
 from p2pfl_torrent.simulation.simulated_network import sign_as
 from tests.simulation.test_learning_run import BYTES, Adder, federation
@@ -28,6 +28,11 @@ WINDOW = 60.0
 
 def reducing(names=NAMES, rounds=1, **options):
     return federation(names, rounds=rounds, mode="reduce", fill="renormalise", **options)
+
+
+def allow_stand_ins(monkeypatch):
+    """Let members act in place of live leads, as they do beside an earlier version."""
+    monkeypatch.setattr(simulated_network, "REVISION", 9)
 
 
 def committees():
@@ -122,8 +127,13 @@ def test_a_member_that_has_missed_a_manifest_reports_all_updates_in_its_model():
 
 
 @pytest.mark.thorough
-def test_a_lead_that_is_alive_but_signs_nothing_is_replaced_before_the_deadline():
-    lead, run = busiest_lead(), reducing()
+@pytest.mark.parametrize("aggregator", ["fedavg", "fedmedian"])
+def test_a_lead_that_is_alive_but_signs_nothing_is_replaced_before_the_deadline(
+    aggregator, monkeypatch
+):
+    if aggregator == "fedavg":
+        allow_stand_ins(monkeypatch)
+    lead, run = busiest_lead(), reducing(aggregator=aggregator)
     run.world.nodes[lead].machine.route.advance = lambda now: []
     run.run()
     assert values_of(run, but=[lead]) == {MEAN}
@@ -131,12 +141,33 @@ def test_a_lead_that_is_alive_but_signs_nothing_is_replaced_before_the_deadline(
     assert all(node.closed_at[1] < WINDOW and not node.closed[1].unconfirmed for node in others)
 
 
+def test_with_a_plain_mean_a_silent_lead_costs_its_chunks_one_round_and_no_training():
+    lead, run = busiest_lead(), reducing(rounds=2)
+    route = run.world.nodes[lead].machine.route
+    run.world.at(0.1, lambda: route._duties[Level.GROUP].mark_signed(range(6)))
+    run.run()
+    others = [node for peer, node in run.world.nodes.items() if peer != lead]
+    assert {len(node.closed[1].averages) for node in others} == {6 - len(committees().led_by(lead))}
+    assert values_of(run) == {2 * MEAN}
+
+
+def test_two_rounds_after_a_lead_has_died_all_chunks_have_all_updates():
+    lead, run = busiest_lead(), reducing(rounds=3)
+    run.world.at(1.01, lambda: run.kill(lead))
+    run.run()
+    for node in (node for peer, node in run.world.nodes.items() if peer != lead):
+        assert lead not in node.machine.live
+        assert [len(each.chunks) for each in node.closed[3].contributions] == [6] * 5
+
+
 @pytest.mark.parametrize("aggregator", ["fedavg", "fedmedian"])
 @pytest.mark.parametrize(
     ("cheat", "reason"),
     [("shift", "another result"), ("omit", "left out an update"), ("double", "two different")],
 )
-def test_a_lead_that_cheats_is_outvoted_and_named(cheat, reason, aggregator):
+def test_a_lead_that_cheats_is_outvoted_and_named(cheat, reason, aggregator, monkeypatch):
+    if cheat == "omit":  # with one author for each chunk, only a suspension helps
+        allow_stand_ins(monkeypatch)
     lead, run = busiest_lead(), reducing(aggregator=aggregator)
     run.world.nodes[lead].cheat = cheat
     run.run()
@@ -147,7 +178,8 @@ def test_a_lead_that_cheats_is_outvoted_and_named(cheat, reason, aggregator):
         assert any(reason in each.reason for each in rejections(run, peer))
 
 
-def test_a_lead_that_signed_while_a_member_was_away_is_not_named():
+def test_a_lead_that_signed_while_a_member_was_away_is_not_named(monkeypatch):
+    allow_stand_ins(monkeypatch)
     lead, checker, *others = committees().of(0)
     away, run = next(peer for peer in NAMES if peer not in (lead, checker, *others)), reducing()
     duties = lambda: run.world.nodes[checker].machine.route._duties[Level.GROUP]  # noqa: E731
@@ -304,7 +336,7 @@ def test_a_slow_trainer_does_its_work_for_the_others_and_its_update_counts_later
 
 @pytest.mark.thorough
 def test_the_chunks_of_a_slow_uplink_that_arrive_in_time_count():
-    run = reducing()
+    run = reducing(uplinks={**dict.fromkeys(NAMES, 10**6), "f": int(BYTES / WINDOW)})
     fast, slow = EqualLinks(0.01, 1e6), SharedLinks(dict.fromkeys(NAMES, Link(BYTES / WINDOW, 1e6)))
     run.world.links.carry = lambda sender, *to: (slow if sender == "f" else fast).carry(sender, *to)
     run.run()

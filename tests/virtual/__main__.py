@@ -9,6 +9,7 @@ from tests.simulation.exemptions import describe_exemptions
 from tests.virtual.cases import (
     draw_case,
     with_distant_relay,
+    with_drawn_mode,
     with_holds,
     with_new_key,
     with_slow_machines,
@@ -61,11 +62,13 @@ def main() -> int:
                 drawn += 1
             else:
                 case = draw(seed) if options.no_holds else with_holds(draw(seed))
-                case = with_new_key(case)
+                case = with_drawn_mode(with_new_key(case))
                 case = with_distant_relay(case) if options.relayed else case
                 case = with_slow_machines(case) if options.unequal or options.min_work < 1 else case
                 case = with_min_work(case, options.min_work)
                 summary = f"{len(case.trainings)} sites, {case.program}"
+                if options.deadlines:
+                    summary += f", {case.settings['topology.type']}"
                 drawn += len(case.faults)
             if options.power_cuts:
                 outcome = run_against_kill(run, case)

@@ -254,12 +254,18 @@ def with_slow_machines(case: Case) -> Case:
     settings = case.settings | {"federate.overlap": False, "federate.drift_correction": "off"}
     if "federate.train_timeout" in settings:
         settings["federate.train_timeout"] = 2 * max(trainings)
-    if case.slow_links and case.seed % 2:  # with which `auto` chooses the mode reduce
-        settings |= {"topology.type": "full"}
-        del settings["bittorrent.fill"]
     # A loop with its own count does not learn of the steps that it has skipped.
     program = "attach" if case.program == "own count" else case.program
-    return replace(case, trainings=trainings, settings=settings, program=program)
+    return with_drawn_mode(replace(case, trainings=trainings, settings=settings, program=program))
+
+
+def with_drawn_mode(case: Case) -> Case:
+    """Give a case with slow links the mode reduce, if its seed is odd."""
+    if not case.slow_links or case.seed % 2 == 0:
+        return case
+    settings = case.settings | {"topology.type": "full"}  # with which `auto` chooses that mode
+    settings.pop("bittorrent.fill", None)
+    return replace(case, settings=settings)
 
 
 def with_distant_relay(case: Case) -> Case:

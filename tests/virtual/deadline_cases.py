@@ -13,7 +13,11 @@ MODEL_BYTES = 4 * VALUES * len(TENSORS)
 ROUNDS_TO_REUNITE = 3
 ONE_MODEL = "one model again"
 NOBODY_LOST = "no site is lost"
-DEADLINE_INVARIANTS = (ONE_MODEL, NOBODY_LOST)  # the checks that a run can switch off
+TIMELY_COUNT = "timely chunks count"
+ONE_AUTHOR = "a chunk has one average"
+# The checks that a run can switch off.
+DEADLINE_INVARIANTS = (ONE_MODEL, NOBODY_LOST, TIMELY_COUNT, ONE_AUTHOR)
+SLOW_LEAD = "a lead's link is slow in that round"
 SLOW_FOR_GOOD = "a link is slow for good"
 FINAL_MODELS_DIFFER = "the final models differ"
 LAYERS = {"chunk.compression": "progressive", "chunk.progressive_share": 0.1}

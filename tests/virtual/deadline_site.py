@@ -12,7 +12,8 @@ import trio
 from p2pfl_torrent import RoundReport, WarningIssued
 from p2pfl_torrent.config import combine_sources
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
-from p2pfl_torrent.core.user_events import DeadlineSet, RoundClosed
+from p2pfl_torrent.core.routes.reduce.round_state import RoundState
+from p2pfl_torrent.core.user_events import ChunkReceived, DeadlineSet, RoundClosed
 from p2pfl_torrent.peer.array_peer import ArrayPeer
 from p2pfl_torrent.peer.peer_identity import identity_of
 from p2pfl_torrent.peer.peer_runner import run_peer
@@ -52,6 +53,9 @@ class DeadlineSite:
     Attributes:
         history: the peer's events, with their times.
         led: in the mode reduce, the chunks that it has led in each round.
+        averages: in that mode, the averages that it knew of each round and chunk, each with the
+            start weights that it names.
+        slow_since: when its link has become slow; infinite if it has not.
         fast_since: when its link has stopped being slow; infinite while it is.
         is_lost: whether it has ended a round alone, and then left the run.
         final: the model with which it has left.
@@ -66,6 +70,8 @@ class DeadlineSite:
         self.history: list[tuple[float, object]] = []
         self.exchanges: list[Exchange] = []
         self.led: dict[int, set[int]] = {}
+        self.averages: dict[tuple[int, int], dict[bytes, bytes]] = {}
+        self.slow_since = math.inf
         self.fast_since = 0.0
         self.is_lost = False
         self._case = case
@@ -113,12 +119,20 @@ class DeadlineSite:
         opened_at = min((when for when, each in events if each.round == round), default=math.inf)
         return opened_at + COLLECT_SHARE * self._case.settings["bittorrent.timeout"]
 
+    def was_slow_in(self, call: Exchange) -> bool:
+        """Return whether this site's link was slow between the round's first chunk and its end."""
+        chunks = ((when, each) for when, each in self.history if isinstance(each, ChunkReceived))
+        arrivals = [when for when, each in chunks if each.round == call.report.round]
+        return self.slow_since < call.ended_at and min([call.began_at, *arrivals]) < self.fast_since
+
     def _record(self, event: object) -> None:
         self.history.append((timeline.now, event))
         if isinstance(event, RoundClosed):
             route = self.peer.member.life.machine.route
             if route.has_committees:
                 self.led[event.round] = set(route.state.committees.led_by(self.id))
+                for chunk in range(len(self.layout.chunks)):
+                    self.averages[event.round, chunk] = _starts_of_averages(route.state, chunk)
 
     async def _train(self) -> None:
         weights = self.peer.start_weights()
@@ -142,9 +156,19 @@ class DeadlineSite:
         for link in self._case.slow_links:
             if link.site == self.number and link.first <= round <= (link.last or round):
                 machine.rate = link.rate
+                self.slow_since = min(self.slow_since, timeline.now)
                 self.fast_since = math.inf
                 return
         machine.rate = self._case.rate
         # Queued bytes keep the old rate.
         drained_at = max(timeline.now, machine.host.up.free_at, machine.host.down.free_at)
         self.fast_since = min(self.fast_since, drained_at)
+
+
+def _starts_of_averages(state: RoundState, chunk: int) -> dict[bytes, bytes]:
+    """Return the start weights that each known average of a chunk names, by its content."""
+    starts = {}
+    for average in state.tally.averages(chunk):
+        manifest = state.registry[next(iter(average.signatures.values()))].manifest
+        starts[b"".join([average.blocks, *average.sources])] = manifest.header.base_hash
+    return starts

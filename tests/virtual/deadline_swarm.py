@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from collections import defaultdict
 from collections.abc import Iterator
@@ -12,14 +13,17 @@ import trio
 from p2pfl_torrent import RoundFinished
 from p2pfl_torrent.core.lifecycle.final_handover import FINAL_MODEL
 from p2pfl_torrent.core.lifecycle.model_check import OTHER_RESULT
-from p2pfl_torrent.core.user_events import ChunkReceived
+from p2pfl_torrent.core.user_events import ChunkReceived, MemberChanged
 from tests.virtual.cases import Case, Outcome
 from tests.virtual.deadline_cases import (
     FINAL_MODELS_DIFFER,
     NOBODY_LOST,
+    ONE_AUTHOR,
     ONE_MODEL,
     ROUNDS_TO_REUNITE,
     SLOW_FOR_GOOD,
+    SLOW_LEAD,
+    TIMELY_COUNT,
 )
 from tests.virtual.deadline_site import DeadlineSite, Exchange
 from tests.virtual.ledger import TENSORS, Ledger, Weights
@@ -32,6 +36,20 @@ LONGEST_RUN = 900.0  # seconds
 LEAST_SHARE = 1e-3  # of a training; any less is a codec's rounding
 
 
+class Decisions(logging.Handler):
+    """Collects from now on what the peers sign and take in the mode reduce, and why."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.lines: list[str] = []
+        logger = logging.getLogger("p2pfl_torrent.drivers.exchange_driver")
+        logger.setLevel(logging.DEBUG)
+        logger.addHandler(self)
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self.lines.append(f"{timeline.now:8.3f} {record.getMessage()}")
+
+
 class DeadlineSwarm:
     """The sites of a case, with their files in the working directory."""
 
@@ -41,6 +59,7 @@ class DeadlineSwarm:
         self._ledger = Ledger(count, case.rounds, case.values, case.momentum)
         self._sites = [DeadlineSite(number, case, self._ledger) for number in range(count)]
         self._exemptions: dict[str, str] = {}
+        self._decisions = Decisions()
         self._transfers = Transfers({site.ip: site.id for site in self._sites})
 
     async def run(self) -> Outcome:
@@ -64,6 +83,7 @@ class DeadlineSwarm:
 
     def _problems(self) -> Iterator[str]:
         yield from self._check_one_model()
+        yield from self._check_one_author()
         yield from self._check_lost_sites()
         yield from self._check_final_model()
         for site in self._sites:
@@ -85,9 +105,35 @@ class DeadlineSwarm:
             is_for_good = any(link.last is None for link in self._case.slow_links)
             self._exemptions[ONE_MODEL] = SLOW_FOR_GOOD if is_for_good else "a link recovered late"
         for round in fast[ROUNDS_TO_REUNITE - 1 :]:
-            models = {_to_bytes(call.model) for call in calls[round]}
+            models = {_to_bytes(call.average) for call in calls[round]}
             if len(models) > 1:
                 yield f"round {round} has ended with {len(models)} models"
+
+    def _check_one_author(self) -> Iterator[str]:
+        """In the mode reduce, no chunk has rival averages, since all leads are honest."""
+        if not any(site.led for site in self._sites):
+            return
+        events = (event for site in self._sites for _, event in site.history)
+        if any(isinstance(event, MemberChanged) and event.change == "dead" for event in events):
+            self._exemptions[ONE_AUTHOR] = "a site was taken for dead"
+            return
+        known = defaultdict(dict)
+        for site in self._sites:
+            for place, averages in site.averages.items():
+                known[place] |= averages
+        for (round, chunk), averages in sorted(known.items()):
+            if len(averages) < 2:
+                continue
+            leads = [site for site in self._sites if chunk in site.led.get(round, ())]
+            if len(leads) > 1 and any(site.fast_since for site in leads):
+                self._exemptions[ONE_AUTHOR] = "a slow site and another both took the lead"
+            elif self._has_codec() and len(set(averages.values())) == len(averages):
+                self._exemptions[ONE_AUTHOR] = "a signer lacked the round's start weights"
+            else:
+                yield f"chunk {chunk} of round {round} has {len(averages)} averages"
+
+    def _has_codec(self) -> bool:
+        return self._sites[0].layout.compression.needs_base
 
     def _check_lost_sites(self) -> Iterator[str]:
         """Only a site with a slow link may be lost, and its user is warned."""
@@ -142,8 +188,9 @@ class DeadlineSwarm:
                 yield f"{len(counted)} chunks of {owner.name} have counted, {reported} are reported"
             if entry.status == "dropped":
                 continue
-            if site.led and site.fast_since:
-                continue  # a lead's average may not get through a slow link in time
+            if site.led.get(round) and site.was_slow_in(call):
+                self._exemptions[TIMELY_COUNT] = SLOW_LEAD  # its average may not get through
+                continue
             if lost := _timely_chunks(site, call, owner.id, round) - counted:
                 yield f"{len(lost)} timely chunks of {owner.name} were discarded"
 
@@ -160,11 +207,12 @@ class DeadlineSwarm:
         return found
 
     def _log(self) -> list[str]:
-        text = "\n".join(
+        events = (
             f"{when:8.3f} {site.name} {_describe(event)}"
             for site in self._sites
             for when, event in site.history
         )
+        text = "\n".join([*events, *self._decisions.lines])
         for site in self._sites:
             text = text.replace(site.id, site.name)
         return sorted(text.splitlines())

@@ -195,7 +195,7 @@ SLOW_UPLINK_RATIO = 0.5  # times the mean; a slower member needs all its time fo
 DELEGATE_WEIGHT = 0.8  # times its weight; it sends about a fifth of a model as a delegate
 PUNCTUAL_DEPTH = 4  # layers; a member that delivers fewer has too slow a link to lead
 
-REGULAR, SLOW, BEHIND, NOT_STARTED = range(4)
+REGULAR, SLOW, BEHIND, SUSPENDED, NOT_STARTED = range(5)
 """Tiers of candidates. Those of a later tier only fill up a committee that is not full."""
 
 
@@ -217,6 +217,7 @@ def rate_candidates(
     uplinks: Mapping[PeerId, float],
     punctual: Collection[PeerId],
     delegates: Collection[PeerId] = (),
+    suspended: Collection[PeerId] = (),
 ) -> tuple[Candidate, ...]:
     """Decide how much work each member should get.
 
@@ -226,6 +227,7 @@ def rate_candidates(
         punctual: members whose updates arrived in time in the round before. The others may still
             be training for that round, or have too slow a link.
         delegates: members that also connect their group with other groups.
+        suspended: members that keep failing as leads.
     """
     announced = [uplinks[peer] for peer in live if peer in uplinks]
     usual = median(announced) if announced else 1.0
@@ -235,6 +237,8 @@ def rate_candidates(
     def tier(peer: PeerId) -> int:
         if live[peer] > round:
             return NOT_STARTED
+        if peer in suspended:
+            return SUSPENDED
         if punctual and peer not in punctual:
             return BEHIND
         return SLOW if weights[peer] < slow_below else REGULAR
@@ -253,6 +257,8 @@ def explain_leads(
     rates = [rate for member, rate in seen.uplinks.items() if member in candidates]
     if own.tier == NOT_STARTED:
         reason = "it does not train in this round"
+    elif own.tier == SUSPENDED:
+        reason = "members have complained that its averages were late, or lacked their updates"
     elif own.tier == BEHIND:
         reason = "little of its last update arrived in time"
     elif peer not in seen.uplinks:

@@ -19,12 +19,14 @@ class Absentees:
         never_joined: number of members by which the swarm never reached ``client_num``.
         expected: number of members that the round should have had: all that have not left, but at
             least ``client_num``.
+        repeated: newcomers whose updates were left out, because they claim a key that has counted.
     """
 
     absent: tuple[PeerId, ...] = ()
     left: tuple[PeerId, ...] = ()
     never_joined: int = 0
     expected: int = 0
+    repeated: tuple[PeerId, ...] = ()
 
 
 class Attendance:

@@ -17,6 +17,7 @@ from p2pfl_torrent.core.transfer.manifest import ALL_EXACT, Depths, Level, Manif
 from p2pfl_torrent.core.transfer.messages import GetSums, Message, Sums
 from p2pfl_torrent.core.transfer.transfer_effects import (
     Drop,
+    LogDecision,
     PublishAvailability,
     PublishManifest,
     ReportEvent,
@@ -36,7 +37,7 @@ __all__ = [
     "ChunksAveraged", "ChunksSummed", "ActivityChanged", "DownlinkChanged", "ExchangeEvent",
     # effects of the chunk transfer
     "ToHolder", "ToFetcher", "PublishManifest", "PublishAvailability", "StoreManifest",
-    "StoreBlocks", "StoreComplete", "Drop", "ReportEvent",
+    "StoreBlocks", "StoreComplete", "Drop", "ReportEvent", "LogDecision",
     # jobs of the mode reduce
     "AverageChunks", "ChunkTask", "SumsCheck", "SumChunks", "Job",
     # effects that end a round
@@ -299,6 +300,8 @@ class ChunkTask(NamedTuple):
     Attributes:
         depths: to which the updates are read.
         file_depth: to which the average is coded.
+        is_review: whether it only repeats a lead's work. A peer that cannot get the start weights
+            then signs nothing, since its result would differ from a right one.
     """
 
     chunk: int
@@ -306,6 +309,7 @@ class ChunkTask(NamedTuple):
     check: SumsCheck | None = None
     depths: Depths = ALL_EXACT
     file_depth: int = EXACT
+    is_review: bool = False
 
 
 class AverageChunks(msgspec.Struct, frozen=True):

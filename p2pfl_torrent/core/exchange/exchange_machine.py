@@ -550,15 +550,21 @@ class ExchangeMachine:
         self, counted: tuple[ev.Contribution, ...], missing: tuple[PeerId, ...]
     ) -> Absentees:
         state = self.state
+        former_keys = state.pace.former_keys
         present = {each.manifest.owner for each in counted if each.status != "late"}
         listed = {*present, *missing}
-        other_keys = state.pace.former_keys.same_sites(listed)
+        other_keys = former_keys.same_sites(listed, round=None)
         if state.draw is not None:
             drawn = state.draw.drawn - other_keys
-            return Absentees(tuple(sorted(drawn - listed)), expected=len(drawn | present))
-        if self.route.has_common_model:
-            return self.route.attendance.close_round(listed, other_keys)
-        return Absentees()
+            found = Absentees(tuple(sorted(drawn - listed)), expected=len(drawn | present))
+        elif self.route.has_common_model:
+            found = self.route.attendance.close_round(listed, other_keys)
+        else:
+            return Absentees()
+        claimants = former_keys.successors(present, state.round) - listed
+        repeated = claimants.intersection(self.registry.publishers(state.round))
+        absent = tuple(member for member in found.absent if member not in repeated)
+        return dataclasses.replace(found, absent=absent, repeated=tuple(sorted(repeated)))
 
     def _close_missed_round(self, event: ev.CloseMissedRound, now: float) -> list[ExchangeEffect]:
         state = self.state

@@ -2,11 +2,13 @@
 
 Nobody can check a newcomer's claim to an old key. So the claim costs only the newcomer: the old
 key's update counts as it would without the claim, and the new one counts in the remaining chunks.
+A claim is also a guess, so it costs only in the rounds in which the newcomer announces it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Container, Iterable, Mapping, Sequence, Set
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -16,12 +18,25 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry
 
 MAX_FORMER_KEYS = 8  # of one member. Only its restarts within a round matter
+FORMER_KEY = (
+    "A member that is away may have been this site before a restart, and a site must count only "
+    "once. Set storage.state_dir, so that this site keeps its key."
+)
+
+
+class _Claim(NamedTuple):
+    """A claim to a key, with the first and the last round in which it was announced."""
+
+    key: PeerId
+    first: int
+    last: int
 
 
 class FormerKeys:
     """The key that each newcomer claims to have had before a restart.
 
     A claim outlasts its announcement, since this peer may merge a round later than the newcomer.
+    Methods that take a round follow only the claims of that round, and all claims if it is None.
 
     Args:
         is_open: whether the swarm admits any key. A closed swarm ignores all claims.
@@ -29,7 +44,7 @@ class FormerKeys:
 
     def __init__(self, *, is_open: bool) -> None:
         self._is_open = is_open
-        self._claims: dict[PeerId, PeerId] = {}
+        self._claims: dict[PeerId, _Claim] = {}
         self._away: dict[str, PeerId] = {}  # by short id
         self._live: Set[PeerId] = frozenset()
 
@@ -51,37 +66,61 @@ class FormerKeys:
         for member, activity in activities.items():
             for name, stance in activity.stances:
                 if stance in (Stance.REPLACED, Stance.REPEATED) and name in self._away:
-                    self._claims[member] = self._away[name]
+                    self._add_claim(member, self._away[name], activity.round)
+
+    def _add_claim(self, member: PeerId, key: PeerId, round: int) -> None:
+        earlier = self._claims.get(member)
+        first = earlier.first if earlier is not None and earlier.key == key else round
+        self._claims[member] = _Claim(key, first, round)
 
     def end_round(self) -> None:
         """Forget the claims to keys that have returned. A lead may have followed them before."""
-        self._claims = {new: old for new, old in self._claims.items() if old not in self._live}
+        claims = self._claims.items()
+        self._claims = {new: claim for new, claim in claims if claim.key not in self._live}
 
-    def of(self, member: PeerId) -> list[PeerId]:
+    def claimants(self) -> dict[PeerId, PeerId]:
+        """Return the member that claims to have replaced each key which is not live.
+
+        After a second restart, a site cannot tell its old keys apart. So its claim to a key that
+        was replaced already stands for the key that replaced it.
+        """
+        found: dict[PeerId, PeerId] = {}
+        for new, claim in self._claims.items():  # in the order in which they were first made
+            key = claim.key
+            for _ in range(len(found)):
+                key = found.get(key, key)
+            if key != new and key not in self._live:
+                found[key] = new
+        return found
+
+    def of(self, member: PeerId, round: int | None) -> list[PeerId]:
         """Return a member's former keys, the latest first. A site may restart several times."""
         keys = [member]
         for _ in range(MAX_FORMER_KEYS):
-            old = self._claims.get(keys[-1])
-            if old is None or old in keys:
+            claim = self._claims.get(keys[-1])
+            if claim is None or claim.key in keys:
                 break
-            keys.append(old)
+            if round is not None and not claim.first <= round <= claim.last:
+                break
+            keys.append(claim.key)
         return keys[1:]
 
-    def successors(self, keys: Container[object]) -> set[PeerId]:
+    def successors(self, keys: Container[object], round: int) -> set[PeerId]:
         """Return the members that claim any of these keys."""
-        return {new for new in self._claims if any(old in keys for old in self.of(new))}
+        return {new for new in self._claims if any(old in keys for old in self.of(new, round))}
 
-    def same_sites(self, members: Set[PeerId]) -> set[PeerId]:
+    def same_sites(self, members: Set[PeerId], round: int | None) -> set[PeerId]:
         """Return the other keys, former and later, of the sites of these members."""
-        former = {old for new in self._claims.keys() & members for old in self._retired(new)}
-        later = {new for new in self._claims if not members.isdisjoint(self._retired(new))}
+        retired = {new: self._retired(new, round) for new in self._claims}
+        former = {old for new in retired.keys() & members for old in retired[new]}
+        later = {new for new, keys in retired.items() if not members.isdisjoint(keys)}
         return (former | later) - members
 
-    def one_per_site(self, owners: Iterable[PeerId]) -> set[PeerId]:
+    def one_per_site(self, owners: Iterable[PeerId], round: int) -> set[PeerId]:
         """Return the owners that count in a chunk, given all that have delivered it."""
         kept = set(owners)
         for new in sorted(self._claims.keys() & kept):  # in turn, since claims can form a circle
-            if not kept.isdisjoint(self._retired(new)):
+            if not kept.isdisjoint(self._retired(new, round)):
                 kept.remove(new)
         return kept
 
@@ -91,12 +130,12 @@ class FormerKeys:
         Of two newcomers that claim the same key, the one with the lower id keeps it.
         """
         rivals = (m for m in self._claims if m in departed or (m in self._live and m < local))
-        taken = {self._claims[rival] for rival in rivals}
+        taken = {self._claims[rival].key for rival in rivals}
         return min(set(departed) - taken, default=None)
 
-    def _retired(self, member: PeerId) -> list[PeerId]:
+    def _retired(self, member: PeerId, round: int | None) -> list[PeerId]:
         """Return the former keys that are not live. A live key belongs to another site."""
-        return [old for old in self.of(member) if old not in self._live]
+        return [old for old in self.of(member, round) if old not in self._live]
 
     # --- a closed round ----------------------------------------------------------------------
 
@@ -113,8 +152,9 @@ class FormerKeys:
             others = self._chunks_of_other_keys(each, contributions, registry)
             ceded = set()
             for chunk in set().union(*others.values()):
-                owners = [key for key, chunks in others.items() if chunk in chunks]
-                if chunk not in each.chunks or owner not in self.one_per_site([owner, *owners]):
+                owners = [owner, *(key for key, chunks in others.items() if chunk in chunks)]
+                kept = self.one_per_site(owners, each.manifest.round)
+                if chunk not in each.chunks or owner not in kept:
                     ceded.add(chunk)
             if not ceded:
                 result.append(each)
@@ -139,7 +179,7 @@ class FormerKeys:
     ) -> dict[PeerId, set[int]]:
         """Return the chunks of the same site and round that count now, or have counted earlier."""
         found = {}
-        for key in self.same_sites({own.manifest.owner}):
+        for key in self.same_sites({own.manifest.owner}, own.manifest.round):
             known = registry.find(key, own.manifest.round)
             if known is None:
                 continue

@@ -141,10 +141,14 @@ class Inbox:
             return self._announcement(peer, message, now)
         return self._answer(peer, message, now)
 
-    def record_progress(self, holder: PeerId, now: float) -> None:
-        """Record that a piece, or a part of one, has arrived. It keeps overtime going."""
+    def record_progress(self, holder: PeerId, now: float, part: int | None = None) -> None:
+        """Record that a piece, or a part of one, has arrived. It keeps overtime going.
+
+        Args:
+            part: the bytes of an incomplete message, which may turn out to be no piece.
+        """
         if holder in self.state.live:
-            self.state.overtime.piece_at = now
+            self.state.overtime.record_bytes(now, part)
 
     def _piece(self, peer: PeerId, piece: m.Piece, now: float) -> list[TransferEffect]:
         effects, completed = self.downloader.handle_piece(peer, piece, now)

@@ -18,6 +18,7 @@ from p2pfl_torrent.core.exchange.waiting import MAX_BLOCK_SECONDS
 MOST_ROUNDS = 2  # the others keep the files of a round for so many further ones by default
 IDLE_SECONDS = 4.0  # for a neighbour to close the round, and to announce what it has merged
 LEAST_ANSWER_SECONDS = 10.0  # for a requested piece, which shares a slow link with others
+LEAST_PART = 2048  # bytes of an incomplete message that make it unlikely to be a manifest
 
 
 def closes_at(
@@ -55,6 +56,7 @@ class Overtime:
     def __init__(self) -> None:
         self.until = math.inf
         self.piece_at = -math.inf
+        self._flow_at = -math.inf  # the same without parts that may be of other messages
         self._due_at = math.inf
         self._began_at = math.inf
 
@@ -62,6 +64,12 @@ class Overtime:
     def has_begun(self) -> bool:
         """Whether the round has stayed open after its deadline. It is not extended after that."""
         return self._began_at < math.inf
+
+    def record_bytes(self, now: float, part: int | None) -> None:
+        """Record that a piece has arrived, or so many bytes of an incomplete message."""
+        self.piece_at = now
+        if part is None or part >= LEAST_PART:
+            self._flow_at = now
 
     def poll(self, clock: RoundClock, now: float, due_at: float, is_piece_requested: bool) -> bool:
         """Return whether a round that this peer could close stays open for the others' result.
@@ -78,9 +86,27 @@ class Overtime:
             piece_at=self.piece_at,
             is_piece_requested=is_piece_requested,
             extension=clock.extension(),
-            limit=self._began_at + MOST_ROUNDS * (self._began_at - clock.began_at),
+            limit=self._limit(clock),
         )
         return now < self.until
+
+    def poll_flow(
+        self, clock: RoundClock, now: float, *, busy_at: float, pause: float, most_seconds: float
+    ) -> bool:
+        """As ``poll`` after the deadline, but the round stays open only while bytes keep arriving.
+
+        Args:
+            busy_at: when this peer has last chosen a file to download, or worked on one.
+            pause: the seconds without any bytes that end the overtime.
+            most_seconds: a further limit on its length.
+        """
+        self._began_at = min(self._began_at, now)
+        stalled_at = max(busy_at, self._flow_at) + pause
+        self.until = min(stalled_at, self._began_at + most_seconds, self._limit(clock))
+        return now < self.until
+
+    def _limit(self, clock: RoundClock) -> float:
+        return self._began_at + MOST_ROUNDS * (self._began_at - clock.began_at)
 
     def cancel_wait(self) -> None:
         """Record that the round stays open in any case."""

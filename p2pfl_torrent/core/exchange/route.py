@@ -287,6 +287,6 @@ class Route(ABC):
         """Return members whose updates the round may omit, although they have arrived here."""
         return frozenset()
 
-    def complete_close(self, close: ev.CloseRound) -> tuple[list[ev.ReportEvent], ev.CloseRound]:
-        """Return the events to report of a closed round, and its result with the route's part."""
+    def complete_close(self, close: ev.CloseRound) -> tuple[list[TransferEffect], ev.CloseRound]:
+        """Return the effects of closing a round, and its result with the route's part."""
         return [], close

@@ -396,6 +396,7 @@ class OwnActivity:
         """As a newcomer, name the member whose update of this round may have been this site's.
 
         That is needed if rounds do not wait for that member, so that it has no place to take.
+        Without such an update, the claim only shows in the table of sites that the site is back.
         """
         state = self._state
         absences = self._pace.absences
@@ -404,6 +405,8 @@ class OwnActivity:
         departed = self._possible_former_keys() & state.registry.publishers(state.round)
         if absences.predecessor is not None:  # the other awaited members are then other sites
             departed.difference_update(absences.awaited(now))
+        elif not departed:
+            departed = self._possible_former_keys()
         repeated = None
         if absences.predecessor not in departed:
             repeated = self._pace.former_keys.choose_repeated(state.local, departed)

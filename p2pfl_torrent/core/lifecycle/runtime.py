@@ -132,9 +132,18 @@ class Runtime(Protocol):
         ...
 
     async def fetch_by_patches(
-        self, holders: Callable[[], Sequence[PeerId]], base_hash: bytes, patience: float
+        self,
+        holders: Callable[[], Sequence[PeerId]],
+        base_hash: bytes,
+        patience: float,
+        *,
+        is_hurried: bool = False,
     ) -> dict[str, Array] | None:
-        """As ``fetch_state``, but only if patches lead there from the weights that it last got."""
+        """As ``fetch_state``, but only if patches lead there from the weights that it last got.
+
+        Args:
+            is_hurried: progress earns no more time, and a slow download may end early.
+        """
         ...
 
     def bytes_sent(self) -> int:

@@ -84,16 +84,20 @@ class ModelDownloads:
         needed = self._size + sum(manifest.header.payload_bytes for manifest in current)
         return needed <= self._rate() * self._share_of_timeout(1.0)
 
-    def can_send_in_time(self, holders: Collection[PeerId]) -> bool:
-        """Whether these members together seem to send this peer a model within the deadline.
+    def can_send_in_time(self, holders: Collection[PeerId], size: float | None = None) -> bool:
+        """Whether these members together seem to send this peer a file within the deadline.
 
-        Their measured rates reflect both their uplinks and this peer's downlink.
+        Their measured rates reflect both their uplinks and this peer's downlink. A member without
+        one may be fast, so the download itself has to show that.
+
+        Args:
+            size: in bytes; by default, that of a model.
         """
         if not self._life.round_terms.has_deadline:
             return True
         picker = self._life.machine.state.picker
         rate = sum(picker.rate_of(peer) for peer in holders if peer != self._context.local)
-        return self._size <= rate * self._share_of_timeout(1.0)
+        return (size or self._size) <= rate * self._share_of_timeout(1.0)
 
     async def fetch_start(
         self, close: ev.CloseRound, start_hash: bytes, holders: Collection[PeerId]
@@ -111,10 +115,22 @@ class ModelDownloads:
         )
         return start
 
-    async def patch_start(self, start_hash: bytes, holders: Sequence[PeerId]) -> Arrays | None:
-        """Get start weights from an earlier checkpoint and patches; None if none lead there."""
-        patience = self._share_of_timeout(1.0)
-        return await self._life.runtime.fetch_by_patches(lambda: holders, start_hash, patience)
+    async def patch_start(
+        self, start_hash: bytes, holders: Sequence[PeerId], size: float
+    ) -> Arrays | None:
+        """Get start weights from an earlier checkpoint and patches; None if none arrive in time.
+
+        Args:
+            size: the estimated bytes of a patch.
+        """
+        if not self.can_send_in_time(holders, size):
+            return None
+        return await self._life.runtime.fetch_by_patches(
+            lambda: holders,
+            start_hash,
+            self._share_of_timeout(1.0),
+            is_hurried=self._life.round_terms.is_set("exchange_timeout"),
+        )
 
     def _is_paused(self, close: ev.CloseRound, holders: Collection[PeerId]) -> bool:
         """Whether a download would probably be in vain, and the last one was too costly to risk it.

@@ -194,7 +194,12 @@ def owner_reports(
         OwnerReport(owner, round, 0, 0.0, 0, 0, total, "dropped", 0.0)
         for owner, round in close.dropped
     ]
-    for status, members in (("absent", close.absentees.absent), ("left", close.absentees.left)):
+    absentees = close.absentees
+    for status, members in (
+        ("absent", absentees.absent),
+        ("left", absentees.left),
+        ("repeated", absentees.repeated),
+    ):
         reports += [
             OwnerReport(member, close.round, 0, 0.0, 0, 0, total, status, 0.0) for member in members
         ]

@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, S
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
+from statistics import median
 from typing import TypeVar
 
 import msgspec
@@ -201,7 +202,12 @@ class RoundMerger:
             return
         signers = {each.owner for each in deciding if each.header.base_hash == wanted}
         holders = sorted(signers - {self._context.local})
-        if holders and (start := await downloads.patch_start(wanted, holders)) is not None:
+        if not holders:
+            return
+        # A patch has one round's averages, which are about as large as those of this round.
+        sizes = [each.entries[chunk].size for each in deciding for chunk in each.sources]
+        size = len(self._layout.chunks) * median(sizes or [1])
+        if (start := await downloads.patch_start(wanted, holders, size)) is not None:
             self._fetched[wanted] = start
 
     def _start_votes_for_merge(self, close: ev.CloseRound) -> list[Manifest]:
@@ -315,7 +321,11 @@ class RoundMerger:
         if job.level is Level.COPY:
             return copy_averages(job, read), start_hash
         if self._plan.averages_need_start:
+            wanted = start_hash
             start_hash, start = await self._start(job.round, base_hash, deciding)
+            if start_hash != wanted and self._layout.averages.compression.needs_base:
+                tasks = tuple(task for task in job.tasks if not task.is_review)
+                job = ev.AverageChunks(job.round, tasks, job.level)
         else:
             start = self._storage.checkpoint(job.round - 1)
         if sums is None:

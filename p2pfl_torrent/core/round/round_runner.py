@@ -12,6 +12,7 @@ from functools import partial
 
 from p2pfl_torrent.core.errors import UpdateError
 from p2pfl_torrent.core.exchange import exchange_events as ev
+from p2pfl_torrent.core.exchange.former_keys import FORMER_KEY
 from p2pfl_torrent.core.exchange.state_votes import Derivation
 from p2pfl_torrent.core.exchange.update_retention import passed_averages, superseded
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
@@ -175,8 +176,12 @@ class RoundRunner:
             return last
         if self._hand_in.is_pending:
             arrays = {**arrays, **self.round_tensors(num_samples)}
-        if not life.is_drawn or life.activity.may_count_in_other_group:
+        if not life.is_drawn:
             num_samples = 0
+        elif life.activity.may_count_in_other_group:
+            num_samples = 0
+            message = f"In round {self.round}, this peer publishes no update. {FORMER_KEY}"
+            self.context.emit(WarningIssued("repeated update", message))
         if self._reporter is None:
             await life.prepare_exchange(has_data=num_samples != 0)
             had_enough = life.can_exchange

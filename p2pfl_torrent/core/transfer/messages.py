@@ -20,8 +20,8 @@ from p2pfl_torrent.core.transfer.update_aliases import ALIAS_BYTES, UpdateAliase
 
 PROTOCOL_ID = "/p2pfl-torrent/chunk/2.0.0"
 # Sent in a Hello; 1 adds StandingRequest and Delivery, 2 UplinkReport, 4 Received, 5 stances,
-# 8 the marks of signatures in the record.
-REVISION = 9
+# 8 the marks of signatures in the record, 10 Complaints and the flags for lost files.
+REVISION = 10
 FINAL_TIE_REVISION = 8  # the first that prefers the final model with more updates
 # The first whose members announce their downlinks and their merges, and accept a second probe.
 SLOW_LINK_REVISION = 7
@@ -34,6 +34,7 @@ MAX_RECORD_BYTES = 4096  # a signed member record with 16 addresses
 MAX_HAVE = 4096  # chunks in one Have
 SEED_BYTES = 16  # of the random factors in a request for sums
 MAX_UPLINK = 1 << 40  # bytes per second
+MAX_COMPLAINTS = 64  # in one message; a member that has more leaves out the oldest
 MAX_UPDATES = 4096  # updates in one Availability: members x rounds kept
 MAX_DELIVERED_PIECES = 48  # in one Delivery; they wait in the upload queue beside other requests
 REQUEST_NUMBERS = 1 << 31  # a fetcher uses the numbers below this, and a Delivery as many above
@@ -270,6 +271,22 @@ class Received(msgspec.Struct, frozen=True, array_like=True, tag=19):
     milliseconds: Annotated[int, msgspec.Meta(ge=1, le=0xFFFFFFFF)]
 
 
+LeadName = Annotated[str, msgspec.Meta(max_length=8)]
+Round = Annotated[int, msgspec.Meta(ge=1, le=MAX_ROUND)]
+
+
+class Complaints(msgspec.Struct, frozen=True, array_like=True, tag=20):
+    """Holder to fetcher, in the mode ``reduce``: the leads that have failed the sender lately.
+
+    It replaces the sender's earlier message.
+
+    Attributes:
+        failures: each with the end of the lead's PeerId, and the round.
+    """
+
+    failures: Annotated[tuple[tuple[LeadName, Round], ...], msgspec.Meta(max_length=MAX_COMPLAINTS)]
+
+
 class Piece(msgspec.Struct, frozen=True):
     """Holder to fetcher: the blocks of one request.
 
@@ -301,6 +318,7 @@ ControlMessage = (
     | Delivery
     | UplinkReport
     | Received
+    | Complaints
 )
 Message = ControlMessage | Piece
 

@@ -77,6 +77,12 @@ class ReportEvent(msgspec.Struct, frozen=True):
     event: PeerEvent
 
 
+class LogDecision(msgspec.Struct, frozen=True):
+    """Log a decision and its reason at debug level, for maintainers."""
+
+    text: str
+
+
 TransferEffect = (
     ToHolder
     | ToFetcher
@@ -87,4 +93,5 @@ TransferEffect = (
     | StoreComplete
     | Drop
     | ReportEvent
+    | LogDecision
 )

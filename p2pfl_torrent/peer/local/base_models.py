@@ -97,13 +97,22 @@ class BaseModels:
         }
 
     async def fetch_start_weights(
-        self, base_hash: bytes, owners: Collection[PeerId], timeout: float | None = None
+        self,
+        base_hash: bytes,
+        owners: Collection[PeerId],
+        timeout: float | None = None,
+        *,
+        is_hurried: bool = False,
     ) -> Arrays | None:
-        """Fetch start weights from the peers that trained from them; None if that fails."""
+        """Fetch start weights from the peers that trained from them; None if that fails.
+
+        Args:
+            is_hurried: whether to give up as soon as the time seems too short.
+        """
         # Progress does not postpone this deadline, since the round waits for the result.
         with trio.move_on_after(timeout or self._timeout) as limit, suppress(DiskFullError):
             return await self._state_fetcher.fetch_from_all(
-                sorted(owners).copy, base_hash, limit.deadline, is_kept=False
+                sorted(owners).copy, base_hash, limit.deadline, is_kept=False, is_hurried=is_hurried
             )
         return None
 

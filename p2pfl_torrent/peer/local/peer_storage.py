@@ -141,7 +141,10 @@ class PeerStorage:
     ) -> Arrays | None:
         terms = self._machine.round_terms
         seconds = transfer_seconds(terms, self._plan.state.nbytes) if is_patient else None
-        return await self._bases.fetch_start_weights(base_hash, owners, seconds)
+        is_hurried = is_patient and terms.is_set("exchange_timeout")
+        return await self._bases.fetch_start_weights(
+            base_hash, owners, seconds, is_hurried=is_hurried
+        )
 
     async def record_round(
         self, report: RoundReport, close: ev.CloseRound | None, merged: MergedRound | None

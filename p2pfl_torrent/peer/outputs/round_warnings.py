@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import replace
 
+from p2pfl_torrent.core.exchange.former_keys import FORMER_KEY
 from p2pfl_torrent.core.genesis import Terms
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round_report import RoundReport
@@ -161,6 +162,11 @@ def _missing_updates(
         if terms.secure_sums is not None and terms.rounds.has_deadline:
             late += " With secure sums, a site that is too slow counts in no round."
         yield "late update", f"{late} {_advice(terms)}"
+    for own in report.owners if MODES[terms.mode].has_common_model else ():
+        # An update is also complete if its site's former key has counted in the other chunks.
+        if own.owner == local and own.status in ("repeated", "complete") and own.chunks < own.total:
+            counted = f"this peer's update has counted in {own.chunks} of {own.total} chunks"
+            yield "repeated update", f"{counted}. {FORMER_KEY}"
     others = [each for each in report.owners if each.owner != local]
     running = [each for each in others if each.owner in live]
     slow = {each.owner for each in running if each.status in ("missing", "dropped")}

@@ -191,6 +191,7 @@ class SiteTracker:
             usual_seconds=usual,
             counts=self._counts.count(sites, unsettled),
             scores=self._scores,
+            claimants=life.pace.former_keys.claimants(),
         )
 
     def _partners(self) -> set[PeerId]:

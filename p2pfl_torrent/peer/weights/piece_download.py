@@ -217,7 +217,8 @@ class PieceDownload:
                 await protocol.request_pieces(stream, batch, wanted, count)
                 num_bytes = sum(pieces.span(index)[1] for index in pending[:arriving])
                 for index in pending[:arriving]:
-                    data = await protocol.read_bytes(stream, pieces.span(index)[1])
+                    _, size = pieces.span(index)
+                    data = await self._progress.read_piece(stream, size, self._wanted.size)
                     if not pieces.matches(index, data):
                         self.corrupt.add(peer)
                         return

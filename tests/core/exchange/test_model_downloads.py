@@ -53,3 +53,14 @@ def test_holders_must_together_send_a_model_within_the_deadline(
     life.machine.state.picker.rate_of = lambda peer: rates.get(peer, math.inf)
 
     assert model_downloads.ModelDownloads(context, life).can_send_in_time(holders) == expected
+
+
+@pytest.mark.parametrize(("size", "is_tried"), [(800, True), (801, False)])
+async def test_a_patch_must_also_fit_into_the_deadline(size, is_tried, monkeypatch):
+    monkeypatch.setattr(model_downloads, "transfer_seconds", lambda _, size, share: TIMEOUT * share)
+    life = Mock(runtime=AsyncMock())
+    life.machine.state.picker.rate_of.return_value = 200
+
+    await model_downloads.ModelDownloads(Mock(), life).patch_start(b"start", ["a"], size)
+
+    assert life.runtime.fetch_by_patches.await_count == is_tried

@@ -52,8 +52,8 @@ async def test_the_repair_waits_for_members_that_are_still_merging(tmp_path, mon
     fetch = BaseModels.fetch_start_weights
     write = PeerStorage.write_checkpoint
 
-    async def fetch_and_record(bases, *args):
-        weights = await fetch(bases, *args)
+    async def fetch_and_record(bases, *args, **options):
+        weights = await fetch(bases, *args, **options)
         has_asked.set()
         return weights
 

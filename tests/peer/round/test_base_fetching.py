@@ -33,7 +33,7 @@ class Owners(StateFetcher):
     def __init__(self, responsive: Set[str]) -> None:
         self._responsive = responsive
 
-    async def fetch_from_all(self, members, base_hash, deadline, *, is_kept) -> dict[str, Array]:
+    async def fetch_from_all(self, members, base_hash, deadline, **options) -> dict[str, Array]:
         if self._responsive.isdisjoint(members()):
             await trio.sleep_forever()
         return {"base": np.frombuffer(base_hash, np.uint8)}

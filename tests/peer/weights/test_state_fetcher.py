@@ -147,6 +147,32 @@ async def test_progress_is_reported(sites, autojump_clock):
     assert 5.0 <= event.seconds < 7.0
 
 
+@pytest.mark.parametrize(("timeout", "by_patches"), [(20.0, False), (1.2, True)])
+async def test_a_hurried_download_that_keeps_pace_is_finished(
+    timeout, by_patches, sites, autojump_clock
+):
+    sites.start("a").finish(1, 2)
+    fetcher = sites.start("z").finish(1 if by_patches else 100).fetcher
+    assert await fetch_hurried(fetcher, timeout, by_patches) is not None
+
+
+@pytest.mark.parametrize("by_patches", [False, True])
+async def test_a_hurried_download_ends_once_it_is_hopeless(by_patches, sites, autojump_clock):
+    sites.start("a", rate=RATE / 100).finish(1, 2)
+    fetcher = sites.start("z").finish(1 if by_patches else 100).fetcher
+    began_at = trio.current_time()
+    assert await fetch_hurried(fetcher, 10.0, by_patches) is None
+    assert trio.current_time() - began_at < 7.0
+
+
+async def fetch_hurried(fetcher, timeout, by_patches):
+    if by_patches:
+        return await fetcher.fetch_by_patches(["a"].copy, hash_after(2), timeout, is_hurried=True)
+    until = trio.current_time() + timeout
+    options = {"is_kept": False, "is_hurried": True}
+    return await fetcher.fetch_from_all(["a"].copy, hash_after(2), until, **options)
+
+
 # --- members that fail ---------------------------------------------------------------------------
 
 

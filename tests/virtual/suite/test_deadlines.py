@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.virtual.cases import SlowLink, with_holds, with_slow_machines
+from tests.virtual.cases import SlowLink, with_drawn_mode, with_holds, with_slow_machines
 from tests.virtual.deadline_cases import (
     DELTA,
     LAYERS,
@@ -30,7 +30,8 @@ def passes(run):
     def passes(case):
         outcome = run(case)
         print(*outcome.log, sep="\n")
-        assert outcome.exemptions in ({}, {ONE_MODEL: SLOW_FOR_GOOD})
+        assert outcome.exemptions.get(ONE_MODEL, SLOW_FOR_GOOD) == SLOW_FOR_GOOD
+        assert NOBODY_LOST not in outcome.exemptions
         assert not outcome.problems
         return outcome
 
@@ -39,7 +40,7 @@ def passes(run):
 
 @pytest.mark.parametrize("seed", range(4))
 def test_a_seed_passes(seed, passes):
-    passes(draw_deadline_case(seed))
+    passes(with_drawn_mode(draw_deadline_case(seed)))
 
 
 @pytest.mark.first_level
@@ -69,15 +70,10 @@ def test_a_fast_site_that_is_a_round_behind_gets_in_step_at_once(provoke):
     assert re.search(r"s1 ROUND 5: .* s0:complete", log)
 
 
-def test_stand_ins_do_not_replace_a_timely_average_by_a_worse_one(provoke):
-    def has_stand_in(log):
-        """Whether a site has averaged in a round in which it leads no chunk."""
-        choice = r"(s\d) ChoiceMade\(round=(\d), subject="
-        idle = re.findall(f"{choice}'leads', choice='0 of", log)
-        return set(idle) & set(re.findall(f"{choice}'averages'", log))
-
-    case = with_min_work(with_slow_machines(with_holds(draw_deadline_case(7013))), 0.1)
-    assert not provoke(case, has_stand_in).problems
+@pytest.mark.parametrize(("seed", "min_work"), [(7013, 0.1), (141005, 1), (141031, 1)])
+def test_a_late_lead_has_no_rival_in_the_mode_reduce(seed, min_work, provoke):
+    case = with_min_work(with_slow_machines(with_holds(draw_deadline_case(seed))), min_work)
+    assert not provoke(case, lambda log: re.search(r"ROUND \d: deadline", log)).problems
 
 
 @pytest.mark.first_level

@@ -42,7 +42,19 @@ def test_a_site_with_two_updates_counts_once(name, provoke):
     case = restart_case((2, 2, 25), SETTINGS[name], round)
     outcome = provoke(case, lambda log: len(keys_with_update(log, round)) == 2)
     assert not outcome.problems
-    assert "the average lacks" not in "\n".join(outcome.log)
+    log = "\n".join(outcome.log)
+    assert "the average lacks" not in log
+    assert re.search(r" s1 .*this peer's update has counted in \d+ of", log)
+    assert (":repeated" in log) == ("has counted in 0 of" in log)
+
+
+@pytest.mark.parametrize("phase", ["training", "waiting"])
+def test_the_old_key_of_a_restarted_site_is_no_fault_in_the_table(phase, run):
+    fault = Fault("kill", 1, 2, phase, 1, 15, has_new_key=True)
+    outcome = run(Case((8, 8, 12), 6, (fault,), uses_init=False, values=4096))
+    assert not outcome.problems
+    tables = "\n".join(line for line in outcome.log if " s0 SitesChanged" in line)
+    assert re.findall(r"state='(silent|replaced)'", tables)[-1] == "replaced"
 
 
 def test_a_site_that_returns_in_another_group_publishes_no_second_update(provoke):

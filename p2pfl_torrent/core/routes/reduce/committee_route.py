@@ -9,7 +9,7 @@ from typing import ClassVar
 
 from msgspec.structs import replace
 
-from p2pfl_torrent.core.adaptation.rules import FAST_UPLINK_RATIO, SLOW
+from p2pfl_torrent.core.adaptation.rules import FAST_UPLINK_RATIO, SLOW, SUSPENDED
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.chunk_sources import importance_factor
@@ -17,25 +17,27 @@ from p2pfl_torrent.core.exchange.exchange_events import ExchangeEffect
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
 from p2pfl_torrent.core.exchange.round_closing import RoundProgress, should_extend
 from p2pfl_torrent.core.exchange.route import OfferedFiles, Receipt, Route
+from p2pfl_torrent.core.membership.failure_detector import ping_interval
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.routes.reduce.committees import (
-    Committees,
-)
+from p2pfl_torrent.core.routes.reduce.committees import Committees
+from p2pfl_torrent.core.routes.reduce.complaints import ComplaintBook
 from p2pfl_torrent.core.routes.reduce.downloads import Downloads, Files
 from p2pfl_torrent.core.routes.reduce.duties import Duties, is_linear, is_mean
 from p2pfl_torrent.core.routes.reduce.forwarding import NUM_FOLLOWERS, Forwarding, followers
+from p2pfl_torrent.core.routes.reduce.lead_watch import LeadWatch
 from p2pfl_torrent.core.routes.reduce.planner import Planner
 from p2pfl_torrent.core.routes.reduce.quotas import Quotas
-from p2pfl_torrent.core.routes.reduce.receipts import (
-    make_receipt,
-)
+from p2pfl_torrent.core.routes.reduce.receipts import make_receipt
 from p2pfl_torrent.core.routes.reduce.round_result import RoundResult
 from p2pfl_torrent.core.routes.reduce.round_state import GRACE_PERIODS_AFTER_COLLECTING, RoundState
+from p2pfl_torrent.core.routes.reduce.tally import SIGNATURES_NEEDED
+from p2pfl_torrent.core.routes.reduce.uplinks import COMPLAINT_REVISION, RECEIVED_REVISION
 from p2pfl_torrent.core.transfer.average_manifest import decode_update_or_average
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import Level, Manifest, UpdateId
 from p2pfl_torrent.core.transfer.messages import (
     Availability,
+    Complaints,
     GetSums,
     Have,
     Message,
@@ -46,8 +48,10 @@ from p2pfl_torrent.core.transfer.messages import (
 )
 from p2pfl_torrent.core.transfer.transfer_effects import TransferEffect
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
+from p2pfl_torrent.core.user_events import PeerEvent, WarningIssued
 
 REQUEST_SECONDS = 4.0  # as in ``PickerPolicy``. Each holder is slow, since many share its uplink
+OVERTIME_PAUSE = 2.5  # intervals between pings, at which a peer notices the parts of a piece
 
 
 class CommitteeRoute(Route):
@@ -61,7 +65,8 @@ class CommitteeRoute(Route):
     what to download. This goes on while the peer still trains, so that others need not wait for it.
 
     The ``Planner`` chooses committees and offers. ``Downloads`` fetches the wanted files,
-    ``Forwarding`` announces them to others, and ``Quotas`` limits each member.
+    ``Forwarding`` announces them to others, and ``Quotas`` limits each member. With a deadline,
+    ``LeadWatch`` finds the leads that fail, and ``ComplaintBook`` suspends them.
 
     The caller must also carry out the jobs ``AverageChunks`` and ``SumChunks``.
 
@@ -82,6 +87,9 @@ class CommitteeRoute(Route):
     def __init__(self, exchange: ExchangeState) -> None:
         super().__init__(exchange)
         self._is_linear = is_linear(exchange.terms, exchange.layout)
+        is_plain_mean = is_mean(exchange.terms) and not exchange.layout.is_masked
+        self._wants_one_author = is_plain_mean and exchange.round_terms.is_set("exchange_timeout")
+        self._complaints = ComplaintBook(self.local)
         self._planner = Planner(exchange)
         self._uplinks = self._planner.uplinks
         self._quotas = Quotas(exchange.num_chunks)
@@ -114,6 +122,9 @@ class CommitteeRoute(Route):
             grace_period=spread_seconds / self.grace_periods,
             is_robust=not is_mean(exchange.terms),
         )
+        self.state.has_one_author = self._has_one_author()
+        self._watch = LeadWatch(self.state, self._complaints)
+        self._watch.read_complaints()
         duties = Duties(
             self.state,
             exchange.layout,
@@ -129,6 +140,7 @@ class CommitteeRoute(Route):
         self._are_committees_stale = False
         self._clock_changes = 0
         self._planner.begin_round()
+        self._complaints.begin_round()
 
     def _weight(self, update: Manifest, chunk: int) -> float:
         weight = float(update.header.num_samples)
@@ -136,8 +148,14 @@ class CommitteeRoute(Route):
             weight *= importance_factor(update.ranks[chunk], len(update.ranks))
         return weight
 
+    def _has_one_author(self) -> bool:
+        """Whether chunks are left to their leads. Members of earlier versions would not do that."""
+        return self._wants_one_author and self._uplinks.all_have(COMPLAINT_REVISION, self.group)
+
     def _choose_committees(self, round: int) -> Committees:
-        return self._planner.choose_committees(round, self.group, self._delegates())
+        group = self.group
+        suspended = self._complaints.suspended(group, round) if self._has_one_author() else set()
+        return self._planner.choose_committees(round, group, self._delegates(), suspended)
 
     def _delegates(self) -> Set[PeerId]:
         """The members that connect this peer's group with other groups."""
@@ -146,6 +164,8 @@ class CommitteeRoute(Route):
     def _update_committees(self, now: float) -> None:
         self._committees = self._choose_committees(self.exchange.round)
         self.state.set_members(self.group, self._committees, now)
+        self.state.has_one_author = self._has_one_author()
+        self._watch.read_complaints()
 
     def _has_slow_uplink(self) -> bool:
         candidate = self._committees.candidates.get(self.local)
@@ -162,7 +182,11 @@ class CommitteeRoute(Route):
         for chunk in range(self.exchange.num_chunks):
             if duties.is_still_collecting(chunk):
                 share.append(chunk)
-            elif duties.reads_updates(chunk) or self.state.tally.averages(chunk):
+            elif (
+                duties.reads_updates(chunk)
+                or self.state.tally.averages(chunk)
+                or self._watch.is_witness(chunk)
+            ):
                 self._to_review.add(chunk)
         return self._downloads.add_share(known, share)
 
@@ -217,7 +241,13 @@ class CommitteeRoute(Route):
         if self._result.has_requests:
             self._result.has_requests = False
             effects += exchange.request_all(now)
-        return effects
+        return [*effects, *self._take_decisions()]
+
+    def _take_decisions(self) -> list[ev.LogDecision]:
+        lines = [line for state in self.levels for line in state.decisions]
+        for state in self.levels:
+            state.decisions.clear()
+        return [ev.LogDecision(line) for line in lines]
 
     def _follow_uplink(self) -> list[TransferEffect]:
         """Let the planner judge the uplink once all have published, or leads have not waited."""
@@ -236,6 +266,8 @@ class CommitteeRoute(Route):
             for duties in self._duties.values():
                 duties.review(chunk, now)
                 wanted[chunk].update(duties.needs(chunk))
+            self._watch.review(chunk, now)
+            wanted[chunk].update(self._watch.needs(chunk))
         self._to_review.clear()
         self.exchange.may_close |= self._result.is_complete
         return self._downloads.replace(wanted, self._committees, now)
@@ -286,6 +318,8 @@ class CommitteeRoute(Route):
 
     def update_published(self, manifest: Manifest, now: float) -> None:
         self._planner.finish_coding(now)
+        uplink = self._uplinks.reported(manifest.round).get(self.local, math.inf)
+        self._watch.note_published(manifest, now, uplink)
 
     def share_of(self, peer: PeerId, manifest: Manifest) -> Sequence[int]:
         """Of an update, the chunks that the member leads; of averages, those of their lead."""
@@ -387,6 +421,7 @@ class CommitteeRoute(Route):
                 state = self.levels[-1] if event.level is Level.TOTAL else self.state
                 effects += self._forwarding.announce_sources(state, event.manifest)
             effects += self._announce_signed(known, now)
+            effects += _describe_signatures(event.manifest)
         if event.round == self.exchange.round:
             self._to_review.update(self._duties[event.level].finish_job())
         return effects
@@ -397,8 +432,10 @@ class CommitteeRoute(Route):
     # --- chunks and messages -----------------------------------------------------------------
 
     def chunk_arrived(self, known: KnownUpdate, chunk: int, now: float) -> None:
-        if self._duties[Level.GROUP].is_affected_by(known.manifest, chunk):
-            self._to_review.add(known.manifest.chunk_of(chunk))
+        index = known.manifest.chunk_of(chunk)
+        is_affected = self._duties[Level.GROUP].is_affected_by(known.manifest, chunk)
+        if is_affected or self._watch.is_witness(index):
+            self._to_review.add(index)
         if known.manifest.has_averages:
             self._announce_average(known.manifest, chunk)
         elif self._duties[Level.GROUP].is_stepwise and known.manifest.round == self.exchange.round:
@@ -428,11 +465,20 @@ class CommitteeRoute(Route):
         return announced, known.held if is_current else known.wanted
 
     def greet(self, fetcher: ev.FetcherOpened) -> list[TransferEffect]:
-        was_outdated = self._uplinks.is_outdated(fetcher.peer)
+        def rules_in_force() -> tuple[bool, bool]:
+            return self._uplinks.all_have(RECEIVED_REVISION, self.group), self._has_one_author()
+
+        before = rules_in_force()
         effects = self._uplinks.greet(fetcher)
-        if fetcher.peer in self.group and self._uplinks.is_outdated(fetcher.peer) != was_outdated:
-            self._are_committees_stale = True
-        return effects
+        self._are_committees_stale |= rules_in_force() != before
+        # Also without complaints, since the fetcher may have those from before a restart.
+        return effects + self._send_complaints([fetcher.peer])
+
+    def _send_complaints(self, fetchers: Iterable[PeerId]) -> list[TransferEffect]:
+        if not self._wants_one_author:
+            return []
+        readers = (peer for peer in fetchers if self._uplinks.all_have(COMPLAINT_REVISION, [peer]))
+        return [ev.ToFetcher(peer, self._complaints.own) for peer in readers]
 
     def _uplink_measured(self, event: ev.UplinkMeasured, now: float) -> list[TransferEffect]:
         self._are_committees_stale = True
@@ -446,18 +492,22 @@ class CommitteeRoute(Route):
             self._review_all()
         else:
             self._uplinks.remove(holder)
+            self._complaints.remove(holder)
 
     def take_answer(self, holder: PeerId, message: Message) -> bool:
         if isinstance(message, Uplink | UplinkReport):
             self._are_committees_stale |= (
                 self._uplinks.add(holder, message) and holder in self._neighbours
             )
+        elif isinstance(message, Complaints):
+            is_new = self._complaints.add(holder, message)
+            self._are_committees_stale |= is_new and holder in self.group
         elif isinstance(message, Sums):
             for duties in self._duties.values():
                 self._to_review.update(duties.add_sums(holder, message))
         elif isinstance(message, Have | Availability) and holder in self.exchange.live:
             self._review_announced(holder, message)
-        return isinstance(message, Uplink | UplinkReport | Sums)
+        return isinstance(message, Uplink | UplinkReport | Complaints | Sums)
 
     def _review_announced(self, holder: PeerId, message: Have | Availability) -> None:
         """Review the chunks whose averages may have had no holder, or whose lead has new layers."""
@@ -530,11 +580,34 @@ class CommitteeRoute(Route):
         least = self.exchange.round_terms.min_completion_ratio
         if not self.exchange.overtime.has_begun and should_extend(self.progress(), window, least):
             return "extend"
-        is_underway = self._result.is_downloading and self.exchange.picker.useful_holders()
-        may_arrive = is_underway or self._has_backlog()
-        if not (may_arrive and self.exchange.allows_overtime):
-            return "deadline"
-        return None if self.exchange.poll_overtime(now, due_at=now) else "deadline"
+        return None if self._poll_overtime(now) else "deadline"
+
+    def _poll_overtime(self, now: float) -> bool:
+        """Return whether the round stays open after its deadline, to finish its averages."""
+        exchange = self.exchange
+        result = self._result
+        clock = self.state.clock
+        is_underway = result.is_downloading and bool(exchange.picker.useful_holders())
+        may_be_queued = self._has_backlog() or (is_underway and not self._wants_one_author)
+        if exchange.allows_overtime and may_be_queued:
+            return exchange.poll_overtime(now, due_at=now)
+        # Its own averages may wait for start weights, and nobody else will make them.
+        if not (self._wants_one_author and (is_underway or self.is_averaging)):
+            return False
+        most_seconds = math.inf
+        if len(exchange.live) > SIGNATURES_NEEDED and not result.lacks_confirmed:
+            # Perhaps only a slow or dishonest lead has these averages. All members give up at the
+            # same time, and early enough to lead in the next round.
+            most_seconds = 0.0 if clock.extended else clock.extension()
+        # A job that hangs gets a single pause, or this peer would miss the next round.
+        worked_at = clock.deadline if clock.deadline and self.is_averaging else -math.inf
+        return exchange.overtime.poll_flow(
+            clock,
+            now,
+            busy_at=max(worked_at, result.progress_at),
+            pause=OVERTIME_PAUSE * ping_interval(len(self._neighbours)),
+            most_seconds=most_seconds,
+        )
 
     def _has_backlog(self) -> bool:
         """Whether a member with a far faster uplink has yet to answer this peer's requests.
@@ -566,7 +639,7 @@ class CommitteeRoute(Route):
     def receipt(self, update: Manifest, close: ev.CloseRound | None) -> Receipt:
         return make_receipt(self.exchange, update, close, has_groups=self.group_number is not None)
 
-    def complete_close(self, close: ev.CloseRound) -> tuple[list[ev.ReportEvent], ev.CloseRound]:
+    def complete_close(self, close: ev.CloseRound) -> tuple[list[TransferEffect], ev.CloseRound]:
         result = self._result
         if result.is_complete:
             self._forwarding.drop_updates(close.round)
@@ -577,4 +650,42 @@ class CommitteeRoute(Route):
             unconfirmed=result.num_unconfirmed(),
             undecided=result.undecided(),
         )
-        return [*map(ev.ReportEvent, result.rejections()), ev.ReportEvent(observed)], close
+        result.log_choices()
+        events: list[PeerEvent] = [*result.rejections(), *self._suspensions(), observed]
+        reports = map(ev.ReportEvent, events)
+        return [*self._take_decisions(), *self._complain(close.round), *reports], close
+
+    def _suspensions(self) -> list[WarningIssued]:
+        """Return a warning of each member that is suspended from this round on."""
+        round = self.state.round
+        suspended = {c.peer for c in self._committees.candidates.values() if c.tier == SUSPENDED}
+        new = suspended - self._complaints.suspended(self.group, round - 1)
+        return [
+            WarningIssued(
+                f"{member} is suspended",
+                f"From round {round} on, {member} averages no chunks for the others, because its "
+                "averages were repeatedly late or incomplete. Its own updates still count. Check "
+                "that site's link and machine.",
+            )
+            for member in sorted(new)
+        ]
+
+    def _complain(self, round: int) -> list[TransferEffect]:
+        """Announce the leads that have failed this peer in the round that closes."""
+        failures = self._watch.failures() if self.state.has_one_author else {}
+        if not failures:
+            return []
+        self._complaints.complain(failures, round)
+        lines = [f"round {round}: complains of {lead}: {why}" for lead, why in failures.items()]
+        fetchers = sorted(self.exchange.uploader.fetchers)
+        return [*map(ev.LogDecision, lines), *self._send_complaints(fetchers)]
+
+
+def _describe_signatures(averages: Manifest) -> list[ev.LogDecision]:
+    return [
+        ev.LogDecision(
+            f"round {averages.round}, chunk {chunk}: signs average "
+            f"{averages.entries[chunk].blocks[:4].hex()} of {len(sources)} sources"
+        )
+        for chunk, sources in averages.sources.items()
+    ]

@@ -5,7 +5,8 @@ When it is this peer's turn to sign an average of a chunk, it does the first of 
 1. *Check* another member's average, and sign the same bytes. That needs the average, and a few sums
    from each owner (``check_sums``).
 2. *Recompute* it from the same updates, if the check failed or sums cannot check it.
-3. *Lead*: collect the chunk of all updates and average them, if no usable average exists.
+3. *Lead*: collect the chunk of all updates and average them, if no usable average exists. While the
+   chunk is reserved for its lead, the other members wait instead.
 
 The average of masked updates cannot be checked, so it is *copied* in place of the first two.
 ``DelegateDuties`` also copies averages, for other groups.
@@ -15,8 +16,9 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Callable, Iterable, Set
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from enum import Enum
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.genesis import Terms
@@ -26,14 +28,12 @@ from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.routes.reduce.collecting import Collector, collector_type
-from p2pfl_torrent.core.routes.reduce.round_state import RoundState
+from p2pfl_torrent.core.routes.reduce.round_state import GIVE_UP_AFTER, RoundState
 from p2pfl_torrent.core.routes.reduce.tally import Average
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import Depths, Level, Manifest, UpdateId
 from p2pfl_torrent.core.transfer.messages import SEED_BYTES, GetSums, Have, HeldChunks, Sums
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
-
-GIVE_UP_AFTER = 2  # grace periods in which an average could not be checked
 
 # Each manifest and each request for sums goes to all members. So chunks that are ready wait for
 # those that are not, for the longest of these times:
@@ -60,6 +60,16 @@ def is_linear(terms: Terms, layout: Layout) -> bool:
     return is_mean(terms) and not layout.is_masked and layout.compression.can_be_exact
 
 
+class Role(Enum):
+    """What this peer does for a chunk of which it is to sign an average."""
+
+    WAITING = "waits"
+    LEAD = "collects the updates"
+    CHECKER = "checks an average by sums"
+    RECOMPUTER = "computes an average again"
+    COPIER = "copies an average"
+
+
 @dataclass(slots=True)
 class _Check:
     """The check of one average by sums.
@@ -81,7 +91,7 @@ class _Duty:
     """A chunk of which this peer is to sign an average.
 
     Attributes:
-        collecting_since: when it began to lead; infinite while it checks or recomputes.
+        since: when this peer has taken its role.
         needs: the updates and manifests of averages of which it needs this chunk.
         depths: to which it needs them.
         collector: decides these depths while it leads.
@@ -90,7 +100,8 @@ class _Duty:
         lacking: one of the members for whose exact file it waits while it leads.
     """
 
-    collecting_since: float = math.inf
+    role: Role = Role.WAITING
+    since: float = 0.0
     needs: list[UpdateId] = field(default_factory=list)
     depths: Depths = field(default_factory=dict)
     collector: Collector | None = None
@@ -233,27 +244,35 @@ class Duties:
             self._duties.pop(chunk, None)
             return
         duty = self._duties.setdefault(chunk, _Duty())
-        usable = [a for a in self._state.averages(chunk) if self._is_usable(a, chunk, now)]
-        if self._is_masked:  # a sum that one member could not open may be opened by another
-            usable = [average for average in usable if average.sources]
-        unchecked = [a for a in usable if self._is_linear and not a.depths and a not in duty.failed]
-        duty.depths, duty.lacking = {}, None
-        duty.collecting_since = math.inf if usable else min(duty.collecting_since, now)
-        if unchecked:
-            self._check(chunk, duty, unchecked[0], now)
-        elif usable and self._is_masked:
-            self._copy(chunk, duty, usable[0])
-        elif usable:
-            self._recompute(chunk, duty, usable[0])
-        else:
+        duty.depths = {}
+        duty.lacking = None
+        role, average, reason = self._choose_role(chunk, duty, now)
+        self._become(role, chunk, duty, reason, now)
+        if role is Role.WAITING:
+            del self._duties[chunk]
+            return
+        if average is None:
             self._lead(chunk, duty, now)
+        elif role is Role.CHECKER:
+            self._check(chunk, duty, average, now)
+        elif role is Role.COPIER:
+            self._copy(chunk, duty, average)
+        else:
+            self._recompute(chunk, duty, average)
         if duty.needs:
             self._began_at = min(self._began_at, now)
+
+    def _become(self, role: Role, chunk: int, duty: _Duty, reason: str, now: float) -> None:
+        if role is not duty.role:
+            duty.role = role
+            duty.since = now
+            self._state.log(chunk, f"{role.value}, because {reason}")
 
     def _has_turn(self, chunk: int, now: float) -> bool:
         """Whether this peer is the next to sign, or those before it have been silent for long."""
         state = self._state
-        if chunk in self._done or self._local not in state.committees.of(chunk):
+        committee = state.committees.of(chunk)
+        if chunk in self._done or self._local not in committee:
             return False
         averages, signers = state.averages(chunk), state.next_signers(chunk)
         if self._local not in signers or any(average.is_confirmed for average in averages):
@@ -261,27 +280,54 @@ class Duties:
         place = signers.index(self._local)
         if place == 1 and not averages:
             self._upcoming.add(chunk)
-        return place == 0 or state.poll_grace_timer(state.tally.last_signer_at(chunk), place, now)
+        if place == 0 or (state.has_one_author and self._local == committee[0]):
+            return True
+        return state.poll_grace_timer(state.tally.last_signer_at(chunk), place, now)
+
+    def _choose_role(self, chunk: int, duty: _Duty, now: float) -> tuple[Role, Average | None, str]:
+        """Return this peer's role in its turn, the average that it works on, and the reason."""
+        state = self._state
+        is_lead = state.committees.of(chunk)[0] == self._local
+        is_reserved = state.is_reserved(chunk, now)
+        if is_reserved:
+            usable = [a for a in state.averages_by_leads(chunk) if self._can_be_checked(a, chunk)]
+        else:
+            usable = [a for a in state.averages(chunk) if self._is_usable(a, chunk, now)]
+        if not usable and is_lead:
+            return Role.LEAD, None, "it is the lead"
+        if not usable and is_reserved:
+            return Role.WAITING, None, "the lead is alive, and has yet to sign"
+        if not usable:
+            return Role.LEAD, None, "the members before it have signed no usable average"
+        if self._is_masked:
+            return Role.COPIER, usable[0], "a masked sum cannot be checked"
+        if is_reserved and state.rivals(usable[0], chunk):
+            # The member that disputes the average could decide a check by sending false sums.
+            return Role.RECOMPUTER, usable[0], "another member has got a different result"
+        exact = [average for average in usable if self._is_linear and not average.depths]
+        if unchecked := [average for average in exact if average not in duty.failed]:
+            return Role.CHECKER, unchecked[0], f"{min(unchecked[0].signatures)} has signed it"
+        reason = "it has failed the check by sums" if exact else "sums cannot check it"
+        return Role.RECOMPUTER, usable[0], reason
 
     def _is_usable(self, average: Average, chunk: int, now: float) -> bool:
         """Whether an average is worth checking: it may be right, and what it needs can be had."""
         state = self._state
         if state.poll_grace_timer(average.seen_at, GIVE_UP_AFTER, now):
             return False
-        known = [update for update in average.sources if update in state.registry]
-        contributors = {state.contributor_of(update, chunk) for update in known}
-        if None in contributors or len(contributors) < len(known):
+        if self._is_masked and not average.sources:
+            return False  # a sum that one member could not open may be opened by another
+        if not state.has_valid_sources(average, chunk):
             return False
-        depths = {update: average.depths.get(update, EXACT) for update in known}
-        if not all(state.offers(update, chunk, depth) for update, depth in depths.items()):
-            return False
-        if len(known) < len(average.sources):
+        if not all(update in state.registry for update in average.sources):
             return True  # the other manifests are probably on the way
-        lacking = set(state.awaited()) - contributors - state.former_keys.successors(contributors)
+        contributors = {state.contributor_of(update, chunk) for update in average.sources}
+        restarted = state.former_keys.successors(contributors, state.round)
+        lacking = set(state.awaited()) - contributors - restarted
         # A masked chunk can be opened only once, so no better average could replace this one.
         if not self._is_masked and state.is_premature(average, chunk, lacking):
             return False
-        if state.is_robust and known and len(lacking) >= len(known):
+        if state.is_robust and 0 < len(contributors) <= len(lacking):
             return False  # the lead may have chosen them so that dishonest owners are most
         return self._can_be_checked(average, chunk)
 
@@ -292,6 +338,7 @@ class Duties:
         return (has_signer and (self._is_masked or not state.exchange.has_losses)) or all(
             state.can_get(update, chunk, average.depths.get(update, EXACT))
             for update in average.sources
+            if update in state.registry
         )
 
     def _check(self, chunk: int, duty: _Duty, average: Average, now: float) -> None:
@@ -334,7 +381,10 @@ class Duties:
         holds = self._state.holds
         if all(holds(u, chunk, average.depths.get(u, EXACT)) for u in average.sources):
             sources = self._sources(average.sources, chunk)
-            duty.task = ev.ChunkTask(chunk, sources, None, average.depths, average.file_depth)
+            is_review = self._state.has_one_author
+            duty.task = ev.ChunkTask(
+                chunk, sources, None, average.depths, average.file_depth, is_review
+            )
 
     def _lead(self, chunk: int, duty: _Duty, now: float) -> None:
         """Collect a chunk of all updates, and plan its average once all are here or time is up."""
@@ -349,35 +399,15 @@ class Duties:
         depths, is_enough = duty.collector.review(known, now, has_all=len(known) == len(awaited))
         others = (update for update in duty.needs if update not in depths)
         duty.depths = {update: state.available_depth(update, chunk) for update in others} | depths
-        ends_at = max(state.collect_end, state.after(duty.collecting_since, 1))
+        ends_at = max(state.collect_end, state.after(duty.since, 1))
         if is_enough or state.poll_timer(ends_at, now):
             here, file_depth = duty.collector.choose_depths(state.without_repeats(updates, chunk))
-            if self._would_displace_better(chunk, duty, here.keys()):
-                return
             depths = {update: depth for update, depth in here.items() if depth != EXACT}
             duty.task = ev.ChunkTask(chunk, self._sources(here, chunk), None, depths, file_depth)
         elif self._level is Level.GROUP and not self.is_stepwise:
             here_of = {peer for peer, update in updates.items() if state.holds(update, chunk)}
             lacking = (peer for peer in state.awaited_members() if peer not in here_of)
             duty.lacking = next(lacking, None)
-
-    def _would_displace_better(self, chunk: int, duty: _Duty, sources: Set[UpdateId]) -> bool:
-        """Whether an average with these sources and more is here, and only its check is late.
-
-        Members take that average at the deadline. So a stand-in goes on collecting, and signs only
-        if it gets as much. With a robust rule, members take no average that is unchecked.
-        """
-        state = self._state
-        if state.is_robust or not state.exchange.round_terms.is_set("exchange_timeout"):
-            return False
-        return any(
-            sources < set(average.sources) <= set(duty.needs)
-            and average not in duty.failed
-            and state.is_credible(average, chunk)
-            and state.holds(state.copy_of(average, chunk), chunk)
-            and self._can_be_checked(average, chunk)
-            for average in state.averages(chunk)
-        )
 
     def _holds_all(self, updates: Iterable[UpdateId], chunk: int) -> bool:
         return all(self._state.holds(update, chunk) for update in updates)

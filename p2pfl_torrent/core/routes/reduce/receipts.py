@@ -26,7 +26,7 @@ def make_receipt(
     """Return what has become of this peer's update. ``close`` is None if it missed the end."""
     chunks, round = set(range(exchange.num_chunks)), update.round
     # What has counted under this site's former key must not be carried into the next round.
-    keys = {exchange.local, *exchange.pace.former_keys.of(exchange.local)}
+    keys = {exchange.local, *exchange.pace.former_keys.of(exchange.local, round)}
     depths = counted_depths(exchange.registry, round)
     named = {k for u in depths if exchange.registry.owner_of(u) in keys for k in depths[u]}
     possible = named | (chunks - confirmed_chunks(exchange.registry, round))

@@ -26,6 +26,7 @@ class RoundResult:
 
     Attributes:
         reviewed_at: when it may last have changed.
+        progress_at: when an average was last chosen, or has arrived.
         fetch_seconds: the time in which any chosen average was missing.
         has_requests: whether requests for manifests are queued, but not sent yet.
     """
@@ -33,7 +34,7 @@ class RoundResult:
     def __init__(self, state: RoundState, layout: Layout) -> None:
         self._state = state
         self._layout = layout
-        self._progress_at = -math.inf  # when an average was last chosen, or arrived
+        self.progress_at = -math.inf
         self._missing: set[int] = set()  # chunks whose chosen average is not here yet
         self._here: dict[int, tuple[Average, UpdateId]] = {}  # each with the manifest of its file
         self._stalled: set[int] = set()  # missing chunks that are fetched from all signers
@@ -57,7 +58,7 @@ class RoundResult:
         copy = state.copy_of(average, chunk)
         is_here = state.holds(copy, chunk) or not average.sources  # nobody reads that of nothing
         if was_missing == is_here:
-            self._progress_at = now
+            self.progress_at = now
         if is_here:
             self._here[chunk] = average, copy
             if self._is_final(average, chunk, now):
@@ -65,9 +66,24 @@ class RoundResult:
             return []
         self._missing.add(chunk)
         # A signer may be alive and still not send its copy.
-        if state.poll_timer(state.after(self._progress_at, STALLED_AFTER), now):
+        if state.poll_timer(state.after(self.progress_at, STALLED_AFTER), now):
             self._stalled.add(chunk)
         return list(average.signatures.values()) if chunk in self._stalled else [copy]
+
+    def log_choices(self) -> None:
+        """Log which average this peer takes of each chunk, as the round closes."""
+        state = self._state
+        for chunk in range(len(self._layout.chunks)):
+            known = state.averages(chunk)
+            if chunk in self._here:
+                average, _ = self._here[chunk]
+                reason = "it is confirmed" if average.is_confirmed else "none is confirmed"
+                text = f"takes {average.describe()}, because {reason}"
+            elif chunk in self._missing:
+                text = "takes no average, because the chosen one has not arrived"
+            else:
+                text = "takes no average, because it knows no credible one"
+            state.log(chunk, f"{text}; averages known: {len(known)}")
 
     def _while_checked(self, chunk: int) -> list[UpdateId]:
         """Return a chunk's only average, to fetch it while it is checked.
@@ -125,6 +141,11 @@ class RoundResult:
         """Whether an average is chosen, but not here yet."""
         return bool(self._missing)
 
+    @property
+    def lacks_confirmed(self) -> bool:
+        """Whether such an average is confirmed, so that other members have it in their models."""
+        return any(each.is_confirmed for k in self._missing for each in self._state.averages(k))
+
     def num_exact(self) -> int:
         """The number of averages that are here, and have only exact values."""
         return sum(not average.depths for average, _ in self._here.values())
@@ -139,8 +160,8 @@ class RoundResult:
         chunks, registry = self._layout.chunks, self._state.registry
         counted = {registry.owner_of(u): set(found) for u, found in self._counted().items()}
         former_keys = self._state.former_keys
-        for member in former_keys.successors(counted):
-            for key in former_keys.of(member):
+        for member in former_keys.successors(counted, self._state.round):
+            for key in former_keys.of(member, self._state.round):
                 counted.setdefault(member, set()).update(counted.get(key, ()))
         needed = max(1, len(self._here))
         lacking = (peer for peer in self._awaited_members() if len(counted.get(peer, ())) < needed)

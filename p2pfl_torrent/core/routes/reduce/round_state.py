@@ -13,11 +13,16 @@ The exchange window of a round is divided like this::
 
 If all members are on time, nobody waits for any of these times. They count only while the round's
 clock runs.
+
+With a deadline and a plain mean, each chunk has one author: members then act in place of a silent
+checker, but not of a silent lead. Its average would compete with theirs, and peers would take
+different ones. ``complaints`` deals with a lead that stays silent.
 """
 
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence, Set
 
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
@@ -29,6 +34,7 @@ from p2pfl_torrent.core.routes.reduce.tally import Average, Tally
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
 
 GRACE_PERIODS_AFTER_COLLECTING = 5  # two remain to spread an average that had to be computed anew
+GIVE_UP_AFTER = 2  # grace periods in which an average could not be checked
 UNCONFIRMED_AFTER = 3  # grace periods after collecting
 
 Contributor = PeerId | int
@@ -48,6 +54,8 @@ class RoundState:
         early_until: an average that lacks a member is premature if it is signed before this.
         grace_period: seconds for which a member that is alive but silent is waited for.
         review_at: the next time at which ``poll_timer`` will give another answer.
+        has_one_author: whether only a chunk's lead makes its average.
+        decisions: the lines for the debug log that the route has yet to take.
     """
 
     def __init__(
@@ -73,12 +81,19 @@ class RoundState:
         self.collect_end = self.early_until = math.inf
         self.grace_period = grace_period
         self.review_at = math.inf
+        self.has_one_author = False
+        self.decisions: list[str] = []
+        self._earlier_leads: defaultdict[int, set[PeerId]] = defaultdict(set)  # by chunk
         self._watched_since = math.inf
         self._present: set[PeerId] = set()  # the members that were awaited ever since
 
     def set_members(self, live: Mapping[PeerId, int], committees: Signers, now: float) -> None:
         """Go on with other members or committees."""
-        self.live, self.committees = live, committees
+        if self.clock.opened_at < math.inf:  # so the earlier leads may have signed already
+            for chunk in range(self.exchange.num_chunks):
+                self._earlier_leads[chunk].update(self.committees.of(chunk)[:1])
+        self.live = live
+        self.committees = committees
         self.tally.recount(committees, now)
         self._present.intersection_update(self.awaited_members())
 
@@ -95,6 +110,10 @@ class RoundState:
         clock, seconds = self.clock, window_seconds - self.spread_seconds
         self.collect_end = clock.after(clock.opened_at, seconds)
         self.early_until = clock.after(clock.opened_at, seconds - self.grace_period)
+
+    def log(self, chunk: int, text: str) -> None:
+        """Record a decision about a chunk, with its reason."""
+        self.decisions.append(f"round {self.round}, chunk {chunk}: {text}")
 
     def after(self, time: float, periods: float) -> float:
         """Return when the round's clock has run for some grace periods since a time."""
@@ -134,7 +153,7 @@ class RoundState:
     def without_repeats(self, inputs: Mapping[Contributor, UpdateId], chunk: int) -> list[UpdateId]:
         """Return a lead's inputs, except those whose chunk is here under the site's former key."""
         owners = {c for c in inputs if isinstance(c, str) and self.held_depths(inputs[c], chunk)}
-        repeated = owners - self.former_keys.one_per_site(owners)
+        repeated = owners - self.former_keys.one_per_site(owners, self.round)
         return [update for contributor, update in inputs.items() if contributor not in repeated]
 
     def contributor_of(self, update: UpdateId, chunk: int) -> Contributor | None:
@@ -190,6 +209,39 @@ class RoundState:
             if any(self.can_get(update, chunk) for update in average.signatures.values())
         ]
 
+    def leads(self, chunk: int) -> set[PeerId]:
+        """The chunk's lead, and the members that were its lead since the window has opened."""
+        return self._earlier_leads[chunk].union(self.committees.of(chunk)[:1])
+
+    def averages_by_leads(self, chunk: int) -> list[Average]:
+        """Those of ``averages`` that one of the chunk's ``leads`` has signed."""
+        leads = self.leads(chunk)
+        return [each for each in self.averages(chunk) if not leads.isdisjoint(each.signatures)]
+
+    def is_reserved(self, chunk: int, now: float) -> bool:
+        """Whether a chunk is left to its lead, since that has signed nothing that is void."""
+        if not self.has_one_author:
+            return False
+        return not any(self._is_void(each, chunk, now) for each in self.averages_by_leads(chunk))
+
+    def _is_void(self, average: Average, chunk: int, now: float) -> bool:
+        """Whether signed manifests alone show that no member will take an average."""
+        if self._has_double_signer(average, chunk) or not self.has_valid_sources(average, chunk):
+            return True
+        unknown = sum(update not in self.registry for update in average.sources)
+        if not unknown:
+            return False
+        awaited = sum(not self.registry.find(each, self.round) for each in self.awaited_members())
+        return unknown > awaited and self.poll_grace_timer(average.seen_at, GIVE_UP_AFTER, now)
+
+    def has_valid_sources(self, average: Average, chunk: int) -> bool:
+        """Whether each known source is another contributor's only input, at a depth that it has."""
+        known = [update for update in average.sources if update in self.registry]
+        contributors = {self.contributor_of(update, chunk) for update in known}
+        if None in contributors or len(contributors) < len(known):
+            return False
+        return all(self.offers(each, chunk, average.depths.get(each, EXACT)) for each in known)
+
     def is_settled(self, chunk: int, update: UpdateId | None) -> bool:
         """Whether a chunk has a confirmed average, or a live member's that contains an update."""
         return any(
@@ -223,7 +275,7 @@ class RoundState:
         if self.exchange.layout.is_masked and not average.sources:
             return False
         owners = set(map(self.registry.owner_of, average.sources))
-        if self.registry.owner_of(update) in self.former_keys.successors(owners):
+        if self.registry.owner_of(update) in self.former_keys.successors(owners, self.round):
             return False
         is_too_soon = self._watched_since <= average.seen_at < self.early_until
         involved = {self.registry.owner_of(update), *average.signatures} - {None}
@@ -258,9 +310,20 @@ class RoundState:
         Peers that know the same signatures choose the same one.
         """
         averages = self.averages(chunk)
+        is_confirmed = any(average.is_confirmed for average in averages)
+        if is_confirmed or (averages and self._may_take_unconfirmed(chunk, now)):
+            return self.best_average(chunk)
+        return None
+
+    def best_average(self, chunk: int) -> Average | None:
+        """The average that this peer takes if no further signature arrives."""
+        averages = self.averages(chunk)
         eligible = [average for average in averages if average.is_confirmed]
-        if averages and not eligible and self._may_take_unconfirmed(chunk, now):
-            eligible = [average for average in averages if self.is_credible(average, chunk)]
+        if not eligible:
+            eligible = [average for average in averages if self._is_credible(average, chunk)]
+            if self.has_one_author:  # another signer may have taken itself for the lead
+                by_leads = self.averages_by_leads(chunk)
+                eligible = [average for average in eligible if average in by_leads] or eligible
         return min(eligible, key=lambda a: (-len(a.sources), a.blocks), default=None)
 
     def _may_take_unconfirmed(self, chunk: int, now: float) -> bool:
@@ -270,14 +333,21 @@ class RoundState:
             self.collect_end, UNCONFIRMED_AFTER, now
         )
 
-    def is_credible(self, average: Average, chunk: int) -> bool:
+    def _is_credible(self, average: Average, chunk: int) -> bool:
         """Whether nothing that this peer knows speaks against an average with one signature."""
-        for other in self.tally.averages(chunk):
-            is_refuted = self.local in other.signatures and other.has_inputs_of(average)
-            has_same_signer = not other.signatures.keys().isdisjoint(average.signatures)
-            if other is not average and (is_refuted or has_same_signer):
-                return False
+        is_refuted = any(self.local in each.signatures for each in self.rivals(average, chunk))
+        if is_refuted or self._has_double_signer(average, chunk):
+            return False
         return self._has_known_sources(average, chunk)
+
+    def rivals(self, average: Average, chunk: int) -> list[Average]:
+        """The other results that members have signed for the same inputs."""
+        others = (each for each in self.tally.averages(chunk) if each is not average)
+        return [other for other in others if other.has_inputs_of(average)]
+
+    def _has_double_signer(self, average: Average, chunk: int) -> bool:
+        others = (each for each in self.tally.averages(chunk) if each is not average)
+        return any(other.signatures.keys() & average.signatures.keys() for other in others)
 
     def _has_known_sources(self, average: Average, chunk: int) -> bool:
         return all(self.contributor_of(update, chunk) is not None for update in average.sources)

@@ -40,6 +40,13 @@ class Average:
         """Whether enough members have signed it."""
         return len(self.signatures) >= SIGNATURES_NEEDED
 
+    def describe(self) -> str:
+        """Return its hash, its number of sources and its signers, for the debug log."""
+        signers = " and ".join(self.signatures)
+        return (
+            f"average {self.blocks[:4].hex()} of {len(self.sources)} sources, signed by {signers}"
+        )
+
     def has_inputs_of(self, other: Average) -> bool:
         """Whether both were computed from the same values, and so must be equal."""
         has_same_depths = (self.depths, self.file_depth) == (other.depths, other.file_depth)

@@ -8,7 +8,7 @@ reported one: members of earlier versions know only the rates that users have se
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Container, Mapping
+from collections.abc import Container, Iterable, Mapping
 
 from p2pfl_torrent.core.exchange.exchange_events import FetcherOpened, ToFetcher
 from p2pfl_torrent.core.peers import PeerId
@@ -17,6 +17,7 @@ from p2pfl_torrent.core.transfer.transfer_effects import TransferEffect
 
 REPORT_REVISION = 2  # of the protocol; the first that has UplinkReport
 RECEIVED_REVISION = 4  # the first that has Received, and that balances the roles in committees
+COMPLAINT_REVISION = 10  # the first that has Complaints, and leaves a chunk to its lead
 MAX_REPORTS = 4  # by one member in a round; a correct member sends one with each connection
 
 
@@ -54,9 +55,9 @@ class Uplinks:
             effects.append(ToFetcher(fetcher.peer, self._reports[self._local]))
         return effects
 
-    def is_outdated(self, peer: PeerId) -> bool:
-        """Whether a peer is known to have a revision before ``RECEIVED_REVISION``."""
-        return self._revisions.get(peer, RECEIVED_REVISION) < RECEIVED_REVISION
+    def all_have(self, revision: int, peers: Iterable[PeerId]) -> bool:
+        """Whether none of these peers is known to have an earlier revision of the protocol."""
+        return all(self._revisions.get(peer, revision) >= revision for peer in peers)
 
     def measured(self, peer: PeerId) -> int:
         """Return the latest rate of a peer that follows its transfers; 0 for any other peer."""
