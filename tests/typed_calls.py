@@ -11,6 +11,7 @@ from p2pfl_torrent import (
     HuggingFaceCallback,
     LightningCallback,
     Peer,
+    RoundClosed,
     RoundFinished,
     agree,
     attach,
@@ -40,3 +41,7 @@ def rejected(model: nn.Linear, event: RoundFinished) -> bool:
     HuggingFaceCallback(rounds="three")  # type: ignore[arg-type]
     LightningCallback(topology=3)  # type: ignore[arg-type]
     return event.report.closed_by == "timeout"  # type: ignore[comparison-overlap]
+
+
+def rejected_reason(event: RoundClosed) -> bool:
+    return event.closed_by == "timeout"  # type: ignore[comparison-overlap]

@@ -12,7 +12,12 @@ from p2pfl_torrent.core.peer_statistics import SiteTable
 from p2pfl_torrent.core.peers import PeerId
 
 # Reports that programs pickled with earlier releases name this module.
-from p2pfl_torrent.core.round_report import OwnerReport, PrivacyLoss, RoundReport  # noqa: F401
+from p2pfl_torrent.core.round_report import (  # noqa: F401
+    ClosedBy,
+    OwnerReport,
+    PrivacyLoss,
+    RoundReport,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -471,7 +476,7 @@ class RoundClosed:
     """
 
     round: int
-    closed_by: str
+    closed_by: ClosedBy
     completeness: float
 
 

@@ -12,6 +12,7 @@ from p2pfl_torrent.core.membership.membership_effects import ActivityChanged, Do
 from p2pfl_torrent.core.model.chunk_values import ChunkSource
 from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.round_report import ClosedBy
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import ALL_EXACT, Depths, Level, Manifest, UpdateId
 from p2pfl_torrent.core.transfer.messages import GetSums, Message, Sums
@@ -387,7 +388,7 @@ class CloseRound(msgspec.Struct, frozen=True):
     """
 
     round: int
-    closed_by: str
+    closed_by: ClosedBy
     members: int
     contributions: tuple[Contribution, ...]
     missing: tuple[PeerId, ...]

@@ -6,6 +6,7 @@ import dataclasses
 import random
 from collections.abc import Mapping
 from types import MappingProxyType
+from typing import cast
 
 from msgspec.structs import replace
 
@@ -23,6 +24,7 @@ from p2pfl_torrent.core.exchange.sampling import draw_members
 from p2pfl_torrent.core.genesis import Genesis, RoundTerms, TopologyTerms
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.peers import PeerId, Verify
+from p2pfl_torrent.core.round_report import ClosedBy
 from p2pfl_torrent.core.transfer import messages as m
 from p2pfl_torrent.core.transfer.announcer import Announcer
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
@@ -471,13 +473,13 @@ class ExchangeMachine:
             return [self._miss_round(now)]
         if decision == "extend":
             return [self._report_deadline(clock.extend(now), now)]
-        return self._close_round(decision, now)
+        return self._close_round(cast("ClosedBy", decision), now)
 
     def _report_deadline(self, change: DeadlineChange, now: float) -> ev.ReportEvent:
         seconds, is_set = change.deadline - now, self.round_terms.has_deadline
         return ev.ReportEvent(DeadlineSet(self.state.round, seconds, change.why, is_set))
 
-    def _close_round(self, closed_by: str, now: float) -> list[ExchangeEffect]:
+    def _close_round(self, closed_by: ClosedBy, now: float) -> list[ExchangeEffect]:
         state = self.state
         assert state.clock is not None
         overtime = 0.0

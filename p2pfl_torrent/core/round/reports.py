@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Container, Mapping, Set
-from typing import cast
 
 from msgspec.structs import replace
 
@@ -18,7 +17,6 @@ from p2pfl_torrent.core.round.context import Context
 from p2pfl_torrent.core.round.round_merger import MergedRound, is_exact
 from p2pfl_torrent.core.round_report import (
     TAKEN,
-    ClosedBy,
     OwnerReport,
     RoundReport,
     report_without_merging,
@@ -80,7 +78,7 @@ class RoundReporter:
         return RoundReport(
             round=close.round,
             next_round=close.round + 1,
-            closed_by=cast("ClosedBy", close.closed_by),
+            closed_by=close.closed_by,
             members=close.members,
             owners=owners,
             completeness=close.completeness,
