@@ -11,6 +11,7 @@ from typing import TypeVar
 MAX_NAMED = 5  # most peers to name; of more, only their number is given
 MAX_EQUAL_ROWS = 6  # of a table; more become a sentence
 MAX_RANGES = 8  # most ranges of numbers to list
+_PEER_ID = re.compile(r"(?<![\w/])12D3KooW\w{44}")  # except in an address, which users copy
 
 _Id = TypeVar("_Id", bound=str)
 
@@ -28,6 +29,11 @@ def counted(count: int, thing: str) -> str:
 def short_id(peer: str) -> str:
     """Shorten a PeerId to its last characters, as all of them start alike."""
     return peer if len(peer) <= 10 else f"..{peer[-6:]}"
+
+
+def with_names(text: str, name_of: Callable[[str], str]) -> str:
+    """Replace each PeerId in a text by its name, unless it is part of an address."""
+    return _PEER_ID.sub(lambda found: name_of(found[0]), text)
 
 
 def name_order(name: str) -> list[tuple[str, int]]:

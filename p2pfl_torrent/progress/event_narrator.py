@@ -26,6 +26,7 @@ from p2pfl_torrent.wording import (
     rounded_up,
     some_of,
     sorted_names,
+    with_names,
 )
 
 LACKS_ABSENT = "absent members"  # the topic of a warning that follows a wait for them
@@ -214,7 +215,8 @@ class EventNarrator:
         lines = []
         for message, labels in self._also_warned.items():
             names = some_of([label for label in self._run.peers if label in labels])
-            if start := shorten(message, MAX_REPEATED, placeholder=" ..."):
+            named = with_names(message, self._run.name_of)
+            if start := shorten(named, MAX_REPEATED, placeholder=" ..."):
                 lines.append(f'{names} also warned: "{start}"')
             else:
                 lines.append(f"{names} had further warnings, which the report's page lists")

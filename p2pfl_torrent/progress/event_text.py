@@ -16,6 +16,7 @@ from p2pfl_torrent.wording import (
     size,
     some_of,
     sorted_names,
+    with_names,
 )
 
 MEMBER_CHANGES = {
@@ -123,7 +124,7 @@ def describe_event(event: events.PeerEvent, name_of: NameOf) -> str | None:
             detail = event.detail and f": {event.detail}"
             return f"the state directory is {event.change}{detail}"
         case events.WarningIssued():
-            return f"warning: {event.message}"
+            return f"warning: {with_names(event.message, name_of)}"
         case events.SlowTraining():
             return describe_slow_training(
                 name_of(event.member), event.rounds, event.seconds, event.waited

@@ -9,6 +9,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -195,16 +196,35 @@ class _UnfinishedRound:
     holdups: Counter[str] = field(default_factory=Counter)
     held_until: float = 0.0
 
+    def unannounced(self, report: RoundReport, local: str) -> list[str]:
+        """Return the live members whose updates were still not announced when the round closed."""
+        missing = (own.owner for own in report.owners if own.status == "missing")
+        return [owner for owner in missing if owner != local and owner not in self.published]
+
+    def gave_up(self, called: float, closed: float, mode: str) -> float:
+        """Return when the round stopped waiting for updates that were not announced.
+
+        In ``reduce`` the leads stop first. Their averages, which are chunks from a single owner,
+        then arrive after a pause.
+        """
+        if mode != "reduce":
+            return closed
+        singles = (t for each in self.arrived.values() if len(each) == 1 for t in each.values())
+        pauses = pairwise(sorted([called, closed, *(t for t in singles if t > called)]))
+        return max(pauses, key=lambda pause: pause[1] - pause[0])[1]
+
     def last_trainer(self, report: RoundReport, peer: PeerSummary, waited: float) -> str:
         """Return ``PeerRound.last_trainer``, given the seconds of the wait."""
         for site, seconds in self.holdups.most_common(1):
             if 2 * seconds > waited:
                 return site
+        if late := self.unannounced(report, peer.peer):
+            return late[0] if len(late) == 1 else ""
         has_countdown = peer.settings.keys() & {"bittorrent.timeout", "federate.quorum"}
         publish_together = "federate.secure_sums" in peer.settings and not has_countdown
         if publish_together:
             return self.last_awaited[0] if len(self.last_awaited) == 1 else ""
-        return max(report.counted, key=lambda owner: self.published.get(owner, 0.0), default="")
+        return max(_awaited(report), key=lambda owner: self.published.get(owner, 0.0), default="")
 
     def transfer_seconds(self, report: RoundReport, called: float, mode: str) -> Sequence[float]:
         """Return ``PeerRound.transfer_seconds``, as an array since long runs have millions."""
@@ -237,6 +257,11 @@ class _UnfinishedRound:
             for owner in (self.last_owner, *partial)
             if owner in self.published
         }
+
+
+def _awaited(report: RoundReport) -> list[str]:
+    """Return the members whose updates a round has merged, or has waited for in vain."""
+    return [*report.counted, *(own.owner for own in report.owners if own.status == "missing")]
 
 
 def _begins_agreement(event: events.PeerEvent) -> bool:
@@ -366,8 +391,10 @@ class _PeerLogReader:
         elif report.aggregate_seconds:  # the report is logged only after the program's validation
             ended = min(t, closed + report.download_seconds + report.aggregate_seconds)
         called = ended - report.seconds
-        published = (unfinished.published.get(owner, 0.0) for owner in report.counted)
+        published = (unfinished.published.get(owner, 0.0) for owner in _awaited(report))
         all_published = max([unfinished.held_until, *published])
+        if unfinished.unannounced(report, peer.peer):
+            all_published = unfinished.gave_up(called, closed, peer.mode)
         peer.rounds[number] = PeerRound(
             training_started=None if unfinished.began is None else min(unfinished.began, called),
             exchange_started=called,

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 PhaseSeconds = tuple[float, ...]
 MAX_LINES = 40  # most peers with a line each; with more, only the mean is drawn
 MAX_SCORES = 12  # most other scores with a plot each; the table of scores has all
-MIN_WAITING = 0.05  # of a round; at a single site, less may be only the delay of messages
+MIN_WAITING = 0.05  # of a round; less may be only the delay of messages
 MAX_BARS = 60  # most bars that can be distinguished on a phone
 
 
@@ -221,8 +221,11 @@ def plot_round_times(run: RunSummary) -> Plot | None:
         set_round_axis(axes, [number for number, _ in rounds])
         add_legend(axes, columns=3, handletextpad=0.5)
 
-    scale = f" Each bar is the mean of {together} rounds." if together > 1 else ""
-    return Plot("round-time", "Time of a round", describe_usual_round(run) + scale, draw)
+    span = f"the mean of {together} rounds" if together > 1 else "a round"
+    caption = f"Each bar shows the parts of {span}{where_logged(run)}."
+    if len(run.peers) > 1:
+        caption += " The peers' times are averaged."
+    return Plot("round-time", "Time of a round", caption, draw)
 
 
 def describe_usual_round(run: RunSummary) -> str:
@@ -236,7 +239,10 @@ def describe_usual_round(run: RunSummary) -> str:
         part / (sum(total) or 1.0) for part in total
     )
     trainer = "a group's slowest trainer" if run.has_groups else "the slowest trainer"
-    if any(state in FAULT_STATES for peer in run.peers.values() for _, state in +peer.holdups):
+    peers = run.peers.values()
+    has_faults = any(state in FAULT_STATES for peer in peers for _, state in +peer.holdups)
+    owners = (own for peer in peers for report in peer.reports.values() for own in report.owners)
+    if has_faults or any(own.status == "missing" for own in owners):
         trainer = "slow or absent sites"
     usual = (
         f"{length}: {training:.0%} training, {exchange + averaging:.0%} exchanging and averaging, "
@@ -244,7 +250,7 @@ def describe_usual_round(run: RunSummary) -> str:
     )
     if download >= 0.01:
         usual += f" Downloads of other peers' models took {download:.0%}."
-    if waiting >= MIN_WAITING or not run.lacks_logs:
+    if waiting >= MIN_WAITING:
         usual += _describe_slowest_trainer(run)
     if any("federate.overlap" in peer.settings for peer in run.peers.values()):
         usual += " The peers trained the next round meanwhile."

@@ -67,8 +67,8 @@ class PeerRound:
         ended: when the aggregate was complete.
         is_alone: whether no other's update was merged.
         all_announced: when all received updates had been announced, and the exchange had begun.
-        all_published: when the last update that this peer merged had been announced, or the wait
-            for an absent site had ended.
+        all_published: when the last update that this peer waited for had been announced, or the
+            wait for a late or absent site had ended.
         last_trainer: the site for which the peer has waited until then; empty if that is unknown.
         late_rate: bytes per second received after ``all_announced``.
         owner_rates: bytes per second at which the last and the incomplete updates arrived.

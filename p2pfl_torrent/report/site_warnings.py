@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterator
 
 from p2pfl_torrent.report.run_summary import RunSummary
-from p2pfl_torrent.wording import printable, some_of
+from p2pfl_torrent.wording import printable, some_of, with_names
 
 POOR_MODEL = frozenset(
     {
@@ -31,4 +31,4 @@ def describe_warnings(run: RunSummary, topics: Collection[str] | None = None) ->
             if topics is None or topic in topics:
                 sites[message].append(label)
     for message, labels in sites.items():
-        yield f"{some_of(labels)} warned: {printable(message)}"
+        yield f"{some_of(labels)} warned: {printable(with_names(message, run.name_of))}"

@@ -266,3 +266,14 @@ def test_a_peer_that_merged_nothing_lowers_the_share() -> None:
     swarm.handle_event("peer-3", RoundFinished(alone))
     [line] = swarm.handle_event("peer-2", RoundFinished(together))
     assert "40% arrived" in line
+
+
+@pytest.mark.parametrize("labels", [["north"], ["north", "south"]])
+def test_a_warning_names_sites_as_the_table_does_and_keeps_addresses(labels):
+    swarm = SwarmState("s", "", 2, labels)
+    known, unknown = (PeerId(f"12D3KooW{letter * 44}") for letter in "AB")
+    swarm.handle_event("north", Joined("f" * 64, known, 1, 2))
+    address = f"/ip4/127.0.0.1/tcp/4001/p2p/{known}"
+    warning = WarningIssued("gone", f"{unknown} has lost {known}. Give it {address}")
+    [line] = swarm.handle_event("north", warning)
+    assert line.endswith(f"warning: ..BBBBBB has lost north. Give it {address}")

@@ -45,6 +45,10 @@ PLANS = {
     ),
     "cut short": with_last(DEADLINE, rate=0.75 * SLOW_RATE),  # no chunk of s2 arrives in time
     "late trainer": with_last(DEADLINE, training=8.0),
+    "late on a ring": RunPlan(
+        (*(USUAL,) * 3, SitePlan(training=15.0)),
+        {**SWARM, "topology.type": "ring", "bittorrent.timeout": 10},
+    ),
     "star": RunPlan((USUAL,) * 4, {**SWARM, "topology.type": "star"}, rounds=2),
     "neighbours": RunPlan(
         tuple(SitePlan(goal=goal) for goal in (1.0, 1.1, 1.2, 1.3)),

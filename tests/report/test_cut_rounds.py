@@ -10,7 +10,7 @@ from p2pfl_torrent.fleetlog.run_history import average_cell
 from p2pfl_torrent.progress.frame import live_frame
 from p2pfl_torrent.report.highlights import findings, highlights
 from p2pfl_torrent.report.load_run import load_run
-from p2pfl_torrent.report.round_plots import plot_completeness, plot_round_times
+from p2pfl_torrent.report.round_plots import describe_usual_round, plot_completeness
 from p2pfl_torrent.report.slow_links import SENT, slow_links
 from tests.progress.swarms import drawn, owners, report
 from tests.progress.test_event_narrator import joined
@@ -75,4 +75,4 @@ def test_the_rate_of_a_slow_sender_counts_only_its_own_update(tmp_path):
 
 def test_the_download_of_a_model_is_not_shown_as_averaging(tmp_path):
     _, run = play(tmp_path, [report(1, seconds=1.0, download_seconds=0.6)], {})
-    assert "Downloads of other peers' models took 60%." in plot_round_times(run).caption
+    assert "Downloads of other peers' models took 60%." in describe_usual_round(run)

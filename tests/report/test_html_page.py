@@ -19,8 +19,8 @@ from p2pfl_torrent.fleetlog import FleetEvent
 from p2pfl_torrent.report.html_page import create_plots, html_page
 from p2pfl_torrent.report.load_run import load_run
 from p2pfl_torrent.report.plotting import NARROW, plot_style
-from p2pfl_torrent.report.round_plots import plot_round_times
-from tests.report.written_runs import Written, write_demo, write_run
+from p2pfl_torrent.report.round_plots import describe_usual_round, plot_round_times
+from tests.report.written_runs import Written, peer_id, write_demo, write_run
 
 VOID = {"meta", "link", "br", "img", "path", "use"}
 
@@ -173,7 +173,7 @@ def test_the_page_says_how_deep_each_progressive_update_has_counted(tmp_path: Pa
 
 def test_the_device_for_which_the_others_waited_is_named(tmp_path: Path) -> None:
     run = load_run(write_run(tmp_path, Written(hurried=frozenset({(1, 2), (2, 2)}))))
-    assert "of the waiting was for peer-2 (iot_device)." in plot_round_times(run).caption
+    assert "of the waiting was for peer-2 (iot_device)." in describe_usual_round(run)
 
 
 def test_the_page_begins_with_the_shares_of_training_exchanging_and_waiting(tmp_path: Path) -> None:
@@ -189,3 +189,14 @@ def test_the_page_begins_with_the_shares_of_training_exchanging_and_waiting(tmp_
         )
     header = html_page(run, []).partition("</header>")[0]
     assert "60% training, 30% exchanging and averaging, and 10% waiting" in header
+
+
+def test_the_page_gives_the_time_of_a_round_once(tmp_path: Path) -> None:
+    run = load_run(write_demo(tmp_path, Written(rounds=1)))
+    assert html_page(run, [plot_round_times(run)]).count("A round took") == 1
+
+
+def test_a_warning_names_sites_as_the_tables_do(tmp_path: Path) -> None:
+    run = load_run(write_demo(tmp_path, Written(rounds=1)))
+    run.peers["peer-1"].warnings["last round"] = f"The last round lacks {peer_id(4)}."
+    assert "peer-1 warned: The last round lacks peer-4." in html_page(run, [])

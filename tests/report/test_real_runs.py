@@ -26,6 +26,7 @@ from p2pfl_torrent.report.round_attendance import (
     round_attendance,
     rounds_by_member,
 )
+from p2pfl_torrent.report.round_plots import describe_usual_round
 from tests.report.known_runs import PLANS, SLOW_RATE, USUAL
 from tests.report.run_plans import MEGABYTE, VALUES, open_runner
 
@@ -223,11 +224,26 @@ def test_the_parts_of_a_round(page_of):
     slow = page_of("slow trainer")
     assert slow.bars("round-time", "training") == pytest.approx([14 / 3] * 3, abs=0.05)
     assert slow.bars("round-time", "waiting") == pytest.approx([16 / 3] * 3, abs=0.5)
-    assert "100% of the waiting was for s2." in slow.plots["round-time"].caption
+    assert "100% of the waiting was for s2." in describe_usual_round(slow.run)
     assert not slow.says("link")
 
     link = page_of("slow link")
     assert min(link.bars("round-time", "exchange")) > UPDATE_BYTES / SLOW_RATE / 2
+
+
+@pytest.mark.parametrize("keys", [{}, {"federate__mode": "reduce", "topology__type": "full"}])
+def test_the_wait_for_a_site_that_misses_the_deadline_is_not_an_exchange(page_of, keys):
+    late = page_of("late on a ring", **keys)
+    first = late.run.peers["s0"].rounds[1]
+    _, called, published, closed, *_ = first.phase_times
+    assert published - called > 5
+    assert closed - published < 1
+    assert (closed > published) == bool(keys)  # the averages of reduce come after the wait
+    assert "100% of the waiting was for s3." in describe_usual_round(late.run)
+
+
+def test_no_site_is_blamed_for_the_delay_of_messages(page_of):
+    assert "of the waiting" not in describe_usual_round(page_of("calm").run)
 
 
 def seconds_by_row(page, phase):
