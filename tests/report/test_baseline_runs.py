@@ -47,7 +47,9 @@ def test_training_alone_on_purpose_is_no_failure(tmp_path, peers):
 
 def test_a_peer_that_lacks_partners_is_still_reported(tmp_path):
     lines, run = play(tmp_path, [SOLO], {})
-    assert "too few members" in lines[-1]
+    _, finished, next_round = lines
+    assert finished == "round 1 finished: alone"
+    assert next_round.startswith("round 2 begins")
     assert any("was alone" in each for each in highlights(run))
 
 
