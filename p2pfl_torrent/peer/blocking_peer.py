@@ -502,7 +502,7 @@ class Peer:
             Whether the model was changed.
 
         Raises:
-            StoreError: the file of those weights is damaged. The model stays as it is.
+            P2PFLError: the file of those weights is damaged. The model stays as it is.
         """
         self._running_token()
         return self._parts.restore_weights()

@@ -151,7 +151,7 @@ async def test_two_swarms_started_separately_become_one(
     assert is_same_model(reports)
     assert {peer.statistics().swarm for peer in peers} == {min(swarms)}
     assert remaining == [
-        {".gitignore", "identity.key", "lock", ADMISSION}
+        {".gitignore", "identity.key", "lock", "peer-id.txt", ADMISSION}
     ]  # the admission protocol belongs to no swarm
 
 
