@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from functools import partial
 
 import numpy as np
 import pytest
@@ -10,6 +11,7 @@ import pytest
 from benchmarks.harness.learning_run import DETECTION_DELAY
 from p2pfl_torrent.core.adaptation.rules import rate_candidates
 from p2pfl_torrent.core.exchange import exchange_events as ev
+from p2pfl_torrent.core.membership.activity import LostFiles
 from p2pfl_torrent.core.model.chunking import encode_plain_slices
 from p2pfl_torrent.core.routes.reduce.committees import Committees
 from p2pfl_torrent.core.routes.reduce.quotas import MAX_SIGNATURES, MAX_SUMS
@@ -149,6 +151,28 @@ def test_with_a_plain_mean_a_silent_lead_costs_its_chunks_one_round_and_no_train
     others = [node for peer, node in run.world.nodes.items() if peer != lead]
     assert {len(node.closed[1].averages) for node in others} == {6 - len(committees().led_by(lead))}
     assert values_of(run) == {2 * MEAN}
+
+
+def test_a_lead_that_has_lost_its_averages_is_replaced_in_the_same_round():
+    lead, run = busiest_lead(), reducing()
+    route = run.world.nodes[lead].machine.route
+    route._announce_signed = lambda known, now: [
+        ev.ToFetcher(peer, ManifestData(known.manifest.encode())) for peer in NAMES if peer != lead
+    ]
+    for peer in set(NAMES) - {lead}:
+        machine = run.world.nodes[peer].machine
+        machine.state.lost_files[lead] = frozenset({LostFiles(1, are_averages=True)})
+        machine.downloader.is_announced = partial(is_announced_by_others, machine, lead)
+    run.run()
+    assert values_of(run, but=[lead]) == {MEAN}
+    other = run.world.nodes[min(set(NAMES) - {lead})].machine.registry
+    signers = {known.manifest.owner for known in other if known.manifest.has_averages}
+    assert lead in signers
+    assert ended_at(run) < WINDOW
+
+
+def is_announced_by_others(machine, lead, update, chunk):
+    return machine.registry.owner_of(update) != lead
 
 
 def test_two_rounds_after_a_lead_has_died_all_chunks_have_all_updates():

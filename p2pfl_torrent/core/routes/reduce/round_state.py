@@ -219,10 +219,13 @@ class RoundState:
         return [each for each in self.averages(chunk) if not leads.isdisjoint(each.signatures)]
 
     def is_reserved(self, chunk: int, now: float) -> bool:
-        """Whether a chunk is left to its lead, since that has signed nothing that is void."""
+        """Whether a chunk is left to its lead, since its average is neither lost nor void."""
         if not self.has_one_author:
             return False
-        return not any(self._is_void(each, chunk, now) for each in self.averages_by_leads(chunk))
+        if by_leads := self.averages_by_leads(chunk):
+            return not any(self._is_void(each, chunk, now) for each in by_leads)
+        # A lead signs only once, also if a power cut has taken the file.
+        return self.tally.signers(chunk).isdisjoint(self.committees.of(chunk)[:1])
 
     def _is_void(self, average: Average, chunk: int, now: float) -> bool:
         """Whether signed manifests alone show that no member will take an average."""
