@@ -5,6 +5,7 @@ from __future__ import annotations
 import struct
 import tempfile
 import zlib
+from collections import defaultdict
 from contextlib import suppress
 from pathlib import Path
 from typing import IO
@@ -24,16 +25,18 @@ class RecordArchive:
         self._state_dir = state_dir
         self._file: IO[bytes] | None = None
         self._size = 0
+        self._free: defaultdict[int, list[int]] = defaultdict(list)  # positions, by their capacity
 
     def put(self, data: bytes) -> int | None:
         """Store data and return their position; None if the disk is full or fails."""
         framed = memoryview(_HEADER.pack(len(data), zlib.crc32(data)) + data)
-        position = self._size
+        capacity = _capacity(len(data))
+        position = self._free[capacity].pop() if self._free[capacity] else self._size
         with suppress(OSError):
             if self._file is None:
                 self._file = tempfile.TemporaryFile(buffering=0, dir=self._state_dir)
             if write_at(self._file.fileno(), framed, position) == len(framed):
-                self._size += len(framed)
+                self._size = max(self._size, position + capacity)
                 return position
         return None
 
@@ -49,8 +52,18 @@ class RecordArchive:
                 return data
         return None
 
+    def release(self, position: int) -> None:
+        """Reuse the space at a position. Otherwise each late signature would cost a whole round."""
+        if (data := self.get(position)) is not None:
+            self._free[_capacity(len(data))].append(position)
+
     def close(self) -> None:
         """Delete the file."""
         if self._file is not None:
             self._file.close()
             self._file = None
+
+
+def _capacity(length: int) -> int:
+    """Return the space for data of a length: a power of two, so that others fit there later."""
+    return 1 << (_HEADER.size + length - 1).bit_length()

@@ -123,7 +123,8 @@ class RecordKeeper:
 
     def _merge(self, message: Sync) -> Sync:
         members = self._life.membership.member_table
-        for signed in message.entries:
+        # In this order, no message makes the record load a round from its archive twice.
+        for signed in sorted(message.entries, key=lambda each: each.entry.round):
             is_due = signed.entry.round <= self._life.round
             if is_due and (new := self.record.merge(signed, members, self._verify)) is not None:
                 self._store(new)

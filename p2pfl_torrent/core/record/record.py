@@ -41,6 +41,10 @@ class Archive(Protocol):
         """Return the data at a position; None if they are lost."""
         ...
 
+    def release(self, position: int) -> None:
+        """Let later data take the place of those at a position."""
+        ...
+
 
 class Members(Protocol):
     """The peers that are known as members."""
@@ -143,6 +147,9 @@ class Record:
         known.add(signed)
         if len(known.marks) > size:
             self.size += len(known.marks) - size
+            position = self._index.position(round)
+            if self._archive is not None and position != NOT_ARCHIVED:
+                self._archive.release(position)
             self._index.put(round, known.digest, NOT_ARCHIVED)
             self._keep(round, known)
 
