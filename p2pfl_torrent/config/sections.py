@@ -22,9 +22,11 @@ from p2pfl_torrent.config.config_schema import (
 from p2pfl_torrent.core.genesis import TopologyTerms
 from p2pfl_torrent.core.membership.groups import count_groups
 from p2pfl_torrent.core.model.aggregators import AggregationTerms
+from p2pfl_torrent.core.older_pickles import loads_older_pickles
 from p2pfl_torrent.core.routes import MODES
 
 
+@loads_older_pickles
 @dataclass(frozen=True, slots=True)
 class Origin:
     """Where the values of the keys in ``open_keys.py`` come from.

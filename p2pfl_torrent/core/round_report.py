@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final, Literal
 
+from p2pfl_torrent.core.older_pickles import loads_older_pickles
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.wording import (
     counted,
@@ -114,6 +115,7 @@ class PrivacyLoss:
     updates: int
 
 
+@loads_older_pickles
 @dataclass(frozen=True, slots=True)
 class RoundReport:
     """The result of one call of ``exchange``.
