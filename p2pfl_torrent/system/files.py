@@ -21,7 +21,6 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from functools import partial
 from io import FileIO
 from pathlib import Path
 from typing import TypeVar
@@ -296,19 +295,28 @@ def temporary_directory(prefix: str) -> Iterator[Path]:
             shutil.rmtree(directory, ignore_errors=True)
     else:
         directory = Path(tempfile.mkdtemp(prefix=prefix, dir=temporary_root()))
-        # This also runs at exit, in case a thread is still in the block then.
-        remove_directory = atexit.register(partial(_remove_own_directory, os.getpid(), directory))
+        _temporary_owners[directory] = os.getpid()
         try:
             yield directory
         finally:
-            remove_directory()
-            atexit.unregister(remove_directory)
+            _remove_temporary(directory)
 
 
-def _remove_own_directory(owner: int, directory: Path) -> None:
-    if os.getpid() == owner:  # a forked child must leave its parent's directory alone
+_temporary_owners: dict[Path, int] = {}  # the process that has made each temporary directory
+
+
+def _remove_temporary(directory: Path) -> None:
+    # A forked child must leave its parent's directory alone.
+    if _temporary_owners.pop(directory, None) == os.getpid():
         # NFS keeps a mapped file under a hidden name, and deletes it when the process ends.
         shutil.rmtree(directory, ignore_errors=True)
+
+
+@atexit.register  # on import, so that it runs after a program's handler that closes its peer
+def _remove_all_temporary() -> None:
+    """Remove the directories of threads that are still in their blocks."""
+    for directory in list(_temporary_owners):
+        _remove_temporary(directory)
 
 
 # --- locks and rights ---------------------------------------------------------------------------

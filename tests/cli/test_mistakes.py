@@ -145,7 +145,7 @@ def test_a_different_genesis_or_model(
         "configuration and model as its members, or another swarm.name for a swarm of your own."
     )
     # The state directory was asked for, and the next attempt can use it.
-    assert result.files == {"state", "state/identity.key", "state/lock"}
+    assert result.files == {"state", "state/identity.key", "state/lock", "state/peer-id.txt"}
     [address] = result.view
     assert "/p2p/" in address
 
