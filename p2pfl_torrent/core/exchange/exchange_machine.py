@@ -555,6 +555,7 @@ class ExchangeMachine:
         former_keys = state.pace.former_keys
         present = {each.manifest.owner for each in counted if each.status != "late"}
         listed = {*present, *missing}
+        former_keys.note_publishers(self.registry.publishers(state.round), state.round)
         other_keys = former_keys.same_sites(listed, round=None)
         if state.draw is not None:
             drawn = state.draw.drawn - other_keys

@@ -25,18 +25,24 @@ FORMER_KEY = (
 
 
 class _Claim(NamedTuple):
-    """A claim to a key, with the first and the last round in which it was announced."""
+    """A claim to a key, with the first and the last round in which it was announced.
+
+    Attributes:
+        has_grounds: whether the claimant has taken that key's place, or may repeat its update.
+            Otherwise it has only found the key away, as any new site would.
+    """
 
     key: PeerId
     first: int
     last: int
+    has_grounds: bool
 
 
 class FormerKeys:
     """The key that each newcomer claims to have had before a restart.
 
     A claim outlasts its announcement, since this peer may merge a round later than the newcomer.
-    Methods that take a round follow only the claims of that round, and all claims if it is None.
+    Methods that take a round follow only the claims of that round; with None, those with grounds.
 
     Args:
         is_open: whether the swarm admits any key. A closed swarm ignores all claims.
@@ -66,12 +72,20 @@ class FormerKeys:
         for member, activity in activities.items():
             for name, stance in activity.stances:
                 if stance in (Stance.REPLACED, Stance.REPEATED) and name in self._away:
-                    self._add_claim(member, self._away[name], activity.round)
+                    self._add_claim(member, self._away[name], activity.round, stance)
 
-    def _add_claim(self, member: PeerId, key: PeerId, round: int) -> None:
-        earlier = self._claims.get(member)
-        first = earlier.first if earlier is not None and earlier.key == key else round
-        self._claims[member] = _Claim(key, first, round)
+    def _add_claim(self, member: PeerId, key: PeerId, round: int, stance: Stance) -> None:
+        claim = self._claims.get(member)
+        if claim is None or claim.key != key:
+            claim = _Claim(key, round, round, has_grounds=False)
+        has_grounds = claim.has_grounds or stance is Stance.REPLACED
+        self._claims[member] = claim._replace(last=round, has_grounds=has_grounds)
+
+    def note_publishers(self, publishers: Container[PeerId], round: int) -> None:
+        """Record which keys have an update of a round, since that gives a claim its grounds."""
+        for member, claim in self._claims.items():
+            if claim.key in publishers and claim.first <= round <= claim.last:
+                self._claims[member] = claim._replace(has_grounds=True)
 
     def end_round(self) -> None:
         """Forget the claims to keys that have returned. A lead may have followed them before."""
@@ -100,7 +114,7 @@ class FormerKeys:
             claim = self._claims.get(keys[-1])
             if claim is None or claim.key in keys:
                 break
-            if round is not None and not claim.first <= round <= claim.last:
+            if not (claim.has_grounds if round is None else claim.first <= round <= claim.last):
                 break
             keys.append(claim.key)
         return keys[1:]

@@ -66,6 +66,14 @@ def test_a_claim_costs_only_in_the_rounds_in_which_it_is_announced():
     assert keys.claimants() == {"o": "n"}
 
 
+def test_a_dead_site_stays_in_the_reports_unless_the_claim_to_its_key_has_grounds():
+    keys = with_claims({"n": "o"}, live="n", away="o")
+    keys.note_publishers({"n", "o"}, round=2)
+    assert not keys.same_sites({"n"}, round=None)
+    keys.note_publishers({"n", "o"}, round=1)
+    assert keys.same_sites({"n"}, round=None) == {"o"}
+
+
 def test_a_second_claim_to_a_key_stands_for_its_first_claimant():
     keys = with_claims({"b": "a", "c": "a"}, live="c", away="ab")
     assert keys.claimants() == {"a": "b", "b": "c"}
