@@ -66,7 +66,11 @@ class Overtime:
         return self._began_at < math.inf
 
     def record_bytes(self, now: float, part: int | None) -> None:
-        """Record that a piece has arrived, or so many bytes of an incomplete message."""
+        """Record that bytes have arrived.
+
+        Args:
+            part: the size so far of a message that is incomplete; None for a whole piece.
+        """
         self.piece_at = now
         if part is None or part >= LEAST_PART:
             self._flow_at = now

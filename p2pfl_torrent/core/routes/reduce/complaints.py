@@ -91,7 +91,8 @@ def _keeps_failing(counts: Mapping[int, int], needed: int, round: int) -> bool:
     """
     upheld = {failed_in for failed_in, count in counts.items() if count >= needed}
     recent = (failed_in for failed_in in upheld if round <= failed_in + SUSPENDED_ROUNDS)
-    # A witness can only join a single member's complaint one round later.
+    # One complaint in the round before is enough, since a second member can confirm an omitted
+    # update only a round later (see ``lead_watch``).
     return any(
         failed_in - 1 in counts
         or not upheld.isdisjoint(range(failed_in - REPEAT_ROUNDS, failed_in))
