@@ -314,7 +314,7 @@ def test_genesis_keys_change_the_terms_and_local_keys_do_not() -> None:
         "storage.state_dir": "s", "storage.run_dir": "r", "storage.keep_rounds": 5,
         "metrics.prometheus_port": 9100, "metrics.prometheus_host": "::1",
         "privacy.clip_norm": 1.0, "privacy.delta": 1e-6, "federate.start_weights": "same",
-        "federate.drift_correction": "on",
+        "federate.drift_correction": "on", "federate.adam_correction": "on",
         "metrics.tensorboard_dir": "t", "federate.shared_metrics": ["loss"],
         "federate.sample": 0.5, "storage.fresh": True, "storage.agreement_dir": "a",
     }  # fmt: skip

@@ -10,7 +10,7 @@ from p2pfl_torrent.config.metric_settings import check_metrics
 from p2pfl_torrent.config.privacy_settings import check_privacy
 from p2pfl_torrent.config.sections import Sections, aggregation_terms
 from p2pfl_torrent.config.site_settings import check_sites, missing_members
-from p2pfl_torrent.config.stages import check_stages
+from p2pfl_torrent.config.stages import ADAM_KEY, check_stages, deadline_key, is_in_force
 from p2pfl_torrent.core.errors import ConfigError, quoted
 from p2pfl_torrent.core.membership.overlay_topology import (
     min_neighbours,
@@ -81,6 +81,8 @@ def short_round_conflict(config: Sections) -> str:
         return f"federate.drift_correction: {federate.drift_correction}, {corrections}"
     if make_aggregator(federate.aggregator).has_controls:
         return f"federate.aggregator: {federate.aggregator}, {corrections}"
+    if is_in_force(config, ADAM_KEY) and not deadline_key(config):
+        return f"{ADAM_KEY}, whose factors fit only if each site keeps its weight"
     return ""
 
 

@@ -40,7 +40,13 @@ from p2pfl_torrent.config.plain_names import PLAIN_NAMES, places_of, plain_entri
 from p2pfl_torrent.config.privacy_settings import privacy_terms, privacy_warnings, secure_sum_terms
 from p2pfl_torrent.config.sections import Origin, Sections, aggregation_terms
 from p2pfl_torrent.config.site_settings import missing_members, name_arguments
-from p2pfl_torrent.config.stages import DRIFT_KEY, is_in_force, unread_keys, yielded_corrections
+from p2pfl_torrent.config.stages import (
+    ADAM_KEY,
+    DRIFT_KEY,
+    is_in_force,
+    unread_keys,
+    yielded_corrections,
+)
 from p2pfl_torrent.config.term_differences import model_term
 from p2pfl_torrent.config.yaml_file import read_yaml
 from p2pfl_torrent.core.decoding import prepared
@@ -61,6 +67,7 @@ from p2pfl_torrent.core.membership.overlay_topology import (
     hash_first_graphs,
 )
 from p2pfl_torrent.core.membership.registered_topologies import is_registered
+from p2pfl_torrent.core.model.adam_correction import with_sizes
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunking import (
     MAX_CHUNKS,
@@ -379,6 +386,7 @@ class PeerConfig(Sections):
             metrics=metric_terms(self),
             start_weights=federate.start_weights,
             drift_correction=is_in_force(self, DRIFT_KEY),
+            adam_correction=is_in_force(self, ADAM_KEY),
         )
         return terms.within_bounds()
 
@@ -395,6 +403,7 @@ class PeerConfig(Sections):
             or aggregator.optimizer is not None
             or aggregator.has_controls
             or is_in_force(self, DRIFT_KEY)
+            or is_in_force(self, ADAM_KEY)
             or aggregator.choose is not None
             or self.federate.clip_norm > 0
             or self.bittorrent.fill == "recycle"
@@ -453,9 +462,12 @@ def _default_client_num(config: PeerConfig) -> int:
 
 
 def update_spec(config: PeerConfig, model: ModelSpec) -> ModelSpec:
-    """Return the tensors that peers exchange: the model, and control variates if there are any."""
+    """Return the tensors that peers exchange: the model, and what a correction adds to it."""
+    shares_dtype = "I32" if config.federate.secure_sums else "F32"
     if is_in_force(config, DRIFT_KEY):
-        return with_controls(model, shares_dtype="I32" if config.federate.secure_sums else "F32")
+        return with_controls(model, shares_dtype=shares_dtype)
+    if is_in_force(config, ADAM_KEY):
+        return with_sizes(model, shares_dtype)
     return make_aggregator(config.federate.aggregator).update_spec(model)
 
 

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from operator import attrgetter
 
+from p2pfl_torrent.config.open_keys import TIMING_KEYS, is_given
 from p2pfl_torrent.config.sections import Sections
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.model.aggregators import Aggregator, make_aggregator, terms_read_by
@@ -40,6 +41,7 @@ class Need(Enum):
     CURRENT_VALUES = "updates without changes from earlier rounds"
     WIDE_RANGE = "a codec for values of any size"
     OWN_CONTROLS = "the control variates for itself"
+    OWN_GRADIENTS = "the gradients of each site's own data"
     FREE_WEIGHTS = "a training that does not compare the weights with those of the round's start"
 
 
@@ -88,6 +90,7 @@ READ_BY = {
 WRITTEN_BY_INIT = (("federate.secure_absent", 0),)  # for whoever turns on secure sums later
 
 
+ADAM_KEY = "federate.adam_correction"
 DRIFT_KEY = "federate.drift_correction"
 NORM_KEY = "chunk.norm_policy"
 
@@ -100,6 +103,11 @@ _CORRECTIONS = {
         {Need.ONLY_PARAMETERS: True},
     ),
     NORM_KEY: Stage(f"{NORM_KEY}: restate", dict.fromkeys((*_IN_STEP, Need.FREE_WEIGHTS), True)),
+    ADAM_KEY: Stage(
+        f"{ADAM_KEY}: on",
+        dict.fromkeys((*_IN_STEP, Need.PLAIN_MEAN, Need.CURRENT_VALUES, Need.OWN_GRADIENTS), True),
+        {Need.ONLY_PARAMETERS: True},
+    ),
 }
 """The corrections for unlike data. With the value ``auto``, each yields to all other stages."""
 
@@ -116,22 +124,30 @@ def check_stages(config: Sections, aggregator: Aggregator) -> None:
                         f"{stage.setting} needs {need.value}, and so does not work with "
                         f"{other.setting}: change one of them."
                     )
+    if is_demanded(config, ADAM_KEY):
+        if conflict := conflicting_setting(config, ADAM_KEY) or deadline_key(config):
+            raise ConfigError(f"{ADAM_KEY}: on does not work with {conflict}: change one of them.")
 
 
 def is_demanded(config: Sections, key: str) -> bool:
-    """Whether ``DRIFT_KEY`` or ``NORM_KEY`` turns its correction on, and is not ``auto``."""
+    """Whether the key of a correction turns it on, and is not ``auto``."""
     return f"{key}: {attrgetter(key)(config)}" == _CORRECTIONS[key].setting
 
 
 def is_in_force(config: Sections, key: str) -> bool:
-    """Whether the swarm makes the correction of ``DRIFT_KEY`` or ``NORM_KEY``."""
+    """Whether the swarm makes the correction that has this key."""
     if attrgetter(key)(config) == "auto":
         return not conflicting_setting(config, key)
     return is_demanded(config, key)
 
 
 def yielded_corrections(config: Sections) -> Iterator[str]:
-    """Yield one warning if ``auto`` leaves out a correction, or both."""
+    """Yield a warning if ``auto`` leaves out corrections."""
+    if is_in_force(config, ADAM_KEY) and (deadline := deadline_key(config)):
+        yield (
+            f"{ADAM_KEY} has no effect while {deadline} is set, because the other sites' changes "
+            "would be scaled too much whenever a site misses a round."
+        )
     keys = [key for key in _CORRECTIONS if attrgetter(key)(config) == "auto"]
     if causes := {key: cause for key in keys if (cause := conflicting_setting(config, key))}:
         plain = (f"{key}: {attrgetter(key)(Sections())}" for key in causes)
@@ -149,7 +165,18 @@ def conflicting_setting(config: Sections, key: str) -> str:
         is_prevented = any(map(other.prevents.get, correction.needs))
         if is_prevented or any(map(other.needs.get, correction.prevents)):
             return other.setting
+    if key == ADAM_KEY and is_in_force(config, DRIFT_KEY):
+        return DRIFT_KEY
     return ""
+
+
+def deadline_key(config: Sections) -> str:
+    """Return a key with which rounds go on without slow members; empty if none is set.
+
+    Such a key is no ``Stage``: a stored run may get or lose its deadline, so that must not change
+    which tensors are exchanged.
+    """
+    return next((key for key in TIMING_KEYS.values() if is_given(config, key)), "")
 
 
 def unread_keys(config: Sections, aggregator: Aggregator) -> Iterator[str]:
@@ -268,6 +295,7 @@ def _combine(config: Sections, aggregator: Aggregator) -> Iterator[Stage]:
             Need.EVERY_MEMBER: chooses,
             Need.PLAIN_MEAN: not aggregator.is_weighted or aggregator.combine is not None,
             Need.OWN_CONTROLS: aggregator.has_controls,
+            Need.OWN_GRADIENTS: aggregator.has_controls,
             Need.FREE_WEIGHTS: aggregator.has_controls or aggregator.name == "fedprox",
         },
         reads=tuple(f"federate.{term}" for term in terms_read_by(federate.aggregator)),

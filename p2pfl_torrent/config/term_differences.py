@@ -186,6 +186,7 @@ def _switched_features(ours: Terms, theirs: Terms) -> list[str]:
         ("privacy.clip_norm", ours.privacy, theirs.privacy),
         ("federate.shared_metrics", ours.metrics, theirs.metrics),
         ("federate.drift_correction", ours.drift_correction, theirs.drift_correction),
+        ("federate.adam_correction", ours.adam_correction, theirs.adam_correction),
     ):
         if bool(here) != bool(there):
             states = ("on", "off") if here else ("off", "on")
@@ -231,7 +232,7 @@ def _have_other_lists(ours: Terms, theirs: Terms) -> bool:
 
 def _without_consequences(ours: Terms, theirs: Terms) -> Terms:
     """Return their terms with our values for ``_switched_features``, and for what nobody set."""
-    same = {"drift_correction"}
+    same = {"drift_correction", "adam_correction"}
     if (ours.secure_sums is None) != (theirs.secure_sums is None):
         same |= {"secure_sums", "privacy.noise_shares", "start_weights"}
     if (ours.privacy is None) != (theirs.privacy is None):
@@ -261,7 +262,13 @@ def _without_consequences(ours: Terms, theirs: Terms) -> Terms:
             same |= {"topology", "architecture", "compared"}
     has_other_stages = any(
         getattr(ours, name) != getattr(theirs, name)
-        for name in ("secure_sums", "aggregator", "clip_norm", "drift_correction")
+        for name in (
+            "secure_sums",
+            "aggregator",
+            "clip_norm",
+            "drift_correction",
+            "adam_correction",
+        )
     )
     if {_as_configured(ours.compression), _as_configured(theirs.compression)} == _CHOSEN_CODECS:
         same |= {"compression"} if has_other_mode or has_other_stages else set()

@@ -183,6 +183,7 @@ class Terms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
         start_weights: "same" if every peer must bring the initial weights; "first", if the first
             peer sends them, is not encoded. For "listed", see ``Genesis.preferred``.
         drift_correction: whether updates have mean gradients; False is not encoded.
+        adam_correction: whether updates have the sizes of gradients; False is not encoded.
     """
 
     name: Annotated[str, msgspec.Meta(min_length=1, max_length=128)]
@@ -207,6 +208,7 @@ class Terms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
     compared: tuple[tuple[str, str], ...] = ()
     metrics: MetricTerms | None = None
     drift_correction: bool = False
+    adam_correction: bool = False
 
     def with_schedule(self, rounds: RoundTerms) -> Terms:
         """Return a copy with the number of rounds and the time-outs of ``rounds``."""

@@ -122,6 +122,9 @@ class SimulatedStorage:
     def kept(self, name: str, spec: ModelSpec) -> KeptInMemory:
         return self.weights.kept.setdefault(name, KeptInMemory(spec))
 
+    def copy(self, spec: ModelSpec, arrays: Arrays) -> Arrays:
+        return {tensor.name: arrays[tensor.name].copy() for tensor in spec.tensors}
+
     def checkpoint(self, round: int) -> Arrays:
         return self.weights.checkpoints[round][1]
 

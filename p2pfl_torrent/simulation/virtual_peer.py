@@ -24,6 +24,7 @@ from p2pfl_torrent.core.lifecycle.own_activity import STUCK
 from p2pfl_torrent.core.lifecycle.stranding import until_stranded
 from p2pfl_torrent.core.membership.activity import Activity, Task
 from p2pfl_torrent.core.membership.statements import Farewell
+from p2pfl_torrent.core.model.adam_correction import SIZES, next_sizes, sizes_to_send
 from p2pfl_torrent.core.model.drift_correction import next_controls
 from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.model_votes import Claim
@@ -208,7 +209,11 @@ class VirtualPeer(TrainingPeer):
         self.life.pace.set_ends_if_alone(self._ends_if_alone)
         if self.life.pace.can_strand:
             self._stop_watching = run_task(self._leave_if_stranded(needs_request=False))
-        return trained, 10 + self._process.number
+        return trained, self._num_samples
+
+    @property
+    def _num_samples(self) -> int:
+        return 10 + self._process.number
 
     def _trained(self, model: Arrays, round: int) -> dict[str, Array]:
         """Return the weights after this peer's training."""
@@ -220,6 +225,9 @@ class VirtualPeer(TrainingPeer):
             start = {**model, **self._rounds.own_tensors()}
             sums = {name: (np.subtract(model[name], trained[name]), 1) for name in trained}
             trained |= next_controls(self._plan.model, start, sums.get, is_resumed=False)
+        if self._plan.terms.adam_correction:  # the checks expect the plain mean, as with SGD
+            trained |= next_sizes(self._plan.model, model, lambda name: None)
+            trained[SIZES] = sizes_to_send(trained, self._num_samples)
         return trained
 
     def _ranks(self, trained: Arrays, changes: MeasureChanges) -> list[int]:

@@ -16,6 +16,7 @@ SMALL_SITE_USERS = 40
 ITEMS = 200
 RATINGS = 24_000
 STEPS = 400
+WAYS = {"averaged": ([], "off"), "corrected": ([], "auto"), "excluded": (["users.*"], "off")}
 
 
 class Recommender(nn.Module):
@@ -53,7 +54,7 @@ class RatingLoop:
         return nn.functional.mse_loss(self.attached(pairs), self._truth(pairs))
 
 
-def small_site_error(seed, rounds, exclude):
+def small_site_error(seed, rounds, exclude, adam_correction="off"):
     """Return the root mean square error at the small site. The ratings have a deviation of 1."""
     torch.manual_seed(seed)
     truth = Recommender(4, 0.5**0.5).requires_grad_(False)
@@ -61,7 +62,9 @@ def small_site_error(seed, rounds, exclude):
     pairs = torch.stack([torch.randint(count, (RATINGS,)) for count in (USERS, ITEMS)], 1)
     is_small = pairs[:, 0] < SMALL_SITE_USERS
     config = settings_of_init().with_values(
-        federate__total_round_num=rounds, chunk__exclude=exclude
+        federate__total_round_num=rounds,
+        chunk__exclude=exclude,
+        federate__adam_correction=adam_correction,
     )
     small, large = (
         Site(RatingLoop(copy.deepcopy(model), truth, own, rounds), config)
@@ -74,9 +77,9 @@ def small_site_error(seed, rounds, exclude):
 def main():
     torch.set_num_threads(1)
     for rounds in (20, 100):
-        for exclude in ([], ["users.*"]):
-            errors = (f"{small_site_error(seed, rounds, exclude):.2f}" for seed in SEEDS)
-            print(f"{rounds} rounds, chunk.exclude {exclude}: errors", *errors)
+        for way, settings in WAYS.items():
+            errors = (f"{small_site_error(seed, rounds, *settings):.2f}" for seed in SEEDS)
+            print(f"{rounds} rounds, {way}: errors", *errors)
 
 
 if __name__ == "__main__":

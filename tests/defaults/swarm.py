@@ -32,6 +32,10 @@ def settings_of_init():
         return PeerConfig.load(file)
 
 
+def with_adam_correction(config):
+    return config.with_values(federate__adam_correction="auto")
+
+
 class Site:
     def __init__(self, loop, config):
         self.loop = loop

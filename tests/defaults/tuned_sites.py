@@ -10,7 +10,7 @@ from benchmarks.learning.pooled.swarm_rounds import compute
 from p2pfl_torrent.learning.state import load_arrays
 from tests.defaults import sensors
 from tests.defaults.failed_sites import pool
-from tests.defaults.swarm import Site, settings_of_init
+from tests.defaults.swarm import Site, settings_of_init, with_adam_correction
 
 TUNING_STEPS = 150
 TUNING_RATE = 1e-3  # a third of the training's, as the manual advises
@@ -22,8 +22,8 @@ def train_alone(loop):
     return loop.attached
 
 
-def train_in_swarm(loops):
-    config = settings_of_init().with_values(federate__total_round_num=sensors.ROUNDS)
+def train_in_swarm(loops, config):
+    config = config.with_values(federate__total_round_num=sensors.ROUNDS)
     sites = [Site(loop, config) for loop in loops]
     spec = sites[0].local.spec
     final = compute(config, spec, sites[0].local.copy(), sites)
@@ -46,10 +46,13 @@ def tune(model, x, y):
 def compare(seed):
     """Return each site's accuracy on its own test data, by the way of training."""
     train, test = sensors.site_data(seed)
-    swarm = train_in_swarm(sensors.make_loops(seed, train, test))
+    config = settings_of_init()
+    corrected = train_in_swarm(sensors.make_loops(seed, train, test), with_adam_correction(config))
+    swarm = train_in_swarm(sensors.make_loops(seed, train, test), config)
     pooled = train_alone(sensors.make_loops(seed, [pool(train)], test)[0])
     models = {
         "swarm": [swarm] * len(train),
+        "swarm, corrected": [corrected] * len(train),
         "swarm, tuned": [tune(swarm, *data) for data in train],
         "alone": [train_alone(loop) for loop in sensors.make_loops(seed, train, test)],
         "pooled": [pooled] * len(train),
@@ -66,12 +69,12 @@ def main():
     for seed in parser.parse_args().seeds:
         results.append(compare(seed))
         for way, scores in results[-1].items():
-            print(f"seed {seed}  {way:14}", *(f"{score:5.1f}" for score in scores), flush=True)
+            print(f"seed {seed}  {way:16}", *(f"{score:5.1f}" for score in scores), flush=True)
     print("Mean, lowest and highest accuracy of each site:")
     for way in results[0]:
         by_site = np.transpose([result[way] for result in results])
         cells = (f"{site.mean():.1f} ({site.min():.0f} to {site.max():.0f})" for site in by_site)
-        print(f"{way:14}", *cells, sep=" | ")
+        print(f"{way:16}", *cells, sep=" | ")
 
 
 if __name__ == "__main__":

@@ -19,6 +19,7 @@ from p2pfl_torrent import P2PFLWarning, Peer
 from tests.forked import Program
 from tests.integrations.unlike_sites import (
     CORRECTED,
+    CORRECTIONS,
     PLAIN,
     RATE,
     ROUNDS,
@@ -51,14 +52,14 @@ def together(second, config=CORRECTED, first=loop):
 
 
 @cache
-def usual(*, is_corrected=True):
-    return together(loop, CORRECTED if is_corrected else PLAIN)
+def usual(correction="drift", *, is_corrected=True):
+    return together(loop, CORRECTIONS[correction] if is_corrected else PLAIN)
 
 
-def check_same_as_loop(second):
-    weights, found = together(second)
+def check_same_as_loop(second, correction="drift"):
+    weights, found = together(second, CORRECTIONS[correction])
     assert not found
-    torch.testing.assert_close(weights, usual()[0], atol=1e-3, rtol=1e-3)
+    torch.testing.assert_close(weights, usual(correction)[0], atol=1e-3, rtol=1e-3)
 
 
 def loss_of(weights):
@@ -71,6 +72,14 @@ def test_unlike_sites_get_a_better_model_than_with_plain_averages_and_no_warning
     weights, found = usual()
     assert not found
     assert loss_of(weights) < 0.75 * loss_of(usual(is_corrected=False)[0])
+
+
+@pytest.mark.thorough
+def test_attach_corrects_for_adam_beside_batch_norm():
+    weights, found = usual("adam")
+    restated, _ = together(loop, {**PLAIN, "chunk.norm_policy": "restate"})
+    assert not found
+    assert (weights["0.weight"] - restated["0.weight"]).abs().max() > 0.01
 
 
 def test_with_plain_averages_each_unlike_site_is_warned_once():
@@ -167,10 +176,11 @@ def test_unlike_sites_are_warned_that_one_step_is_too_few_to_restate():
 
 
 @pytest.mark.thorough
-def test_a_compiled_model_that_is_scored_in_each_round():
+@pytest.mark.parametrize("correction", CORRECTIONS)
+def test_a_compiled_model_that_is_scored_in_each_round(correction):
     compiled = partial(torch.compile, backend="eager")
     score = lambda model: {"score": model.eval()(samples(1)[0]).sum().item()}  # noqa: E731
-    check_same_as_loop(partial(loop, wrap=compiled, evaluate=score))
+    check_same_as_loop(partial(loop, wrap=compiled, evaluate=score), correction)
 
 
 @pytest.mark.thorough
@@ -191,7 +201,8 @@ def test_an_attached_moving_average_is_about_as_good_as_the_model():
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("saved_after", [2 * STEPS, ROUNDS * STEPS - 5])
-def test_a_site_that_is_stopped_and_resumes_from_its_checkpoint(saved_after, tmp_path):
+@pytest.mark.parametrize("correction", CORRECTIONS)
+def test_a_site_that_is_stopped_and_resumes_from_its_checkpoint(correction, saved_after, tmp_path):
     def second(config):
         config = {**config, "storage.state_dir": tmp_path}
         model = network()
@@ -205,25 +216,29 @@ def test_a_site_that_is_stopped_and_resumes_from_its_checkpoint(saved_after, tmp
         train(model, optimizer, samples(1), site)
         return model.state_dict()
 
-    torch.testing.assert_close(together(second)[0], usual()[0], atol=0, rtol=0)
+    weights, _ = together(second, CORRECTIONS[correction])
+    torch.testing.assert_close(weights, usual(correction)[0], atol=0, rtol=0)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["ddp", "zero"])
-def test_a_site_with_two_ranks(kind, tmp_path):
+@pytest.mark.parametrize("case", ["ddp drift", "zero drift", "ddp adam"])
+def test_a_site_with_two_ranks(case, tmp_path):
+    kind, correction = case.split()
+
     def second(config):
         start = partial(Program, "tests.integrations.unlike_sites", kind)
-        arguments = tmp_path, config["network.bootstrap"]
+        arguments = correction, tmp_path, config["network.bootstrap"]
         with start("0", *arguments) as first, start("1", *arguments) as other:
             assert (first.wait(), other.wait()) == (0, 0), first.errors() + other.errors()
         return load_file(tmp_path / "1.safetensors")
 
-    check_same_as_loop(second)
+    check_same_as_loop(second, correction)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("has_joined", [False, True])
-def test_lightnings_callback_finds_the_optimizer(has_joined):
+@pytest.mark.parametrize("correction", CORRECTIONS)
+def test_lightnings_callback_finds_the_optimizer(correction, has_joined):
     lightning = pytest.importorskip("lightning.pytorch")
 
     class Module(lightning.LightningModule, nn.Sequential):
@@ -243,11 +258,12 @@ def test_lightnings_callback_finds_the_optimizer(has_joined):
             trainer.fit(model, DataLoader(TensorDataset(*samples(1)), 128))
         return model.state_dict()
 
-    check_same_as_loop(second)
+    check_same_as_loop(second, correction)
 
 
 @pytest.mark.slow
-def test_hugging_faces_callback_finds_the_optimizer(tmp_path):
+@pytest.mark.parametrize("correction", CORRECTIONS)
+def test_hugging_faces_callback_finds_the_optimizer(correction, tmp_path):
     transformers = pytest.importorskip("transformers")
 
     class Module(nn.Sequential):
@@ -272,4 +288,4 @@ def test_hugging_faces_callback_finds_the_optimizer(tmp_path):
         transformers.Trainer(model, arguments, train_dataset=data, callbacks=[callback]).train()
         return model.state_dict()
 
-    check_same_as_loop(second)
+    check_same_as_loop(second, correction)

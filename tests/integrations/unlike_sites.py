@@ -22,6 +22,8 @@ PLAIN = {
     "chunk.compression": "none",
 }
 CORRECTED = {**PLAIN, "federate.drift_correction": "on", "chunk.norm_policy": "restate"}
+FOR_ADAM = {**PLAIN, "federate.adam_correction": "on", "chunk.norm_policy": "restate"}
+CORRECTIONS = {"drift": CORRECTED, "adam": FOR_ADAM}
 
 
 def samples(site, *, is_unlike=True):
@@ -52,7 +54,7 @@ def attached(model, optimizer, config, **options):
     return attach(model, config=config, num_samples=128, optimizer=optimizer, **defaults | options)
 
 
-def rank_of_second_site(kind, rank, folder, address):
+def rank_of_second_site(kind, rank, correction, folder, address):
     dist.init_process_group("gloo", f"file://{folder}/ranks", rank=int(rank), world_size=2)
     model = nn.parallel.DistributedDataParallel(network())
     if kind == "zero":
@@ -61,7 +63,8 @@ def rank_of_second_site(kind, rank, folder, address):
         optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.Adam, lr=RATE)
     else:
         optimizer = torch.optim.Adam(model.parameters(), RATE)
-    train(model, optimizer, samples(1), attached(model, optimizer, CORRECTED, address=address))
+    site = attached(model, optimizer, CORRECTIONS[correction], address=address)
+    train(model, optimizer, samples(1), site)
     assert not optimizer._optimizer_step_pre_hooks
     save_model(model.module, f"{folder}/{rank}.safetensors")
     dist.destroy_process_group()

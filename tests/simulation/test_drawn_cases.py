@@ -83,8 +83,9 @@ FOUND = {
 }
 
 
-def test_drift_is_corrected_with_secure_sums_and_an_outer_step():
-    settings = {"federate.drift_correction": "on", "federate.aggregator": "nesterov"}
+@pytest.mark.parametrize("key", ["federate.drift_correction", "federate.adam_correction"])
+def test_a_correction_works_with_secure_sums_and_an_outer_step(key):
+    settings = {key: "on", "federate.aggregator": "nesterov"}
     case = Case("midway", 3, 3, 0, secure_sums=True, changes=settings, **AUTO)
     assert run(case).violation == ""
 

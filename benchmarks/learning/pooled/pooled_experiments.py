@@ -16,6 +16,7 @@ PLAIN = Method(rounds=20, pooled_steps=True)
 CORRECTED_POOLED_STEPS = replace(PLAIN, corrected=True)
 EVERY_100_STEPS = Method(round_steps=100, restated=True, pooled_steps=True)
 RECOMMENDED = replace(EVERY_100_STEPS, least_rounds=100)
+SCALED = replace(RECOMMENDED, scaled=True)
 
 LONG_TASKS = ("styles-long", "unet-long", "text-long", "flights", "probe-constant")
 MAIN_TASKS = (
@@ -29,6 +30,7 @@ SMALL_TASKS = (
 )
 SEEDS = (100, 101, 102)  # the tasks were fixed with other seeds
 UNSEEN_SEED = 103  # no choice of a setting has seen it
+ADAM_SEEDS = (7201, 7202, 7203)  # the correction for Adam was designed with other seeds
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,6 +81,14 @@ EXPERIMENTS = {
         RECOMMENDED,
     ),
     "rule": Experiment([RECOMMENDED, CORRECTED_POOLED_STEPS], SEEDS[:1], MAIN_TASKS, PLAIN),
+    "adam": Experiment([SCALED], ADAM_SEEDS, ("probe", "probe-constant"), RECOMMENDED),
+    "adam-others": Experiment(
+        [SCALED],
+        ADAM_SEEDS[:1],
+        ("text", "words", "unet", "lora", "pretrained-unequal", "bank", "gan-unlike"),
+        RECOMMENDED,
+        has_mean=False,
+    ),
     "corrections": Experiment(
         [CORRECTED, PLAIN, CORRECTED_POOLED_STEPS], SEEDS, MAIN_TASKS, NESTEROV
     ),

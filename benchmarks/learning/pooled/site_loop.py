@@ -12,7 +12,7 @@ from torch import nn
 from benchmarks.learning.pooled.task_definition import SiteTask, select
 from benchmarks.learning.tasks import Samples
 from p2pfl_torrent.config import PeerConfig
-from p2pfl_torrent.config.stages import NORM_KEY, is_demanded, is_in_force
+from p2pfl_torrent.config.stages import ADAM_KEY, NORM_KEY, is_demanded, is_in_force
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.learning.corrections.corrected_steps import CorrectedSteps
@@ -88,6 +88,7 @@ class SiteLearner:
             CorrectedSteps(loop.model, loop.optimizers),
             corrects_drift=self._config.federate.drift_correction == "on",
             restates_norms=is_in_force(self._config, NORM_KEY),
+            measures_adam=is_in_force(self._config, ADAM_KEY),
             stops_if_undone=not is_demanded(self._config, NORM_KEY),
         )
 

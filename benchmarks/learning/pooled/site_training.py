@@ -38,6 +38,7 @@ class Method:
         pooled_steps: each site takes as many steps as training on the pooled data does.
         corrected: with ``federate.drift_correction`` and ``chunk.norm_policy: restate``.
         restated: with ``chunk.norm_policy: auto`` alone, as in the files of ``init``.
+        scaled: with ``federate.adam_correction``.
         round_steps: about so many steps in a round, instead of a fixed number of ``rounds``.
         least_rounds: with ``round_steps``, the fewest rounds.
         divided: the steps are divided by the number of sites, also those of pooled training.
@@ -57,6 +58,7 @@ class Method:
     round_steps: int = 0
     least_rounds: int = 1
     divided: bool = False
+    scaled: bool = False
 
     def __str__(self) -> str:
         rule = f"nesterov {self.momentum}" if self.momentum else "fedavg"
@@ -67,6 +69,7 @@ class Method:
             f"rate {self.rate:g}" if self.rate != 1 else "",
             "corrected" if self.corrected else "",
             "restated" if self.restated else "",
+            "scaled" if self.scaled else "",
             "pooled steps" if self.pooled_steps else "",
             "divided" if self.divided else "",
             f"{self.longer} x epochs" if self.longer > 1 else "",
@@ -95,6 +98,8 @@ class Method:
             keys["federate.server_lr"] = self.rate
         if self.restated:
             keys["chunk.norm_policy"] = "auto"
+        if self.scaled:
+            keys["federate.adam_correction"] = "on"
         if self.corrected:
             keys |= {"federate.drift_correction": "on", "chunk.norm_policy": "restate"}
         return keys

@@ -14,6 +14,7 @@ from benchmarks.harness.uneven_links import UnevenLinks
 from benchmarks.learning.pooled.site_loop import SiteLearner
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.genesis import Genesis
+from p2pfl_torrent.core.model.adam_correction import SIZES, ScaledWeights, sizes_to_send
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunking import Layout, TensorSlice, slice_of
 from p2pfl_torrent.core.model.own_tensors import as_own, own_part
@@ -41,8 +42,8 @@ class Fault:
 def compute(config: PeerConfig, spec: ModelSpec, start: Arrays, sites: Sequence[Learner]) -> Arrays:
     """Return the final weights if every update arrives in full.
 
-    Noise, the fixed point of secure sums, the mean and the outer step are the code of real peers.
-    There are no messages, and no masks, which cancel exactly.
+    Scaling, noise, the fixed point of secure sums, the mean and the outer step are the code of
+    real peers. There are no messages, and no masks, which cancel exactly.
     """
     layout = config.plan_layout(spec)
     rng = Random(config.swarm.seed)
@@ -60,6 +61,11 @@ def compute(config: PeerConfig, spec: ModelSpec, start: Arrays, sites: Sequence[
         before = state
         trained = {s: s.train(round, before | kept.get(s, {})) for s in sites if s in drawn}
         updates = list(trained.values())
+        if terms.adam_correction:
+            updates = [
+                (_scaled(spec, before | kept.get(site, {}), *update, len(drawn)), update[1])
+                for site, update in trained.items()
+            ]
         if noise := terms.privacy:
             updates = [(privatize(spec, u, before, noise, rng.randbytes), 1) for u, _ in updates]
         sums = terms.secure_sums
@@ -70,6 +76,11 @@ def compute(config: PeerConfig, spec: ModelSpec, start: Arrays, sites: Sequence[
         for chunk in layout.chunks:
             step.take(chunk, _average(code, layout, chunk.index, before, updates), write)
     return {tensor.name: state[tensor.name] for tensor in spec.tensors}
+
+
+def _scaled(spec: ModelSpec, start: Arrays, update: Arrays, weight: int, sites: int) -> Arrays:
+    scaled = ScaledWeights(spec, start, update, weight, sites)
+    return {**update, **scaled, SIZES: sizes_to_send(update, weight)}
 
 
 def _kept(

@@ -19,7 +19,7 @@ from p2pfl_torrent.config import PeerConfig, annotated_yaml, combine_sources, li
 from p2pfl_torrent.config.auto_mode import MOST_PEERS_WITHOUT_GROUPS, describe_choice
 from p2pfl_torrent.config.key_texts import written_keys
 from p2pfl_torrent.config.open_keys import LONG_JOIN_TIMEOUT
-from p2pfl_torrent.config.stages import DRIFT_KEY, NORM_KEY, conflicting_setting
+from p2pfl_torrent.config.stages import ADAM_KEY, DRIFT_KEY, NORM_KEY, conflicting_setting
 from p2pfl_torrent.core.errors import ConfigError, P2PFLError
 from p2pfl_torrent.core.secure_sums.sum_group import MIN_SUM_MEMBERS
 from p2pfl_torrent.core.user_input import repair_text
@@ -74,7 +74,7 @@ ROUNDS = 20  # loops of twenty epochs rely on it; the fewest that good-model.md 
 COMMENTED_KEYS = (
     "federate.min_members", "federate.aggregator", "bittorrent.timeout", "chunk.compression",
     "network.bootstrap", "storage.state_dir", "storage.run_dir", "task.partition", "task.device",
-    "federate.min_work", DRIFT_KEY,
+    "federate.min_work", DRIFT_KEY, ADAM_KEY,
 )  # fmt: skip
 """Keys that users often need next: written as comments. ``--all`` writes all others, too."""
 

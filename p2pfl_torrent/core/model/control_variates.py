@@ -15,6 +15,8 @@ absent peer forever; here it counts as long as the peer's last chunk replaces a 
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from msgspec.structs import replace
 
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
@@ -31,13 +33,22 @@ def with_controls(spec: ModelSpec, *, shares_dtype: str = "") -> ModelSpec:
     Args:
         shares_dtype: if given, the buffer ``SHARES`` follows, with a value for each of them.
     """
-    added = _controls(spec)
-    buffers = spec.buffers
-    if shares_dtype:
-        added += (TensorSpec(SHARES, shares_dtype, (len(added),)),)
-        buffers |= {SHARES}
-    names = frozenset(tensor.name for tensor in added)
-    return ModelSpec((*spec.tensors, *added), spec.aliases, buffers, controls=names)
+    controls = _controls(spec)
+    shares = [TensorSpec(SHARES, shares_dtype, (len(controls),))] if shares_dtype else []
+    return with_added(spec, controls, shares)
+
+
+def with_added(
+    spec: ModelSpec, parameters: Sequence[TensorSpec] = (), buffers: Sequence[TensorSpec] = ()
+) -> ModelSpec:
+    """Return the spec of a model that is followed by these tensors, as its ``controls``."""
+    added = (*parameters, *buffers)
+    return ModelSpec(
+        (*spec.tensors, *added),
+        spec.aliases,
+        spec.buffers | {tensor.name for tensor in buffers},
+        controls=frozenset(tensor.name for tensor in added),
+    )
 
 
 def _controls(spec: ModelSpec) -> tuple[TensorSpec, ...]:
@@ -51,12 +62,12 @@ def _controls(spec: ModelSpec) -> tuple[TensorSpec, ...]:
 
 
 def controls_spec(spec: ModelSpec) -> ModelSpec:
-    """Return only the tensors that ``with_controls`` has added to a spec."""
+    """Return only the tensors that ``with_added`` has added to a spec."""
     return ModelSpec(tuple(tensor for tensor in spec.tensors if tensor.name in spec.controls))
 
 
 def without_controls(spec: ModelSpec) -> ModelSpec:
-    """Return a spec without the tensors that ``with_controls`` has added."""
+    """Return a spec without the tensors that ``with_added`` has added."""
     tensors = tuple(tensor for tensor in spec.tensors if tensor.name not in spec.controls)
     buffers = spec.buffers - spec.controls
     return replace(spec, tensors=tensors, buffers=buffers, controls=frozenset())

@@ -53,8 +53,8 @@ def gradient_offsets(model: ModelSpec, start: Arrays) -> Iterator[tuple[str, Arr
         start: the swarm's tensors at the start of the round, and this site's own.
     """
     for index, name in enumerate(corrected_names(model)):
-        if _earlier_steps(start, index) and not _is_withheld(start, index):
-            own = np.multiply(start[name + CONTROL_SUFFIX + OWN_SUFFIX], _share(start, index))
+        if _earlier_steps(start, index) and not is_withheld(start, index):
+            own = np.multiply(start[name + CONTROL_SUFFIX + OWN_SUFFIX], share_of(start, index))
             yield name, np.asarray(np.subtract(start[name + CONTROL_SUFFIX], own))
 
 
@@ -83,7 +83,7 @@ def next_controls(
             controls[control] = before
             steps[index] = earlier
         shares[index] = WHOLE_SHARE if steps[index] else 0
-        if not steps[index] or _is_withheld(start, index):
+        if not steps[index] or is_withheld(start, index):
             controls[control] = np.zeros(before.shape, before.dtype)
             steps[index] = 0
     return {**controls, SHARES: shares, STEPS: steps}
@@ -94,12 +94,14 @@ def has_secure_sums(start: Arrays) -> bool:
     return np.issubdtype(start[SHARES].dtype, np.integer)
 
 
-def _share(start: Arrays, index: int) -> float:
+def share_of(start: Arrays, index: int) -> float:
+    """Return s for the parameter with this index."""
     return min(1.0, max(0.0, float(start[SHARES][index]) / WHOLE_SHARE))
 
 
-def _is_withheld(start: Arrays, index: int) -> bool:
-    return has_secure_sums(start) and _share(start, index) < 1
+def is_withheld(start: Arrays, index: int) -> bool:
+    """Whether a secure sum would have too few sites' values of the parameter with this index."""
+    return has_secure_sums(start) and share_of(start, index) < 1
 
 
 def _earlier_steps(start: Arrays, index: int) -> int:

@@ -8,6 +8,7 @@ from typing import Annotated
 import msgspec
 
 from p2pfl_torrent.core.membership.member_table import MAX_MEMBERS
+from p2pfl_torrent.core.model.adam_correction import SIZES
 from p2pfl_torrent.core.model.control_variates import CONTROL_SUFFIX, SHARES
 from p2pfl_torrent.core.model.server_optimizers import STATE_SUFFIXES
 from p2pfl_torrent.core.model.tensors import ModelSpec
@@ -76,5 +77,5 @@ def weights_spec(state: ModelSpec) -> ModelSpec:
     """Return the tensors of a state that belong to the user's model, without the swarm's own."""
     suffixes = (CONTROL_SUFFIX, *STATE_SUFFIXES)
     added = {tensor.name + suffix for tensor in state.tensors for suffix in suffixes}
-    added.update(METRIC_TENSORS, [SHARES])
+    added.update(METRIC_TENSORS, [SHARES, SIZES])
     return ModelSpec(tuple(t for t in state.tensors if t.name not in added), state.aliases)

@@ -69,6 +69,10 @@ class Storage(Protocol):
         """Return the arrays that a stage keeps under this name."""
         ...
 
+    def copy(self, spec: ModelSpec, arrays: Arrays) -> Arrays:
+        """Return a copy that takes little memory. It blocks, so call it within ``compute``."""
+        ...
+
     def checkpoint(self, round: int) -> Arrays:
         """Return the state that a round ended with; round 0 for the initial one."""
         ...

@@ -29,6 +29,7 @@ class KeptTensors:
     def __init__(self, context: Context) -> None:
         self._context = context
         self._corrects_drift = context.plan.terms.drift_correction
+        self._has_shares = SHARES in context.plan.layout.spec.controls
         self._controls_spec = controls_spec(context.plan.layout.spec)
         self._statistics_spec = statistics_spec(context.plan.model)
         self._controls = context.storage.kept("controls", self._controls_spec)
@@ -39,13 +40,20 @@ class KeptTensors:
         found: dict[str, Array] = {}
         if self._controls_spec.tensors:
             is_in_average = self._controls.last_before(round) == round - 1
-            if is_in_average or not self._corrects_drift:
+            if is_in_average or not self._has_shares:
                 found |= self._controls.load_before(round) or {}
         if self._statistics_spec.tensors:
             last = self._statistics.last_before(round)
             if last is not None and round - last <= MAX_STATISTICS_AGE:
                 found |= self._statistics.load_before(round) or {}
         return as_own(found)
+
+    def may_have_scaled(self, round: int) -> bool:
+        """Whether ``federate.adam_correction`` may have scaled this peer's update of a round."""
+        if not self._context.plan.terms.adam_correction:
+            return False
+        is_sent = self._stored_steps(round)
+        return is_sent is None or bool(is_sent.any())
 
     async def save_statistics(self, round: int, update: Arrays) -> None:
         """Store this site's statistics, if they come with the update."""
@@ -65,7 +73,7 @@ class KeptTensors:
             await self._context.storage.write(partial(self._save, round, arrays, num_samples))
 
     def _save(self, round: int, arrays: Arrays, num_samples: int) -> None:
-        sums = self._context.sums if self._corrects_drift and num_samples else None
+        sums = self._context.sums if self._has_shares and num_samples else None
         start = {} if sums is None else self._context.storage.checkpoint(round - 1)
         with self._controls.draft(round) as write:
             for part in checkpoint_layout(self._controls_spec).chunks[0].slices:

@@ -84,6 +84,7 @@ class Plan:
         return (
             self.layout.compression.needs_base
             or self.hides_updates
+            or self.terms.adam_correction
             or self.averages_need_start
             or self.steps_from_start
             or bool(self.layout.spec.frozen)

@@ -107,7 +107,7 @@ class RoundRunner:
         """Return the first weights to train, with this peer's changes that the average lacks."""
         aggregate, last = self.start_weights(), self.round - 1
         own = self._stored_update(last)
-        if own is None or last >= self.life.total:
+        if own is None or last >= self.life.total or self.updates.kept.may_have_scaled(last):
             return aggregate
         start = (await self._storage.bases([own], fetch=False))[own.update]
         if start is None:  # a missing or damaged file costs one round's change at most
@@ -311,7 +311,10 @@ class RoundRunner:
     async def make_update(self, arrays: Arrays, num_samples: int) -> Manifest | None:
         """Protect, encode, sign and store this round's update; None if it cannot be masked."""
         offer = partial(self._machine.route.choose_offer, self.now())
-        return await self.updates.make(self.round, self.base_hash, arrays, num_samples, offer)
+        members = frozenset(self._machine.live)
+        return await self.updates.make(
+            self.round, self.base_hash, arrays, num_samples, offer, members
+        )
 
     async def _merge(self, close: ev.CloseRound) -> MergedRound:
         has_whole_update = any(each.status == "complete" for each in close.contributions)
@@ -342,9 +345,11 @@ class RoundRunner:
         own, is_last = self._stored_update(report.round), self.round > self.life.total
         if own is not None and not (is_last and has_average):  # the final average stays common
             receipt = self._machine.route.receipt(own, close)
-            carried = await carry_over(
-                self.context, own, receipt, start, aggregate, is_last=is_last
-            )
+            # A scaled change must not reach the user's model, nor be scaled a second time.
+            if not self.updates.kept.may_have_scaled(report.round):
+                carried = await carry_over(
+                    self.context, own, receipt, start, aggregate, is_last=is_last
+                )
         if close is not None:
             self._delete_superseded(close, own.update if own and carried else None)
         if carried is None:

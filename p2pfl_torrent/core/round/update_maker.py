@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from functools import cache, partial
 
 from p2pfl_torrent.core.errors import CompressionError, UpdateError
 from p2pfl_torrent.core.exchange.route import OfferedFiles
+from p2pfl_torrent.core.model.adam_correction import SIZES, ScaledWeights, sizes_to_send
 from p2pfl_torrent.core.model.chunk_values import has_diverged
 from p2pfl_torrent.core.model.chunking import ChunkLayout, slice_of
 from p2pfl_torrent.core.model.compression import slice_format
@@ -14,6 +15,7 @@ from p2pfl_torrent.core.model.drift_correction import POSSIBLE_CAUSE
 from p2pfl_torrent.core.model.importance import squared_changes
 from p2pfl_torrent.core.model.tensors import Array, Arrays, Role, TensorSpec, is_changed
 from p2pfl_torrent.core.model.tiles import all_finite
+from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.privacy.private_change import PrivacyTerms, changed_buffer, privatize
 from p2pfl_torrent.core.round.context import Context, Storage
 from p2pfl_torrent.core.round.encoders import Draft, Encoder, Files, MaskEncoder, SliceEncoder
@@ -66,6 +68,7 @@ class UpdateMaker:
         self._storage = context.storage
         self._encoder = _choose_encoder(context)
         self.kept = KeptTensors(context)
+        self._last_members: Set[PeerId] = frozenset()  # when the last update was made
 
     async def check(self, round: int, arrays: Arrays, num_samples: int) -> None:
         """Refuse to share what every other peer would refuse to average.
@@ -132,6 +135,7 @@ class UpdateMaker:
         arrays: Arrays,
         num_samples: int,
         choose_offer: Callable[[bool], OfferedFiles],
+        members: Set[PeerId],
     ) -> Manifest | None:
         """Sign and store the update of a round; None if it cannot be masked in this round.
 
@@ -140,6 +144,7 @@ class UpdateMaker:
 
         Args:
             choose_offer: as in ``Draft``.
+            members: the live ones, with this peer.
 
         Raises:
             UpdateError: a stage cannot take the update.
@@ -152,6 +157,8 @@ class UpdateMaker:
         before = partial(self._layout.slices, start)
         changes = partial(squared_changes, self._layout, shared, before, self._storage.map_chunks)
         weight = num_samples if privacy is None else 1
+        if self._plan.terms.adam_correction:  # after ``changes``, so that scaling is no jump
+            shared = await self._correct_for_adam(round, arrays, weight, members)
         draft = Draft(round, shared, start, cache(changes), weight, choose_offer)
         try:
             if (files := await self._encoder.encode(draft)) is None:
@@ -162,6 +169,27 @@ class UpdateMaker:
         await self.kept.save_controls(round, arrays, num_samples)
         await self._storage.store_update(manifest, files.make)
         return manifest
+
+    async def _correct_for_adam(
+        self, round: int, arrays: Arrays, weight: int, members: Set[PeerId]
+    ) -> Arrays:
+        """Return the update with scaled changes.
+
+        The factors count on the members of the last round. Without one of those, they would be too
+        large, so nothing is scaled.
+        """
+        is_member_missing = not self._last_members <= members
+        self._last_members = members
+        update = {**arrays, SIZES: sizes_to_send(arrays, weight)}
+        if is_member_missing:
+            return update
+
+        def scale() -> Arrays:
+            start = {**self._storage.checkpoint(round - 1), **self.kept.load_before(round)}
+            scaled = ScaledWeights(self._plan.model, start, arrays, weight, len(members))
+            return self._storage.copy(scaled.spec, scaled)
+
+        return {**update, **await self._storage.compute(scale)}
 
     async def _add_noise(
         self, terms: PrivacyTerms, round: int, arrays: Arrays, start: Arrays

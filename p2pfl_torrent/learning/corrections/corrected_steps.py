@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -12,7 +12,9 @@ import torch
 from torch import nn, optim
 from torch.utils.hooks import RemovableHandle
 
+from p2pfl_torrent.core.model.adam_correction import Floats
 from p2pfl_torrent.core.model.tensors import Array
+from p2pfl_torrent.learning.corrections.adam_steps import ADAMS, AdamSteps
 from p2pfl_torrent.learning.corrections.restated_layer import RestatedLayer
 from p2pfl_torrent.learning.norm_layers import batch_norms
 from p2pfl_torrent.learning.optimizers import (
@@ -70,6 +72,7 @@ class CorrectedSteps:
         obstacle: why these optimizers' steps cannot be corrected; empty if they can.
         rate_finder: the class name of an optimizer that finds its own learning rate, if any.
         is_closed: whether the corrections have ended for good.
+        adams: after ``watch_adams``, the watch of each optimizer that is a known kind of Adam.
     """
 
     def __init__(self, model: nn.Module, optimizer: object) -> None:
@@ -77,8 +80,10 @@ class CorrectedSteps:
         self.obstacle = ""
         self.rate_finder = ""
         self.is_closed = False
+        self.adams: dict[Any, AdamSteps] = {}
         self._optimizers: list[Any] = []
         self._hooks: list[RemovableHandle] = []
+        self._adam_hooks: list[RemovableHandle] = []
         self._parameters: dict[str, torch.Tensor] = {}
         self._offsets: dict[torch.Tensor, torch.Tensor] = {}
         self._sums: dict[torch.Tensor, _GradientSum] = {}
@@ -95,6 +100,11 @@ class CorrectedSteps:
     def has_optimizer(self) -> bool:
         """Whether there is an optimizer whose steps can be corrected."""
         return bool(self._optimizers) and not self.obstacle
+
+    @property
+    def optimizers(self) -> Sequence[Any]:
+        """The optimizers whose steps see the final gradients."""
+        return self._optimizers
 
     @property
     def steps_taken(self) -> int:
@@ -148,6 +158,17 @@ class CorrectedSteps:
         hook = uncompiled(self._before_step)
         self._hooks = [call_before_updates(optimizer, hook) for optimizer in self._optimizers]
 
+    def watch_adams(self, names: Iterable[str]) -> None:
+        """Watch these parameters until the round ends. Call this after ``begin``."""
+        if not self.has_optimizer:
+            return
+        exchanged = [self._parameters[name] for name in names if name in self._parameters]
+        adams = [each for each in self._optimizers if type(each) in ADAMS]
+        self.adams = {each: AdamSteps(each, exchanged) for each in adams}
+        if not self._adam_hooks:
+            hook = uncompiled(self._after_step)
+            self._adam_hooks = [each.register_step_post_hook(hook) for each in adams]
+
     def drop_offsets(self) -> None:
         """Leave the gradients as they are for the rest of this round."""
         self._offsets.clear()
@@ -160,8 +181,9 @@ class CorrectedSteps:
 
     def _release_optimizers(self) -> None:
         self._optimizers = []
-        while self._hooks:
-            self._hooks.pop().remove()
+        for hooks in (self._hooks, self._adam_hooks):
+            while hooks:
+                hooks.pop().remove()
 
     def _forget_round(self) -> None:
         for collection in (
@@ -170,6 +192,7 @@ class CorrectedSteps:
             self._norms,
             self._stepped,
             self._step_counts,
+            self.adams,
         ):
             collection.clear()
 
@@ -182,6 +205,12 @@ class CorrectedSteps:
             return False
         is_passive = parameter in self._without_gradient and parameter.grad is None
         return not (is_passive and self._stepped)
+
+    def gradient_sizes(self, name: str) -> Floats | None:
+        """As ``MeasureSizes``, from the state of the first Adam that has this parameter."""
+        parameter = self._parameters.get(name)
+        adam = next((each for each in self.adams.values() if parameter in each.parameters), None)
+        return None if adam is None or parameter is None else adam.sizes(parameter)
 
     def needs_gradient(self, name: str) -> bool:
         """Whether this is a parameter that is not frozen."""
@@ -204,6 +233,8 @@ class CorrectedSteps:
         if records_cuda_graph():  # its replays would use these tensors after they are freed
             return
         self._step_counts[id(optimizer)] += 1
+        if optimizer in self.adams:  # before a layer is restated
+            self.adams[optimizer].compare()
         gradients = {p: p.grad for p in _parameters_of(optimizer) if p.grad is not None}
         self._without_gradient = {p for p in self._without_gradient if p.grad is None}
         for parameter in gradients.keys() - self._stepped:
@@ -226,6 +257,10 @@ class CorrectedSteps:
             self._correct_scaled(corrected, scale, overflow)
         else:
             self._correct(corrected)
+
+    def _after_step(self, optimizer: Any, *_: object) -> None:
+        if optimizer in self.adams and not records_cuda_graph():
+            self.adams[optimizer].remember()
 
     def _count(
         self, parameter: torch.Tensor, gradient: torch.Tensor, scale: torch.Tensor | None

@@ -1,4 +1,4 @@
-"""One site's corrections for unlike data: of drift, and of BatchNorm's statistics."""
+"""One site's corrections for unlike data: of drift, of BatchNorm's statistics, and for Adam."""
 
 from __future__ import annotations
 
@@ -7,8 +7,10 @@ from collections.abc import Iterator
 import numpy as np
 from torch import nn
 
+from p2pfl_torrent.core.model.adam_correction import SIZES, next_sizes
 from p2pfl_torrent.core.model.control_variates import SHARES
 from p2pfl_torrent.core.model.drift_correction import (
+    STEPS,
     corrected_names,
     gradient_offsets,
     has_secure_sums,
@@ -22,23 +24,31 @@ from p2pfl_torrent.core.model.restated_norms import (
     statistics_spec,
 )
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, is_changed
+from p2pfl_torrent.learning.corrections.adam_steps import has_foreign_hooks
 from p2pfl_torrent.learning.corrections.corrected_steps import CorrectedSteps
 from p2pfl_torrent.learning.norm_layers import exchanged_norms
+
+MIN_ADAM_STEPS = 2  # of a round; with a single step, the correction has cost accuracy
 
 
 class Corrections:
     """Prepares the steps of each round, and completes the update that they lead to.
 
-    ``core.model.drift_correction`` and ``core.model.restated_norms`` have the formulas.
+    The formulas are in ``core.model``: ``drift_correction``, ``restated_norms`` and
+    ``adam_correction``.
 
     Args:
         spec: the model's exchanged tensors.
+        measures_adam: whether updates may have the sizes of Adam's gradients, and be scaled.
         spares_rate_finders: whether an optimizer that finds its own rate gets no offsets.
         stops_if_undone: whether restating ends for good once a round's training has undone it.
 
     Attributes:
         norms: the ``eps`` of each layer that is restated, by the prefix of its tensors' names.
         was_undone: whether restating has ended for that reason.
+        changes_weights: whether the program was seen to change weights outside of Adam's steps.
+            That ends the correction for Adam for good.
+        is_resumed: as in the last ``begin``.
     """
 
     def __init__(
@@ -49,6 +59,7 @@ class Corrections:
         *,
         corrects_drift: bool,
         restates_norms: bool,
+        measures_adam: bool = False,
         spares_rate_finders: bool = False,
         stops_if_undone: bool = False,
     ) -> None:
@@ -57,12 +68,14 @@ class Corrections:
         self._corrects_drift = corrects_drift
         self._spares_rate_finders = spares_rate_finders
         self._stops_if_undone = stops_if_undone
+        self._measures_adam = measures_adam
         self.was_undone = False
+        self.changes_weights = False
         self._measured = corrected_names(spec) if corrects_drift else []
         self.norms = exchanged_norms(model, spec, NormValues._fields) if restates_norms else {}
         self._restatements: dict[str, Restatement] = {}
         self._start: Arrays = {}
-        self._is_resumed = False
+        self.is_resumed = False
 
     @property
     def adds_offsets(self) -> bool:
@@ -75,7 +88,8 @@ class Corrections:
 
         They stay in a secure sum even without offsets, because they hide those of the other sites.
         """
-        return self.adds_offsets or (SHARES in self._start and has_secure_sums(self._start))
+        is_hidden = SHARES in self._start and has_secure_sums(self._start)
+        return self.adds_offsets or (self._corrects_drift and is_hidden)
 
     def begin(self, start: Arrays, *, is_resumed: bool = False) -> None:
         """Start a round. The model does not change before the first step of an optimizer.
@@ -85,7 +99,7 @@ class Corrections:
             is_resumed: whether the model may get, or has, a checkpoint from within this round.
         """
         self._start = start
-        self._is_resumed = is_resumed
+        self.is_resumed = is_resumed
         own = own_part(start)
         self._restatements = {
             prefix: Restatement(start, own, prefix, eps)
@@ -94,6 +108,26 @@ class Corrections:
         }
         measured = self._measured if self.sends_gradients else []
         self._steps.begin(self._adjustments(), measured, is_resumed)
+        if self._measures_adam and not self.changes_weights:
+            self._steps.watch_adams(corrected_names(self._spec))
+            if STEPS in start and not is_resumed:  # weights that are loaded must not be scaled
+                for adam in self._steps.adams.values():
+                    adam.remember()
+
+    def adam_obstacle(self) -> str:
+        """Return why this round's update is not corrected for Adam; empty if it is."""
+        steps = self._steps
+        if self.changes_weights:
+            return "its program changes the weights outside of the optimizer's step"
+        if not steps.has_optimizer:
+            return steps.obstacle or "it was given no optimizer"
+        if not steps.adams:
+            return f"its optimizer is {type(steps.optimizers[0]).__name__}, not an Adam of torch"
+        if any(map(has_foreign_hooks, steps.adams)):
+            return "its program has a hook on the optimizer's step, which may add noise"
+        if steps.steps_taken < MIN_ADAM_STEPS:
+            return f"its optimizer has taken fewer than {MIN_ADAM_STEPS} steps in a round"
+        return ""
 
     def _adjustments(self) -> Iterator[tuple[str, Array]]:
         for prefix, restatement in self._restatements.items():
@@ -122,9 +156,18 @@ class Corrections:
                 self._spec,
                 self._start,
                 self._steps.gradient_sum,
-                is_resumed=self._is_resumed and self.sends_gradients,
+                is_resumed=self.is_resumed and self.sends_gradients,
             )
+        if SIZES in self._start:
+            update |= self._gradient_sizes()
         return update
+
+    def _gradient_sizes(self) -> dict[str, Array]:
+        if any(adam.has_other_changes() for adam in self._steps.adams.values()):
+            self.changes_weights = True
+        if self.adam_obstacle():
+            return next_sizes(self._spec, self._start, lambda name: None)
+        return next_sizes(self._spec, self._start, self._steps.gradient_sizes)
 
     def _restated_layers(self, trained: Arrays) -> dict[Restatement, NormValues]:
         return {
@@ -144,7 +187,7 @@ class Corrections:
 
     def uncorrected(self, trained: Arrays) -> list[str]:
         """Return the parameters that were trained without a step of the given optimizers."""
-        if self._is_resumed:
+        if self.is_resumed:
             return []
         return [
             name

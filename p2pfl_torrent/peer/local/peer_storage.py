@@ -31,6 +31,7 @@ from p2pfl_torrent.peer.local.base_models import BaseModels
 from p2pfl_torrent.store import Checkpoints, Store, StoreError
 from p2pfl_torrent.store.kept_arrays import StoredArrays
 from p2pfl_torrent.store.old_remainder import delete_remainder
+from p2pfl_torrent.store.spilled_arrays import copy_arrays
 from p2pfl_torrent.system.processes import worker_threads
 
 _T = TypeVar("_T")
@@ -86,6 +87,9 @@ class PeerStorage:
 
     def kept(self, name: str, spec: ModelSpec) -> StoredArrays:
         return StoredArrays(self._state_dir, name, spec, self._warn_of_dropped)
+
+    def copy(self, spec: ModelSpec, arrays: Arrays) -> Arrays:
+        return copy_arrays(spec, arrays, str(self._state_dir))
 
     def _warn_of_dropped(self, path: Path) -> None:
         message = (

@@ -5,8 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from operator import attrgetter
 
+from torch import optim
+
 from p2pfl_torrent.config import PeerConfig
-from p2pfl_torrent.config.stages import DRIFT_KEY, NORM_KEY, is_demanded, is_in_force
+from p2pfl_torrent.config.stages import (
+    ADAM_KEY,
+    DRIFT_KEY,
+    NORM_KEY,
+    deadline_key,
+    is_demanded,
+    is_in_force,
+)
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec
 from p2pfl_torrent.core.user_events import WarningIssued
@@ -42,19 +51,22 @@ class SiteCorrections:
         self._steps = steps
         self._emit = emit
         corrects_drift = is_in_force(config, DRIFT_KEY)
+        self._has_sizes = is_in_force(config, ADAM_KEY)
+        self._measures_adam = self._has_sizes and not deadline_key(config)
         self._corrections = Corrections(
             model,
             spec,
             steps,
             corrects_drift=corrects_drift,
             restates_norms=is_in_force(config, NORM_KEY),
+            measures_adam=self._measures_adam,
             spares_rate_finders=not is_demanded(config, DRIFT_KEY),
             stops_if_undone=not is_demanded(config, NORM_KEY),
         )
         applies = {DRIFT_KEY: corrects_drift, NORM_KEY: bool(self._corrections.norms)}
         self._keys = [key for key in applies if applies[key]]
         self._start: Arrays = {}
-        if not (self._keys and config.bittorrent.enable):
+        if not ((self._keys or self._measures_adam) and config.bittorrent.enable):
             steps.close()
         self._check_obstacle()
         self._check_rate_finder()
@@ -69,10 +81,12 @@ class SiteCorrections:
             yield f"this site corrects {' and '.join(names)} for unlike data"
         if corrections.sends_gradients:
             yield f"this site sends its mean gradients with each update ({DRIFT_KEY})"
+        if self._steps.adams:
+            yield f"this site sends the sizes of its gradients with each update ({ADAM_KEY})"
 
     def begin(self, start: Arrays, *, is_resumed: bool = False) -> None:
         """As ``Corrections.begin``."""
-        if self._keys:
+        if self._keys or self._has_sizes:
             self._start = start
             self._corrections.begin(start, is_resumed=is_resumed)
 
@@ -80,7 +94,7 @@ class SiteCorrections:
         """Check the optimizers before a schedule's training, and correct new ones from now on."""
         self._check_obstacle()
         self._check_rate_finder()
-        if trains and not (self._steps.has_optimizer or self._steps.is_closed):
+        if trains and self._keys and not (self._steps.has_optimizer or self._steps.is_closed):
             self._warn_of_no_optimizer()
         elif is_new and self._start:
             self.begin(self._start, is_resumed=True)
@@ -93,6 +107,8 @@ class SiteCorrections:
         """Warn if parameters were trained without the corrections."""
         if self._corrections.was_undone:
             self._emit(WarningIssued("restate undone", UNDONE))
+        if self._measures_adam and not self._steps.is_closed:
+            self._check_adam()
         if self._steps.is_closed or not (names := self._corrections.uncorrected(update)):
             return
         if not self._steps.has_optimizer:
@@ -114,7 +130,7 @@ class SiteCorrections:
         self._steps.close()
 
     def _check_obstacle(self) -> None:
-        if self._steps.is_closed or not (obstacle := self._steps.obstacle):
+        if self._steps.is_closed or not self._keys or not (obstacle := self._steps.obstacle):
             return
         for key in self._keys:
             if is_demanded(self._config, key):
@@ -123,6 +139,24 @@ class SiteCorrections:
                     f"{obstacle}: set it to auto, and this site trains without it."
                 )
         self._warn(obstacle, f"If that is so at all sites, set {self._plain_settings()}.")
+
+    def _check_adam(self) -> None:
+        """Warn if the update is not corrected for Adam. With ``auto``, SGD is no cause for that."""
+        corrections = self._corrections
+        optimizers = self._steps.optimizers
+        has_only_sgd = bool(optimizers) and all(type(each) is optim.SGD for each in optimizers)
+        if has_only_sgd and not is_demanded(self._config, ADAM_KEY):
+            return
+        if corrections.is_resumed and not corrections.changes_weights:
+            return  # the round's steps may have been taken before a restart
+        if cause := corrections.adam_obstacle():
+            is_masked = self._config.federate.secure_sums
+            others = " With secure sums, it then has none at the other sites." if is_masked else ""
+            message = (
+                f"{ADAM_KEY} has no effect at this site, because {cause}.{others} The site's "
+                "updates count as they do without that key."
+            )
+            self._emit(WarningIssued("adam correction", message))
 
     def _check_rate_finder(self) -> None:
         if not (DRIFT_KEY in self._keys and self._steps.has_optimizer and self._steps.rate_finder):
