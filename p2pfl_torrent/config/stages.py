@@ -41,7 +41,7 @@ class Need(Enum):
     CURRENT_VALUES = "updates without changes from earlier rounds"
     WIDE_RANGE = "a codec for values of any size"
     OWN_CONTROLS = "the control variates for itself"
-    OWN_GRADIENTS = "the gradients of each site's own data"
+    PLAIN_GRADIENTS = "gradients that no control variate has changed"
     FREE_WEIGHTS = "a training that does not compare the weights with those of the round's start"
 
 
@@ -96,6 +96,7 @@ NORM_KEY = "chunk.norm_policy"
 
 _IN_STEP = (Need.COMMON_MODEL, Need.TIMELY_MODEL, Need.SAME_MEMBERS)
 _MEAN_GRADIENTS = (Need.PLAIN_MEAN, Need.CURRENT_VALUES, Need.WIDE_RANGE, Need.OWN_CONTROLS)
+_SCALED_CHANGES = (Need.PLAIN_MEAN, Need.CURRENT_VALUES, Need.PLAIN_GRADIENTS)
 _CORRECTIONS = {
     DRIFT_KEY: Stage(
         f"{DRIFT_KEY}: on",
@@ -105,7 +106,7 @@ _CORRECTIONS = {
     NORM_KEY: Stage(f"{NORM_KEY}: restate", dict.fromkeys((*_IN_STEP, Need.FREE_WEIGHTS), True)),
     ADAM_KEY: Stage(
         f"{ADAM_KEY}: on",
-        dict.fromkeys((*_IN_STEP, Need.PLAIN_MEAN, Need.CURRENT_VALUES, Need.OWN_GRADIENTS), True),
+        dict.fromkeys((*_IN_STEP, *_SCALED_CHANGES), True),
         {Need.ONLY_PARAMETERS: True},
     ),
 }
@@ -295,7 +296,7 @@ def _combine(config: Sections, aggregator: Aggregator) -> Iterator[Stage]:
             Need.EVERY_MEMBER: chooses,
             Need.PLAIN_MEAN: not aggregator.is_weighted or aggregator.combine is not None,
             Need.OWN_CONTROLS: aggregator.has_controls,
-            Need.OWN_GRADIENTS: aggregator.has_controls,
+            Need.PLAIN_GRADIENTS: aggregator.has_controls,
             Need.FREE_WEIGHTS: aggregator.has_controls or aggregator.name == "fedprox",
         },
         reads=tuple(f"federate.{term}" for term in terms_read_by(federate.aggregator)),

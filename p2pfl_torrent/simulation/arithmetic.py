@@ -21,7 +21,7 @@ from p2pfl_torrent.core.model.chunk_files import decode_chunk_file
 from p2pfl_torrent.core.model.chunking import Layout, slice_of
 from p2pfl_torrent.core.model.codecs import CODECS
 from p2pfl_torrent.core.model.depths import EXACT as EXACT_DEPTH
-from p2pfl_torrent.core.model.tensors import Arrays, TensorSpec
+from p2pfl_torrent.core.model.tensors import Arrays, Role, TensorSpec
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.plan import Plan
 from p2pfl_torrent.core.round.round_merger import MergedRound
@@ -273,6 +273,18 @@ class Arithmetic:
         coded = (1 + (manifest.level is Level.TOTAL)) * _error(self._layout.averages)
         return error <= EXACT + coded * max(norm(row - before) for row in rows)
 
+    def _as_summed(self, chunk: int, changes: list[Vector], steps: list[float]) -> list[Vector]:
+        """Return the changes of a chunk, rounded as a secure sum rounds each kind of tensor."""
+        spec = self._layout.spec
+        by_tensor = {t.name: np.full(t.shape, spec.role(t).value) for t in spec.tensors}
+        roles = self._values(by_tensor, chunk)
+        conditions = [roles == Role.COUNTED.value, roles == Role.MEASURED.value]
+        counted = np.floor(np.mean(changes, axis=0) + 0.5)  # unweighted
+        return [
+            np.select(conditions, [counted, np.trunc(c / step) * step], np.rint(c / step) * step)
+            for c, step in zip(changes, steps, strict=True)
+        ]
+
     def _rows(
         self, average: UpdateId, chunk: int, start: Vector
     ) -> tuple[list[Vector], list[float]]:
@@ -281,13 +293,9 @@ class Arithmetic:
         sent = [self._sent[update] for update in counted]
         rows = [self._sent[update].prefixes[chunk][depth] for update, depth in counted.items()]
         changes = [row - each.base[chunk] for row, each in zip(rows, sent, strict=True)]
-        if self._layout.is_masked and not self._tensor_of(chunk).is_float:  # unweighted and rounded
-            return [start + np.floor(np.mean(changes, axis=0) + 0.5)], [1.0]
         if self._layout.is_masked:
             steps = [self._step / each.weight for each in sent]
-            rows = [
-                start + np.rint(c / step) * step for c, step in zip(changes, steps, strict=True)
-            ]
+            rows = [start + change for change in self._as_summed(chunk, changes, steps)]
         elif self._layout.compression.needs_base:
             pairs = zip(rows, changes, counted.values(), strict=True)
             has_values = CODECS[self._layout.compression.codec].has_exact_files

@@ -3,16 +3,17 @@
 Adam divides each step by the size of the site's own gradients. So in a plain mean, the site with
 the most samples decides a weight, however little that weight matters to it. The correction
 multiplies each site's change by that size again, relative to the other sites' sizes. FedPM (Ishii
-et al. 2025) does the like at a server, for optimizers of second order.
+et al. 2025) does the same at a server, for optimizers of second order.
 
 A parameter is seen as rows (its first axis) by columns. Its *sizes* are the means a of each row and
 b of each column of sqrt(exp_avg_sq), divided by the mean of all values. A vector has only a. The
 sizes travel with the update, and the swarm's means A and B scale the next round's change:
 
-    factor = min(a b / (A B / mean(A)), 1 / this site's share of the weight)
+    factor = min(a b / (A B / mean(A)), 1 / this site's share of the weight, MAX_FACTOR)
 
-The factors must have a weighted mean of about 1. So a site that is not scaled sends zeros, and is
-left out of the means and the share by dividing by s, the value of ``SHARES``.
+The factors must have a weighted mean of about 1, so sites that are not scaled must be left out of
+A, B and the share. Such a site sends zeros. The others divide by s, which is the share of the
+weight of the sites that have sent sizes, as ``SHARES`` has it.
 
 With secure sums, s would reveal the numbers of samples. So sizes are sent and used only while all
 sites have them, as the mean gradients of ``drift_correction`` are.
@@ -46,9 +47,14 @@ from p2pfl_torrent.core.model.tensors import (
 from p2pfl_torrent.core.model.tiles import as_floats
 
 SIZES = ":gradient_sizes"
-"""The sizes of all parameters in the order of ``SHARES``, and last 1 / the update's weight."""
+"""The sizes of all parameters in the order of ``SHARES``. The last value is 1 / the weight."""
 
-FLOOR = 1e-3  # added to each size, so that values which matter to no site take the plain mean
+HAS_SIZES = STEPS
+"""A site's own tensor, with 1 for each parameter whose sizes it has sent."""
+
+MAX_SIZE = 64.0  # is sent as 1, so that the change of a size fits into a secure sum
+FLOOR = 1e-3 / MAX_SIZE  # added to each size, so that values which matter to no site are not scaled
+MAX_FACTOR = 10.0  # bounds the error of a round that a large site misses unexpectedly
 TILE = 1 << 16  # values that are scaled at a time
 _LARGEST = {"F16": 65504.0, "BF16": 3e38, "F32": 3e38, "F64": 1e308}
 
@@ -61,7 +67,8 @@ MeasureSizes = Callable[[str], Floats | None]
 def with_sizes(model: ModelSpec, shares_dtype: str) -> ModelSpec:
     """Return the spec of a model that is followed by the buffers ``SIZES`` and ``SHARES``."""
     counts = [count_sizes(tensor.shape) for tensor in model.tensors if model.is_trained(tensor)]
-    sizes = TensorSpec(SIZES, "F32", (sum(counts) + 1,))
+    is_wide = all(tensor.dtype == "F64" for tensor in model.tensors)
+    sizes = TensorSpec(SIZES, "F64" if is_wide else "F32", (sum(counts) + 1,))
     return with_added(model, buffers=(sizes, TensorSpec(SHARES, shares_dtype, (len(counts),))))
 
 
@@ -71,27 +78,25 @@ def count_sizes(shape: tuple[int, ...]) -> int:
 
 
 def next_sizes(model: ModelSpec, start: Arrays, measure: MeasureSizes) -> dict[str, Array]:
-    """Return this site's ``SIZES`` and ``SHARES``, and ``STEPS`` with 1 where it sends sizes."""
+    """Return this site's ``SIZES``, ``SHARES`` and ``HAS_SIZES``."""
     is_masked = has_secure_sums(start)
-    sizes = np.zeros_like(start[SIZES])
+    # In a secure sum, any change towards zeros could show this site's weight.
+    sizes = np.array(start[SIZES]) if is_masked else np.zeros_like(start[SIZES])
     shares = np.zeros_like(start[SHARES])
     is_sent = np.zeros_like(shares)
     for index, tensor, place in _places(model):
         measured = measure(tensor.name)
-        if measured is not None and (measured.any() or not is_masked):
-            shares[index] = WHOLE_SHARE
-        if is_withheld(start, index):
+        if measured is None or (is_masked and not measured.any()):
             continue
-        if shares[index]:
-            sizes[place] = measured
+        shares[index] = WHOLE_SHARE
+        if not is_withheld(start, index):
+            sizes[place] = np.minimum(measured / MAX_SIZE, 1)
             is_sent[index] = 1
-        elif is_masked:  # the others send theirs, so zeros would show this site's weight
-            sizes[place] = start[SIZES][place]
-    return {SIZES: sizes, SHARES: shares, STEPS: is_sent}
+    return {SIZES: sizes, SHARES: shares, HAS_SIZES: is_sent}
 
 
 def sizes_to_send(update: Arrays, weight: int) -> Array:
-    """Return an update's ``SIZES`` with its last value.
+    """Return an update's ``SIZES`` with 1 / ``weight`` as its last value.
 
     The mean of that value is the number of sites divided by their total weight. A site learns its
     share from it, also in groups and secure sums, and learns nothing else about the other sites.
@@ -108,7 +113,7 @@ class ScaledWeights(Mapping[str, Array]):
         start: the swarm's tensors at the start of the round, and this site's own.
         update: the trained weights, with the result of ``next_sizes``.
         weight: of this site's update.
-        sites: how many sites have counted in ``start``.
+        sites: how many sites have counted in ``start``, or more. That loosens the factors' limit.
 
     Attributes:
         spec: of these parameters.
@@ -120,11 +125,11 @@ class ScaledWeights(Mapping[str, Array]):
         self._start = start
         self._update = update
         self._share = weight * float(start[SIZES][-1]) / sites
-        has_means = STEPS in start and 0 < self._share < math.inf
+        has_means = HAS_SIZES in start and 0 < self._share < math.inf
         self._places = {
             tensor.name: (index, tensor, place)
             for index, tensor, place in (_places(model) if has_means else ())
-            if tensor.size and start[STEPS][index] and update[STEPS][index]
+            if tensor.size and start[HAS_SIZES][index] and update[HAS_SIZES][index]
             if share_of(start, index) > 0
         }
         self.spec = ModelSpec(tuple(tensor for _, tensor, _ in self._places.values()))
@@ -142,7 +147,7 @@ class ScaledWeights(Mapping[str, Array]):
         with np.errstate(over="ignore", invalid="ignore"):  # another site may send any values
             means = np.asarray(self._start[SIZES][place], np.float32) / np.float32(scaled_share)
             rows, columns = _ratios(own.clip(min=0), means.clip(min=0), tensor.shape)
-            limit = max(1.0, scaled_share / self._share)
+            limit = min(MAX_FACTOR, max(1.0, scaled_share / self._share))
             return _scale(tensor, self._start[name], self._update[name], rows, columns, limit)
 
 
@@ -163,8 +168,13 @@ def _ratios(own: Floats, means: Floats, shape: tuple[int, ...]) -> tuple[Floats,
         return ratios, np.ones(1, np.float32)
     rows = shape[0]
     # The ratios of rows and columns both contain that of the whole tensor, which must count once.
-    level = (means[:rows].mean() + FLOOR) / (own[:rows].mean() + FLOOR)
+    level = _mean_size(means, rows) / _mean_size(own, rows)
     return ratios[:rows], ratios[rows:] * np.float32(level)
+
+
+def _mean_size(sizes: Floats, rows: int) -> float:
+    """Return the mean size of a matrix. Its rows and columns differ if ``MAX_SIZE`` has cut any."""
+    return float(max(sizes[:rows].mean(), sizes[rows:].mean())) + FLOOR
 
 
 def _scale(

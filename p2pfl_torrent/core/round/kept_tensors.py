@@ -49,11 +49,11 @@ class KeptTensors:
         return as_own(found)
 
     def may_have_scaled(self, round: int) -> bool:
-        """Whether ``federate.adam_correction`` may have scaled this peer's update of a round."""
+        """Whether this peer's update of a round may be scaled: it has the sizes of gradients."""
         if not self._context.plan.terms.adam_correction:
             return False
-        is_sent = self._stored_steps(round)
-        return is_sent is None or bool(is_sent.any())
+        has_sizes = self._stored_steps(round)  # see ``HAS_SIZES``
+        return has_sizes is None or bool(has_sizes.any())
 
     async def save_statistics(self, round: int, update: Arrays) -> None:
         """Store this site's statistics, if they come with the update."""

@@ -178,7 +178,10 @@ class UpdateMaker:
         The factors count on the members of the last round. Without one of those, they would be too
         large, so nothing is scaled.
         """
-        is_member_missing = not self._last_members <= members
+        if self._last_members:
+            is_member_missing = not self._last_members <= members
+        else:  # this peer has just started
+            is_member_missing = len(members) < self._plan.terms.rounds.client_num
         self._last_members = members
         update = {**arrays, SIZES: sizes_to_send(arrays, weight)}
         if is_member_missing:

@@ -17,6 +17,7 @@ ADAMS = (optim.Adam, optim.AdamW, optim.NAdam, optim.RAdam, optim.SparseAdam)
 
 SAMPLED_VALUES = 64  # of each parameter
 SLICE = 1 << 19  # values whose roots are in memory at a time
+_INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}  # by their bytes
 
 
 class AdamSteps:
@@ -24,51 +25,48 @@ class AdamSteps:
 
     A program that clips, masks or adds noise in that way relies on sending nothing else, and
     scaling would undo its work. Torch counts writes to a tensor, except for those through
-    ``.data``. So a sample of the values is compared too. No step waits for the device.
+    ``.data``, so the values are compared too. Reading all of them after every step would be slow.
+    That is done after a round's first step, and after each step that may be its last. After the
+    other steps, a sample is compared. No step waits for the device.
+
+    Args:
+        usual_steps: of a round; 0 if that is not known.
     """
 
-    def __init__(self, optimizer: Any, exchanged: Iterable[torch.Tensor]) -> None:
+    def __init__(self, optimizer: Any, exchanged: Iterable[torch.Tensor], usual_steps: int) -> None:
         self._optimizer = optimizer
         trained = {p for group in optimizer.param_groups for p in group["params"]}
         self.parameters = {p for p in exchanged if p in trained and _is_plain(p)}
-        self._addresses: list[int] = []
-        self._views: list[torch.Tensor] = []
+        self._usual_steps = usual_steps
         self._versions: list[int] = []
-        self._sample: torch.Tensor | None = None
-        self._has_other_changes: torch.Tensor | bool = False
+        self._read = _checksum
+        self._values: torch.Tensor | None = None
+        self._has_other_changes = torch.tensor(False)
 
-    def remember(self) -> None:
-        """Take the parameters as they are now for those that the next ``compare`` expects."""
+    def record(self, steps: int) -> None:
+        """Record the parameters for ``compare``, after so many steps of the round."""
         if self.parameters:
+            self._read = _sample if 1 < steps < self._usual_steps else _checksum
             self._versions = [parameter._version for parameter in self.parameters]
-            self._sample = self._take_sample()
+            self._values = self._read_all()
 
     def compare(self) -> None:
-        """Record whether the parameters have changed since ``remember``, and forget them."""
-        if self._sample is None:
+        """Note whether the parameters have changed since ``record``."""
+        if self._values is None:
             return
-        if self._versions != [parameter._version for parameter in self.parameters]:
-            self._has_other_changes = True
-        sample = self._take_sample()
-        is_changed = (sample != self._sample.to(sample)).any()
-        earlier = self._has_other_changes
-        is_tensor = isinstance(earlier, torch.Tensor)
-        self._has_other_changes = is_changed | (earlier.to(sample.device) if is_tensor else earlier)
-        self._sample = None
+        is_written = self._versions != [parameter._version for parameter in self.parameters]
+        values = self._read_all()
+        is_changed = (values != self._values.to(values.device)).any() | is_written
+        self._has_other_changes = is_changed | self._has_other_changes.to(values.device)
 
+    @property
     def has_other_changes(self) -> bool:
-        """Whether the parameters have changed outside of a step. This waits for the device."""
-        self.compare()
-        self.remember()
+        """Whether ``compare`` has found a change. This waits for the device."""
         return bool(self._has_other_changes)
 
-    def _take_sample(self) -> torch.Tensor:
-        addresses = [parameter.data_ptr() for parameter in self.parameters]
-        if addresses != self._addresses:  # the program has moved the model
-            self._addresses = addresses
-            self._views = [_sampling_view(parameter) for parameter in self.parameters]
-        device = self._views[0].device
-        return torch.cat([view.to(device) for view in self._views])
+    def _read_all(self) -> torch.Tensor:
+        parts = [self._read(parameter.detach()) for parameter in self.parameters]
+        return torch.cat([part.to(parts[0].device) for part in parts])
 
     @torch.no_grad()
     def sizes(self, parameter: torch.Tensor) -> Floats | None:
@@ -108,6 +106,11 @@ def _is_plain(parameter: torch.Tensor) -> bool:
     return is_dense and parameter.is_floating_point() and parameter.numel() > 0
 
 
-def _sampling_view(parameter: torch.Tensor) -> torch.Tensor:
-    stride = parameter.numel() // SAMPLED_VALUES | 1  # odd, so that it seldom stays in one column
-    return parameter.detach().as_strided([parameter.numel() // stride], [stride])
+def _sample(values: torch.Tensor) -> torch.Tensor:
+    stride = values.numel() // SAMPLED_VALUES | 1  # odd, so that it seldom stays in one column
+    return values.as_strided([values.numel() // stride], [stride])
+
+
+def _checksum(values: torch.Tensor) -> torch.Tensor:
+    integers = _INTEGERS[values.element_size()]
+    return values.view(integers).sum(dtype=integers).reshape(1)  # a wider sum would copy them

@@ -92,6 +92,7 @@ class CorrectedSteps:
         self._stepped: set[torch.Tensor] = set()
         self._embeddings: set[torch.Tensor] = set()
         self._step_counts: Counter[int] = Counter()  # by the id of the optimizer
+        self._last_step_counts: Counter[int] = Counter()  # those of the round before
         self._without_gradient: set[torch.Tensor] = set()  # so far, and in no optimizer
         self._is_resumed = False
         self.use(optimizer)
@@ -131,6 +132,7 @@ class CorrectedSteps:
             measured: the parameters whose gradients are summed and corrected.
             is_resumed: whether the model may get, or has, a checkpoint from within this round.
         """
+        self._last_step_counts = self._step_counts.copy()
         self._forget_round()
         self._is_resumed = is_resumed
         self._parameters = {name: p for name, (_, p) in parameters_by_name(self._model).items()}
@@ -164,7 +166,9 @@ class CorrectedSteps:
             return
         exchanged = [self._parameters[name] for name in names if name in self._parameters]
         adams = [each for each in self._optimizers if type(each) in ADAMS]
-        self.adams = {each: AdamSteps(each, exchanged) for each in adams}
+        self.adams = {
+            each: AdamSteps(each, exchanged, self._last_step_counts[id(each)]) for each in adams
+        }
         if not self._adam_hooks:
             hook = uncompiled(self._after_step)
             self._adam_hooks = [each.register_step_post_hook(hook) for each in adams]
@@ -260,7 +264,7 @@ class CorrectedSteps:
 
     def _after_step(self, optimizer: Any, *_: object) -> None:
         if optimizer in self.adams and not records_cuda_graph():
-            self.adams[optimizer].remember()
+            self.adams[optimizer].record(self._step_counts[id(optimizer)])
 
     def _count(
         self, parameter: torch.Tensor, gradient: torch.Tensor, scale: torch.Tensor | None

@@ -7,10 +7,9 @@ from collections.abc import Iterator
 import numpy as np
 from torch import nn
 
-from p2pfl_torrent.core.model.adam_correction import SIZES, next_sizes
+from p2pfl_torrent.core.model.adam_correction import HAS_SIZES, SIZES, next_sizes
 from p2pfl_torrent.core.model.control_variates import SHARES
 from p2pfl_torrent.core.model.drift_correction import (
-    STEPS,
     corrected_names,
     gradient_offsets,
     has_secure_sums,
@@ -29,6 +28,7 @@ from p2pfl_torrent.learning.corrections.corrected_steps import CorrectedSteps
 from p2pfl_torrent.learning.norm_layers import exchanged_norms
 
 MIN_ADAM_STEPS = 2  # of a round; with a single step, the correction has cost accuracy
+FEW_STEPS = f"its optimizer has taken fewer than {MIN_ADAM_STEPS} steps in a round"
 
 
 class Corrections:
@@ -110,9 +110,9 @@ class Corrections:
         self._steps.begin(self._adjustments(), measured, is_resumed)
         if self._measures_adam and not self.changes_weights:
             self._steps.watch_adams(corrected_names(self._spec))
-            if STEPS in start and not is_resumed:  # weights that are loaded must not be scaled
+            if HAS_SIZES in start and not is_resumed:  # weights that are loaded must not be scaled
                 for adam in self._steps.adams.values():
-                    adam.remember()
+                    adam.record(steps=0)
 
     def adam_obstacle(self) -> str:
         """Return why this round's update is not corrected for Adam; empty if it is."""
@@ -126,7 +126,7 @@ class Corrections:
         if any(map(has_foreign_hooks, steps.adams)):
             return "its program has a hook on the optimizer's step, which may add noise"
         if steps.steps_taken < MIN_ADAM_STEPS:
-            return f"its optimizer has taken fewer than {MIN_ADAM_STEPS} steps in a round"
+            return FEW_STEPS
         return ""
 
     def _adjustments(self) -> Iterator[tuple[str, Array]]:
@@ -162,9 +162,14 @@ class Corrections:
             update |= self._gradient_sizes()
         return update
 
+    def check_weights(self) -> None:
+        """Set ``changes_weights`` if the program has changed any outside of Adam's steps."""
+        for adam in self._steps.adams.values():
+            adam.compare()
+            self.changes_weights |= adam.has_other_changes
+
     def _gradient_sizes(self) -> dict[str, Array]:
-        if any(adam.has_other_changes() for adam in self._steps.adams.values()):
-            self.changes_weights = True
+        self.check_weights()
         if self.adam_obstacle():
             return next_sizes(self._spec, self._start, lambda name: None)
         return next_sizes(self._spec, self._start, self._steps.gradient_sizes)

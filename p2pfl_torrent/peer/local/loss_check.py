@@ -6,7 +6,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from p2pfl_torrent.config import PeerConfig
-from p2pfl_torrent.config.stages import DRIFT_KEY, conflicting_setting, is_in_force
+from p2pfl_torrent.config.stages import ADAM_KEY, DRIFT_KEY, conflicting_setting, is_in_force
 from p2pfl_torrent.core.loss_history import LossHistory, window_of
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.store import StoreError
@@ -65,9 +65,10 @@ class LossCheck:
 
     def _remedies(self) -> str:
         config = self._config
+        is_corrected = is_in_force(config, DRIFT_KEY) or is_in_force(config, ADAM_KEY)
         remedies = "standardise the inputs at each site"
         if config.federate.min_work < 1:
             remedies += " or raise federate.min_work"
-        elif not is_in_force(config, DRIFT_KEY) and not conflicting_setting(config, DRIFT_KEY):
+        elif not (is_corrected or conflicting_setting(config, DRIFT_KEY)):
             remedies += f" or set {DRIFT_KEY}: auto"
         return f"tune it at this site, or {remedies} in a new run"

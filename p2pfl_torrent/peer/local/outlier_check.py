@@ -5,6 +5,7 @@ from __future__ import annotations
 import numpy as np
 import trio
 
+from p2pfl_torrent.core.model.adam_correction import MAX_FACTOR
 from p2pfl_torrent.core.model.change_watch import ChangeWatch, Mixture, Outlier, Sample
 from p2pfl_torrent.core.model.drift_correction import POSSIBLE_CAUSE
 from p2pfl_torrent.core.model.tensors import Arrays
@@ -67,6 +68,7 @@ class OutlierCheck:
             return  # the change is that of several rounds, or of none
         before = self._largest
         self._largest = max(before, *(each.weight for each in report.owners))
+        self._expect_scaling(report)
         for index, watch in enumerate(self._watches):
             watch.expect_growth(self._largest / before)  # a larger site has joined, or was drawn
             change = None if own is None else own[index]
@@ -78,6 +80,12 @@ class OutlierCheck:
                 message = f"In round {report.round}, {_describe(outlier)}{cause} {way_back}"
                 self._local.feed.emit(WarningIssued("outlier", message))
                 return
+
+    def _expect_scaling(self, report: RoundReport) -> None:
+        """Allow for larger changes of the weights once ``federate.adam_correction`` scales them."""
+        first_scaled_round = 3 if self._plan.hides_updates else 2
+        if self._plan.terms.adam_correction and report.round == first_scaled_round:
+            self._watches[0].expect_growth(min(MAX_FACTOR, report.members))
 
     def _mixture(self, report: RoundReport, *, is_trained: bool) -> Mixture:
         """Describe a round for the weights, or for the variances, which take no outer step."""

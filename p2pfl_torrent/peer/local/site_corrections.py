@@ -20,7 +20,7 @@ from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.learning.corrections.corrected_steps import CorrectedSteps
-from p2pfl_torrent.learning.corrections.round_corrections import Corrections
+from p2pfl_torrent.learning.corrections.round_corrections import FEW_STEPS, Corrections
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.wording import some_of
 
@@ -97,6 +97,7 @@ class SiteCorrections:
         if trains and self._keys and not (self._steps.has_optimizer or self._steps.is_closed):
             self._warn_of_no_optimizer()
         elif is_new and self._start:
+            self._corrections.check_weights()  # the new round would forget what it has seen
             self.begin(self._start, is_resumed=True)
 
     def complete(self, trained: dict[str, Array]) -> dict[str, Array]:
@@ -147,11 +148,12 @@ class SiteCorrections:
         has_only_sgd = bool(optimizers) and all(type(each) is optim.SGD for each in optimizers)
         if has_only_sgd and not is_demanded(self._config, ADAM_KEY):
             return
-        if corrections.is_resumed and not corrections.changes_weights:
+        cause = corrections.adam_obstacle()
+        if cause == FEW_STEPS and corrections.is_resumed:
             return  # the round's steps may have been taken before a restart
-        if cause := corrections.adam_obstacle():
+        if cause:
             is_masked = self._config.federate.secure_sums
-            others = " With secure sums, it then has none at the other sites." if is_masked else ""
+            others = " With secure sums, that holds for all sites." if is_masked else ""
             message = (
                 f"{ADAM_KEY} has no effect at this site, because {cause}.{others} The site's "
                 "updates count as they do without that key."

@@ -42,7 +42,7 @@ class Study(Sites):
         nn.init.constant_(self.model.bias, 0.5)
         self.kinds = kinds
         self.optimizers = {}
-        self.steps = 2
+        self.steps = 3
         self.stops = lambda number, round: False
         self.after_training = lambda site, round: None
 
@@ -110,7 +110,7 @@ async def test_a_site_decides_the_rows_that_matter_only_to_it(tmp_path, settings
     assert kept_share(sites[0], 1) == pytest.approx(0.1, abs=0.01)
     assert kept_share(sites[0], 3) > 0.9
     expected = expected_weight(sites, 3)
-    torch.testing.assert_close(sites[0].final["weight"], expected, atol=4e-4, rtol=0)
+    torch.testing.assert_close(sites[0].final["weight"], expected, atol=6e-4, rtol=0)
     assert all(are_equal(sites[0].final, other.final) for other in sites)
     assert not [each for each in study.warnings if "adam_" in each or "secure_range" in each]
 
@@ -179,8 +179,7 @@ def add_noise(site, round):
 
 
 def reset_one_value(site, round):
-    with torch.no_grad():
-        site.model.weight[0, 1] = 0.25
+    site.model.weight.data[0, 1] = 0.25
 
 
 def with_hook(parameters):
@@ -265,6 +264,16 @@ async def test_a_stored_run_can_get_a_deadline_which_pauses_the_correction(tmp_p
 
     assert kept_share(first, 3) == pytest.approx(0.1, abs=0.01)
     assert study.warned("has no effect while bittorrent.timeout is set")
+
+
+@pytest.mark.thorough
+async def test_the_overshoot_is_bounded_if_a_large_site_sits_out_unexpectedly(tmp_path):
+    def samples(number, round):
+        return 10 if number != 1 else 1000 * (round != 3)
+
+    first, *_ = await Study(tmp_path, EXACT).start(samples=samples)
+
+    assert kept_share(first, 3) == pytest.approx(10 / 2, rel=0.01)
 
 
 CONFLICTS = {
