@@ -471,7 +471,8 @@ class FederateSection:
         "choose `auto` if you train a head, a table model or embeddings with Adam, and pass it as "
         "`optimizer=`. A site then counts more for the weights that matter to its data. Sites "
         "send the size of their gradients in each row and column. It has no effect with a "
-        "deadline. `auto` is `on` unless another setting or the program conflicts",
+        "deadline. Keep it `off` if your program clips its change. `auto` is `on` unless another "
+        "setting or the program conflicts",
         "plain FedAvg; docs/how-to/good-model.md says what it gains",
     )
 

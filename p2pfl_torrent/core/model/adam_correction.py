@@ -55,7 +55,7 @@ HAS_SIZES = STEPS
 MAX_SIZE = 64.0  # is sent as 1, so that the change of a size fits into a secure sum
 FLOOR = 1e-3 / MAX_SIZE  # added to each size, so that values which matter to no site are not scaled
 MAX_FACTOR = 10.0  # bounds the error of a round that a large site misses unexpectedly
-TILE = 1 << 16  # values that are scaled at a time
+TILE = 1 << 15  # values that are scaled at a time; their arrays fit into the cache
 _LARGEST = {"F16": 65504.0, "BF16": 3e38, "F32": 3e38, "F64": 1e308}
 
 Floats = npt.NDArray[np.float32]
@@ -190,17 +190,19 @@ def _scale(
     ends = trained.reshape(shape)
     result = np.empty(shape, trained.dtype)
     wide = np.float64 if tensor.dtype == "F64" else np.float32
+    largest = _LARGEST[tensor.dtype]
     height = max(1, TILE // len(columns))
     for first in range(0, len(rows), height):
         tile = slice(first, first + height)
         before = as_floats(tensor.dtype, starts[tile]).astype(wide, copy=False)
         after = as_floats(tensor.dtype, ends[tile]).astype(wide, copy=False)
         factors = np.multiply.outer(rows[tile], columns)
+        if not factors.max() <= limit:
+            np.minimum(factors, limit, out=factors)
         values = after - before
-        values *= np.minimum(factors, limit, out=factors)
+        values *= factors
         values += before
-        is_scaled = (after != 0) & (np.abs(values) <= _LARGEST[tensor.dtype])
-        if not is_scaled.all():
-            np.copyto(values, after, where=~is_scaled)
+        if (after == 0).any() or not -largest <= values.min() <= values.max() <= largest:
+            np.copyto(values, after, where=(after == 0) | ~(np.abs(values) <= largest))
         result[tile] = narrow_floats(tensor.dtype, values) if tensor.itemsize == 2 else values
     return result.reshape(tensor.shape)

@@ -78,8 +78,10 @@ class AdamSteps:
         rows = []
         column_sums: torch.Tensor | float = 0.0
         squares = torch.atleast_1d(squares)  # type: ignore[no-untyped-call]
-        for part in squares.split(max(1, SLICE * len(squares) // squares.numel())):
-            roots = part.reshape(len(part), -1).float().sqrt()
+        parts = squares.split(max(1, SLICE * len(squares) // squares.numel()))
+        buffer = squares.new_empty(parts[0].shape, dtype=torch.float32)
+        for part in parts:
+            roots = buffer[: len(part)].copy_(part).sqrt_().view(len(part), -1)
             rows.append(roots.mean(1))
             column_sums = column_sums + roots.sum(0)
         columns = [torch.as_tensor(column_sums) / len(squares)] if squares.ndim > 1 else []
