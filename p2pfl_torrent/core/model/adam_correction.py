@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Mapping
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -189,7 +190,7 @@ def _scale(
     starts = start.reshape(shape)
     ends = trained.reshape(shape)
     result = np.empty(shape, trained.dtype)
-    wide = np.float64 if tensor.dtype == "F64" else np.float32
+    wide: type[np.floating[Any]] = np.float64 if tensor.dtype == "F64" else np.float32
     largest = _LARGEST[tensor.dtype]
     height = max(1, TILE // len(columns))
     for first in range(0, len(rows), height):
