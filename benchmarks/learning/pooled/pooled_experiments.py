@@ -85,7 +85,7 @@ EXPERIMENTS = {
     "adam-others": Experiment(
         [SCALED],
         ADAM_SEEDS[:1],
-        ("text", "words", "unet", "lora", "pretrained-unequal", "bank", "gan-unlike"),
+        ("text", "words", "unet", "lora", "pretrained-unequal", "gan-unlike", "bank"),
         RECOMMENDED,
         has_mean=False,
     ),

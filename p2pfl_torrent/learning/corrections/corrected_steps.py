@@ -108,6 +108,11 @@ class CorrectedSteps:
         return self._optimizers
 
     @property
+    def has_only_sgd(self) -> bool:
+        """Whether there are optimizers, and all are torch's SGD."""
+        return {type(each) for each in self._optimizers} == {optim.SGD}
+
+    @property
     def steps_taken(self) -> int:
         """The most steps that one of the optimizers has taken since ``begin``."""
         return max(self._step_counts.values(), default=0)

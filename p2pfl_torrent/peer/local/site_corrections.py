@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from operator import attrgetter
 
-from torch import optim
-
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.config.stages import (
     ADAM_KEY,
@@ -144,9 +142,7 @@ class SiteCorrections:
     def _check_adam(self) -> None:
         """Warn if the update is not corrected for Adam. With ``auto``, SGD is no cause for that."""
         corrections = self._corrections
-        optimizers = self._steps.optimizers
-        has_only_sgd = bool(optimizers) and all(type(each) is optim.SGD for each in optimizers)
-        if has_only_sgd and not is_demanded(self._config, ADAM_KEY):
+        if self._steps.has_only_sgd and not is_demanded(self._config, ADAM_KEY):
             return
         cause = corrections.adam_obstacle()
         if cause == FEW_STEPS and corrections.is_resumed:
