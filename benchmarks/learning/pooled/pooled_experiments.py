@@ -85,7 +85,7 @@ EXPERIMENTS = {
     "adam-others": Experiment(
         [SCALED],
         ADAM_SEEDS[:1],
-        ("text", "words", "unet", "lora", "pretrained-unequal", "gan-unlike", "bank"),
+        ("text", "words", "unet", "lora", "pretrained-unequal", "gan-unlike"),
         RECOMMENDED,
         has_mean=False,
     ),
