@@ -17,6 +17,7 @@ from p2pfl_torrent.core.membership.registered_topologies import BUILT_IN, topolo
 from p2pfl_torrent.core.model.aggregators import aggregator_names
 from p2pfl_torrent.core.model.compression import MAX_ZSTD_LEVEL
 from p2pfl_torrent.core.model.importance import MAX_METHOD_NAME, importance_methods
+from p2pfl_torrent.core.older_pickles import loads_older_pickles
 from p2pfl_torrent.core.quantities import MEGABITS, SHARE, SIZE, TIME, QuantityKind
 from p2pfl_torrent.core.shared_metrics import MAX_METRICS
 from p2pfl_torrent.core.user_input import match_word, normalize_name, restore_address
@@ -218,6 +219,7 @@ class SwarmSection:
     )
 
 
+@loads_older_pickles
 @dataclass(frozen=True, slots=True)
 class FederateSection:
     """Rounds, members and aggregation."""

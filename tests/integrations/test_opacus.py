@@ -108,6 +108,32 @@ async def test_only_gradients_with_noise_reach_the_correction_of_drift(tmp_path,
         torch.testing.assert_close(sent, noisy_gradient / 2)
 
 
+@pytest.mark.thorough
+@pytest.mark.filterwarnings("ignore:Full backward hook")
+async def test_only_gradients_with_noise_reach_the_correction_for_adam(tmp_path):
+    """Half of the inputs are 0, so their columns would have sizes of 0 without the noise."""
+    optimizers = {}
+
+    def options(site):
+        plain = torch.optim.Adam(site.model.parameters())
+        private = DPOptimizer(plain, noise_multiplier=1.0, max_grad_norm=1.0, expected_batch_size=4)
+        optimizers[site.number] = private
+        return {"optimizer": private}
+
+    async def train(site, round):
+        for _ in range(2):
+            optimizers[site.number].zero_grad()
+            site.model(torch.ones(4, 64) * (torch.arange(64) % 2)).mean().backward()
+            optimizers[site.number].step()
+
+    sites = Sites(tmp_path, 2, {"federate": {"adam_correction": "on", "total_round_num": 1}})
+    await sites.run(model_of, train, options=options)
+
+    state = load_file(sites.state_dir(0) / "checkpoints" / "round-1.safetensors")
+    assert state[":gradient_sizes"].min() > 0
+    assert not sites.warned("adam_correction")
+
+
 @pytest.mark.filterwarnings("ignore::UserWarning")  # of Opacus
 def test_a_step_takes_the_loss_of_ghost_clipping():
     plain = nn.Linear(4, 2)

@@ -3,7 +3,7 @@
 Adam divides each step by the size of the site's own gradients. So in a plain mean, the site with
 the most samples decides a weight, however little that weight matters to it. The correction
 multiplies each site's change by that size again, relative to the other sites' sizes. FedPM (Ishii
-et al. 2025) does the same at a server, for optimizers of second order.
+et al. 2025) uses this idea at a server, for optimizers of second order.
 
 A parameter is seen as rows (its first axis) by columns. Its *sizes* are the means a of each row and
 b of each column of sqrt(exp_avg_sq), divided by the mean of all values. A vector has only a. The
