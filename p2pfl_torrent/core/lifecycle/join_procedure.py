@@ -8,7 +8,7 @@ from p2pfl_torrent.core.errors import JoinError, P2PFLError
 from p2pfl_torrent.core.exchange.sampling import draw_members
 from p2pfl_torrent.core.exchange.state_votes import ASK_PATIENCE
 from p2pfl_torrent.core.exchange.waiting import REUNION_SECONDS, Reason
-from p2pfl_torrent.core.lifecycle.gathering import PAUSE, Gatherer, Gathering, Step
+from p2pfl_torrent.core.lifecycle.gathering import PAUSE, REMINDER, Gatherer, Gathering, Step
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.lifecycle.readiness import Ready, Resumed, TookOver
 from p2pfl_torrent.core.lifecycle.runtime import OwnState
@@ -184,8 +184,18 @@ class JoinProcedure:
         patience = self._life.round_terms.join_timeout
         if is_expected:
             self._readiness.report(Ready(furthest))
+        began = self._runtime.now()
+
+        def announce_if_stuck() -> None:
+            # Members that start again in round 1 provide no weights until this peer is ready too.
+            nonlocal is_expected
+            if furthest == 1 and not is_expected and self._runtime.now() > began + REMINDER:
+                is_expected = True
+                self._readiness.report(Ready(furthest))
+
         # Members that are ahead may just have left. This peer must not repeat a finished round.
-        taken = await self._life.take(max(1, min(self._own_round, furthest)), patience)
+        at_least = max(1, min(self._own_round, furthest))
+        taken = await self._life.take(at_least, patience, announce_if_stuck)
         if taken is None:
             raise JoinError(
                 "The run is under way, but no member gave the weights of its current round within "

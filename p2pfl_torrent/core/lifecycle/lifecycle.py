@@ -174,8 +174,14 @@ class Lifecycle:
         self.begin(taken.round, taken.base_hash, caught_up=True, contained=taken.contained)
         await self.runtime.record_merged()
 
-    async def take(self, at_least: int, patience: float) -> TakenState | None:
-        """Download the start weights of round ``at_least`` or later; None if it took too long."""
+    async def take(
+        self, at_least: int, patience: float, on_failure: Callable[[], None] = lambda: None
+    ) -> TakenState | None:
+        """Download the start weights of round ``at_least`` or later; None if it took too long.
+
+        Args:
+            on_failure: called after each attempt in which no member has provided them.
+        """
         runtime, pause = self.runtime, FIRST_PAUSE
         until = runtime.now() + patience
         notice = ModelWaitNotice(runtime, until)
@@ -185,6 +191,7 @@ class Lifecycle:
             if taken is not None:
                 is_quick = left - (until - runtime.now()) < QUICK_DOWNLOAD
                 return taken if is_quick else await self._catch_up(taken, patience)
+            on_failure()
             await runtime.sleep(min(pause, max(0.0, until - runtime.now())))
             pause = min(MAX_PAUSE, 2 * pause)
         return None

@@ -392,6 +392,8 @@ class Duties:
         updates = state.inputs(chunk)
         duty.needs = list(updates.values())
         duty.task = duty.check = None
+        if state.has_one_author and not updates:
+            return  # an empty average would be final, and shut out even this peer's own update
         senders = (peer for peer in state.live if not state.exchange.has_lost(peer))
         awaited = {*state.awaited(), *(updates.keys() & senders)}
         known = [update for contributor, update in updates.items() if contributor in awaited]
