@@ -392,7 +392,7 @@ class Duties:
         updates = state.inputs(chunk)
         duty.needs = list(updates.values())
         duty.task = duty.check = None
-        if state.has_one_author and not updates:
+        if state.has_one_author and not updates and state.exchange.phase == "training":
             return  # an empty average would be final, and shut out even this peer's own update
         senders = (peer for peer in state.live if not state.exchange.has_lost(peer))
         awaited = {*state.awaited(), *(updates.keys() & senders)}
