@@ -50,7 +50,9 @@ def test_a_slow_site_leaves_with_the_common_model(settings, kilobytes, kbits, ru
     assert len(set(models.values())) == 1
     assert any("s3" in line and "has taken theirs" in line for line in outcome.log)
     [count] = (line for line in outcome.log if "s0 Participation" in line)
-    assert re.search(r"from_other_model={[^}]*'s3': 2", count)
+    # In the mode reduce, it finishes downloading round 2, and begins round 3 from the common model.
+    rounds = 1 if settings == REDUCE else 2
+    assert f"from_other_model={{'s3': {rounds}}}" in count
     assert not any(" path to " in line for line in outcome.log)
 
 
