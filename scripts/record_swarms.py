@@ -82,6 +82,10 @@ CORRECTED: Sections = {
     "federate": {"mode": "auto", "client_num": 3, "drift_correction": "auto"},
     "chunk": {"norm_policy": "auto"},
 }
+ADAM: Sections = {
+    "federate": {"mode": "auto", "client_num": 3, "adam_correction": "on"},
+    "bittorrent": {"timeout": None},
+}
 MESH: Sections = {
     **LAYERS,
     "federate": {"mode": "auto", "client_num": 5},
@@ -167,6 +171,7 @@ SWARMS: Mapping[str, Sections] = {
         **SECURE,
         "federate": {**CORRECTED["federate"], **SECURE["federate"]},
     },
+    "killed-adam": ADAM,
     "killed-bfloat16": BFLOAT16,
     "bfloat16-layers": merged(BFLOAT16, LAYERS),
     "bfloat16-nesterov": merged(BFLOAT16, {"federate": {"aggregator": "nesterov"}}),
@@ -273,8 +278,9 @@ async def run_swarm(
         model = small_model(has_buffers=is_corrected or not is_plain, is_large=is_large)
         if is_bfloat16:
             model.bfloat16()
-        optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
-        options: dict[str, Any] = {"optimizer": optimizer} if is_corrected else {}
+        has_adam = "adam_correction" in shared["federate"]
+        optimizer = (torch.optim.Adam if has_adam else torch.optim.SGD)(model.parameters(), lr=1.0)
+        options: dict[str, Any] = {"optimizer": optimizer} if is_corrected or has_adam else {}
         if config.swarm.name == COMPARED["swarm"]["name"]:
             model.register_parameter("frozen", nn.Parameter(torch.ones(8), requires_grad=False))
             options["same"] = SAME
@@ -293,7 +299,8 @@ async def run_swarm(
                     if is_bfloat16:
                         train_unevenly(model, number + round)
                     else:
-                        train(model, optimizer, number + round if trains else 0)
+                        for _ in range(2 if has_adam else 1):  # the correction needs two steps
+                            train(model, optimizer, number + round if trains else 0)
                     if number == 1 and before_exchange is not None:
                         await before_exchange(peer, round)
                     reports[number - 1].append(await peer.exchange(num_samples=number))
