@@ -12,6 +12,7 @@ import re
 import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import cache, lru_cache
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 
@@ -173,12 +174,12 @@ def package_violations(root: Path, rules: dict[str, PackageRules] = RULES) -> li
             what = f"{PACKAGE}.{name} has no rules: add it to RULES, with what it may import"
             found.append(Violation(where, 1, what))
             continue
-        tree = ast.parse(path.read_text(encoding="utf-8"), filename=str(path))
+        source = path.read_text(encoding="utf-8")
         containing = (PACKAGE, *parts[:-1])
-        for line, what in _module_violations(tree, containing, name, rules):
+        for line, what in _module_violations(source, containing, name, rules):
             found.append(Violation(where, line, what))
         if name == "core" and len(parts) > 2:
-            for line, what in _core_violations(tree, containing, parts[1]):
+            for line, what in _core_violations(source, containing, parts[1]):
                 found.append(Violation(where, line, what))
     return sorted(found, key=lambda violation: (violation.path, violation.line))
 
@@ -193,7 +194,7 @@ def everywhere_violations(root: Path, folders: tuple[str, ...]) -> list[Violatio
             if VAGUE_NAMES & set(part.lower().split("_")):
                 found.append(Violation(where, 1, f"the name {part} does not say what it contains"))
         if UNSAFE_WORDS.search(source := path.read_text(encoding="utf-8")):
-            for line, what in _unsafe_loading(ast.parse(source, where), relative.parent.parts):
+            for line, what in _unsafe_loading(source, relative.parent.parts):
                 found.append(Violation(where, line, what))
     return found
 
@@ -210,7 +211,7 @@ def import_circle(root: Path) -> list[str]:
     modules, graph = set(names.values()), {}
     for each, path in sorted(files.items()):
         targets = set()
-        for item in imports(ast.parse(path.read_text(encoding="utf-8")), each.parent.parts):
+        for item in imports(path.read_text(encoding="utf-8"), each.parent.parts):
             submodule = f"{item.module}.{item.name}"
             targets.add(submodule if submodule in modules else item.module)
         graph[names[each]] = sorted(targets - {names[each]})
@@ -221,8 +222,24 @@ def import_circle(root: Path) -> list[str]:
     return []
 
 
-def imports(tree: ast.AST, containing: tuple[str, ...]) -> Iterator[Import]:
-    """Yield all imports of a module in the package ``containing``, including nested ones."""
+@lru_cache(maxsize=1)  # all trees together would cost the garbage collector more than they save
+def _parsed(source: str) -> ast.Module:
+    return ast.parse(source)
+
+
+@lru_cache(maxsize=1)
+def all_nodes(source: str) -> list[ast.AST]:
+    """Return the nodes of a module's syntax tree, at any depth."""
+    return list(ast.walk(_parsed(source)))
+
+
+@cache
+def imports(source: str, containing: tuple[str, ...]) -> list[Import]:
+    """Return all imports of a module in the package ``containing``, including nested ones."""
+    return list(_imports(_parsed(source), containing))
+
+
+def _imports(tree: ast.AST, containing: tuple[str, ...]) -> Iterator[Import]:
     for node in _statements(tree):
         if isinstance(node, ast.Import):
             for alias in node.names:
@@ -245,11 +262,11 @@ def _statements(node: ast.AST) -> Iterator[ast.AST]:
 
 
 def _module_violations(
-    tree: ast.AST, containing: tuple[str, ...], name: str, rules: dict[str, PackageRules]
+    source: str, containing: tuple[str, ...], name: str, rules: dict[str, PackageRules]
 ) -> Iterator[tuple[int, str]]:
     """Yield the line and a description of each import that breaks a module's rules."""
     allowed = rules[name]
-    found = list(imports(tree, containing))
+    found = imports(source, containing)
     for item in found:
         top = item.module.split(".")[0]
         if top == PACKAGE:
@@ -263,20 +280,20 @@ def _module_violations(
             yield item.line, f"{name} may not import {item.module}"
         elif allowed.pure and top == "safetensors" and item.module not in PURE_SAFETENSORS:
             yield item.line, f"{name} may not import {item.module}: it imports its framework"
-    yield from _hidden_imports(tree, name, allowed, rules)
+    yield from _hidden_imports(source, name, allowed, rules)
     if allowed.pure:
-        yield from _impure_uses(tree, name, found)
+        yield from _impure_uses(source, name, found)
 
 
 def _core_violations(
-    tree: ast.AST, containing: tuple[str, ...], package: str
+    source: str, containing: tuple[str, ...], package: str
 ) -> Iterator[tuple[int, str]]:
     """Yield the line and a description of each import of a higher package in core."""
     if package not in CORE_LAYERS:
         yield 1, f"core.{package} has no rules: add it to CORE_LAYERS, above what it imports"
         return
     above = CORE_LAYERS[CORE_LAYERS.index(package) + 1 :]
-    for item in imports(tree, containing):
+    for item in imports(source, containing):
         full = item.module if item.name is None else f"{item.module}.{item.name}"
         parts = full.split(".")
         is_above = parts[:2] == [PACKAGE, "core"] and parts[2:] and parts[2] in above
@@ -317,10 +334,10 @@ def _is_private(part: str) -> bool:
 
 
 def _hidden_imports(
-    tree: ast.AST, name: str, allowed: PackageRules, rules: dict[str, PackageRules]
+    source: str, name: str, allowed: PackageRules, rules: dict[str, PackageRules]
 ) -> Iterator[tuple[int, str]]:
     """Find imports without an import statement: __import__, import_module, p2pfl_torrent.x.y."""
-    for node in ast.walk(tree):
+    for node in all_nodes(source):
         if isinstance(node, ast.Call):
             called = dotted(node.func)
             if called.split(".")[-1] in {"__import__", "import_module"}:
@@ -332,13 +349,13 @@ def _hidden_imports(
                 yield node.lineno, f"{name} may not use {'.'.join(reached)}"
 
 
-def _impure_uses(tree: ast.AST, name: str, found: list[Import]) -> Iterator[tuple[int, str]]:
+def _impure_uses(source: str, name: str, found: list[Import]) -> Iterator[tuple[int, str]]:
     """Find I/O and randomness in allowed modules: open(), random.random(), np.load."""
     bound = {item.bound_as: _full_name(item) for item in found}
     for item in found:
         if item.name is not None and (reason := _impure(f"{item.module}.{item.name}")):
             yield item.line, f"{name} {reason}"
-    for node in ast.walk(tree):
+    for node in all_nodes(source):
         if isinstance(node, ast.Attribute):
             head, _, rest = dotted(node).partition(".")
             if head in bound and (reason := _impure(f"{bound[head]}.{rest}")):
@@ -370,16 +387,16 @@ def _impure(full: str) -> str | None:
     return None
 
 
-def _unsafe_loading(tree: ast.AST, containing: tuple[str, ...]) -> Iterator[tuple[int, str]]:
+def _unsafe_loading(source: str, containing: tuple[str, ...]) -> Iterator[tuple[int, str]]:
     """Find pickle and the like, torch.load, eval and exec: data must never run as code."""
-    found = list(imports(tree, containing))
+    found = imports(source, containing)
     bound = {item.bound_as: _full_name(item) for item in found}
     for item in found:
         if item.module.split(".")[0] in UNSAFE_LOADERS:
             yield item.line, f"imports {item.module}, which can run code from the data it reads"
         elif _full_name(item) in {"torch.load", "torch.jit.load", "torch.serialization.load"}:
             yield item.line, f"imports {_full_name(item)}, which unpickles"
-    for node in ast.walk(tree):
+    for node in all_nodes(source):
         if isinstance(node, ast.Attribute):
             head, _, rest = dotted(node).partition(".")
             full = f"{bound.get(head, head)}.{rest}"

@@ -10,6 +10,7 @@ import ast
 import itertools
 import re
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -170,8 +171,13 @@ FOREIGN = ("permission denied", "could not select device driver")
 """Messages of the Docker engine that a page explains."""
 
 
-def literals(source: str) -> Iterator[str]:
+@cache
+def literals(source: str) -> list[str]:
     """All texts in a program; values in f-strings are left out."""
+    return list(_literals(source))
+
+
+def _literals(source: str) -> Iterator[str]:
     for node in ast.walk(ast.parse(source)):
         if isinstance(node, ast.JoinedStr):
             yield "...".join(
@@ -179,6 +185,13 @@ def literals(source: str) -> Iterator[str]:
             )
         elif isinstance(node, ast.Constant) and isinstance(node.value, str):
             yield node.value
+
+
+def is_printed(message: str, sources: list[str]) -> bool:
+    """Whether a text in one of the programs has the message. Only likely programs are parsed."""
+    words = re.findall(r"\w+", message)
+    likely = (source for source in sources if all(word in source for word in words))
+    return any(message in text for source in likely for text in literals(source))
 
 
 def test_messages_that_are_explained_are_printed_by_the_program() -> None:
@@ -190,9 +203,9 @@ def test_messages_that_are_explained_are_printed_by_the_program() -> None:
     sources = itertools.chain(
         (ROOT / "p2pfl_torrent").rglob("*.py"), (ROOT / "testnet").rglob("*.py")
     )
-    printed = "\n".join(text for path in sources for text in literals(path.read_text("utf-8")))
+    texts = [path.read_text("utf-8") for path in sources]
     assert len(fixed) > 10
-    assert not [part for part in fixed if part not in printed and part not in FOREIGN]
+    assert not [part for part in fixed if part not in FOREIGN and not is_printed(part, texts)]
 
 
 def test_output_is_compared_with_the_page() -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.import_rules import PACKAGE, dotted, imports
+from tests.import_rules import PACKAGE, all_nodes, dotted, imports
 from tests.system.stdlib_names import MODULES, SYSTEMS, missing_names
 
 ROOT = Path(__file__).parents[2]
@@ -36,11 +36,10 @@ INSTEAD = {
 
 def problems(source: str, *, keeps_files: bool = False) -> Iterator[tuple[int, str]]:
     """Yield the line and a description of everything in a module that is not portable."""
-    tree = ast.parse(source)
-    found = list(imports(tree, (PACKAGE,)))
+    found = imports(source, (PACKAGE,))
     modules = {item.bound_as: item.module for item in found if item.name is None}
     used = [(item.line, item.module, item.name) for item in found]
-    for node in ast.walk(tree):
+    for node in all_nodes(source):
         if isinstance(node, ast.Attribute):
             owner = dotted(node.value).removeprefix("trio.")  # trio.socket has the names of socket
             used.append((node.lineno, modules.get(owner, owner), node.attr))
