@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
@@ -12,12 +12,11 @@ from p2pfl_torrent.core.extras import install_command
 from testnet.testnet_errors import BackendError, Unavailable, first_line
 
 UNIX = "unix://"
-USUAL = "unix:///var/run/docker.sock"
 API_SECONDS = 120.0  # for one call: a busy machine takes a minute to start its fiftieth container
 
 
 def connect() -> Any:
-    """Return a ``docker.DockerClient`` for the engine in ``DOCKER_HOST``, or the system's own.
+    """Return a ``docker.DockerClient`` for the engine that the command ``docker`` uses.
 
     Raises:
         Unavailable: the package is not installed, or no engine answers.
@@ -29,11 +28,12 @@ def connect() -> Any:
             "The docker back end needs the Python package docker: "
             f"install it with `{install_command('docker')}`."
         ) from error
-    host = os.environ.get("DOCKER_HOST") or USUAL
+    address = _chosen_engine()
+    host = address["base_url"]
     client = None
     try:
         _ping_engine(host)
-        client = docker.from_env(timeout=API_SECONDS)
+        client = docker.DockerClient(**address, timeout=API_SECONDS)
         client.ping()
     except (docker.errors.DockerException, OSError) as error:
         if client is not None:
@@ -43,6 +43,53 @@ def connect() -> Any:
             "user reach it, or take another back end, such as `--backend netns`."
         ) from error
     return client
+
+
+def _chosen_engine() -> dict[str, Any]:
+    """Return a client's arguments for ``DOCKER_HOST``, or else for the current context.
+
+    Raises:
+        Unavailable: these settings are wrong.
+    """
+    import docker
+
+    name = os.environ.get("DOCKER_CONTEXT")
+    try:
+        from_variables = docker.utils.kwargs_from_env()
+        if "base_url" in from_variables:
+            return dict(from_variables)
+        context = docker.ContextAPI.get_context(name)
+    except Exception as error:  # the package raises this class itself for a damaged context
+        raise Unavailable(f"Docker's settings cannot be read: {first_line(error)}") from error
+    if context is None:
+        raise Unavailable(
+            "The chosen Docker context does not exist: choose one that `docker context ls` lists."
+        )
+    return {"base_url": context.Host, "tls": context.TLSConfig}
+
+
+def is_rootless(info: Mapping[str, Any]) -> bool:
+    """Return whether an engine runs as an ordinary user, who is root in its containers.
+
+    Args:
+        info: the engine's description of itself.
+    """
+    return "name=rootless" in (info.get("SecurityOptions") or ())
+
+
+def why_unusable(info: Mapping[str, Any]) -> str:
+    """Return why an engine's containers could not write into a run directory; "" if they can."""
+    if "name=userns" in (info.get("SecurityOptions") or ()):
+        return (
+            "The containers of a Docker engine with userns-remap cannot write into the run "
+            "directory: use another engine, or `--backend netns`."
+        )
+    if is_rootless(info) and os.geteuid() == 0:
+        return (
+            "The containers of a rootless Docker engine cannot write into root's run directory: "
+            "run the testnet as the engine's user, or with `--backend netns`."
+        )
+    return ""
 
 
 def _ping_engine(host: str) -> None:

@@ -25,6 +25,7 @@ from p2pfl_torrent.statistics import RoundStarted
 from p2pfl_torrent.wording import counted, duration, named, printable
 from testnet import node_commands, ray_cluster, units
 from testnet.backends import BOOTSTRAP, Backend, ProcessStatus, Simulation, docker_labels
+from testnet.backends.container_links import ingress_devices
 from testnet.backends.factory import open_backend
 from testnet.faults import clocks, fault_checks, limited_disks
 from testnet.faults.fleet_faults import ALIVE, FaultApplier, read_records
@@ -182,6 +183,8 @@ def describe_remains(run: RunDir) -> str | None:
     if not found and run.plan.exists() and run.read_plan().backend == "docker":
         # Not through the back end, which needs all nodes to be in order.
         found += ["containers"] if run.key in docker_labels.runs() else []
+    if devices := ingress_devices(run.key):
+        found.append(counted(len(devices), "network device"))
     if (ray := ray_cluster.read(run.path)) is not None and not ray.ours:
         found += [f"actors of Ray at {ray.address}"]
     mounts = limited_disks.mounted(run)

@@ -11,10 +11,11 @@ from dataclasses import dataclass, replace
 from importlib.util import find_spec
 from ipaddress import IPv4Network
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
-from testnet.engine import connect
+from testnet.engine import connect, why_unusable
 from testnet.network.command import add_system_tools, run_command
 from testnet.network.namespaces import describe_refusal, unshare_command
 from testnet.plans.gpu import Gpu, MigSlice
@@ -50,6 +51,7 @@ class Machine:
             control groups or no Docker engine; "" if there are.
         rates, netem, queue: whether links can have rates (htb), delay and loss from the kernel
             (netem), or delay and loss from a queue in user space.
+        engine_limits: whether the engine can limit cores and memory.
         engine_cores, engine_memory: of the engine's machine, which may be another one.
         congestion: TCP congestion controls that a network namespace may use.
         own_congestion: the system's default, "" if it is none of these.
@@ -85,6 +87,7 @@ class Machine:
     why_no_sites: str = ""
     cluster: tuple[ClusterMachine, ...] = ()
     why_no_cluster: str = ""
+    engine_limits: bool = True
 
 
 def inspect_machine() -> Machine:
@@ -93,7 +96,7 @@ def inspect_machine() -> Machine:
     root = linux and os.geteuid() == 0
     no_namespaces = why_no_namespaces()
     tries = not no_namespaces
-    why_no_engine, engine_cores, engine_memory = _engine()
+    why_no_engine, engine = _engine()
     congestion = tuple(_read(f"{TCP}_allowed_congestion_control").split())
     own = _read(f"{TCP}_congestion_control").strip()
     return Machine(
@@ -109,8 +112,9 @@ def inspect_machine() -> Machine:
         queue=tries and shutil.which("iptables") is not None and _succeeds(TRY_QUEUE),
         shapes_containers=root and all(shutil.which(tool) for tool in CONTAINER_TOOLS),
         ray=find_spec("ray") is not None,
-        engine_cores=engine_cores,
-        engine_memory=engine_memory,
+        engine_cores=float(engine.get("NCPU", 0)),
+        engine_memory=int(engine.get("MemTotal", 0)),
+        engine_limits=all(engine.get(limit, True) for limit in ("CpuCfsQuota", "MemoryLimit")),
         congestion=congestion,
         own_congestion=own if own in congestion else "",
         gpus=_gpus(),
@@ -249,17 +253,17 @@ def _why_no_limits() -> str:
     return ""
 
 
-def _engine() -> tuple[str, float, int]:
-    """Return why there is no engine, or the cores and memory of its machine."""
+def _engine() -> tuple[str, dict[str, Any]]:
+    """Return why there is no usable engine, and the engine's description of itself."""
     try:
         client = connect()
     except Unavailable as error:
-        return str(error), 0.0, 0
+        return str(error), {}
     try:
         info = client.info()
-        return "", float(info.get("NCPU", 0)), int(info.get("MemTotal", 0))
+        return why_unusable(info), info
     except Exception as error:  # noqa: BLE001 - whatever the engine answers, it cannot be used
-        return f"The Docker engine does not report its resources: {error}.", 0.0, 0
+        return f"The Docker engine does not report its resources: {error}.", {}
     finally:
         client.close()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Mapping, Set
 from pathlib import Path
@@ -16,6 +17,8 @@ from p2pfl_torrent.store.atomic_files import replace_file
 from p2pfl_torrent.system.files import read_file, remove
 
 ABSENCES, GO_ON = "absences.json", "go-on"
+MOUNT_VARIABLE = "P2PFL_TORRENT_MOUNT"
+"""In a container, ``INSIDE=OUTSIDE``: a mounted folder's path there, and on the user's machine."""
 _ID_PREFIX = "12D3KooW"  # of every PeerId
 _IN_WORD = r"""[^\s,"']"""
 
@@ -53,6 +56,15 @@ class GoOn(NamedTuple):
 
     members: Set[PeerId] | None
     unknown: tuple[str, ...] = ()
+
+
+def go_on_path(state_dir: Path) -> str:
+    """Return the path at which the user creates ``go-on``, who is outside of any container."""
+    file = state_dir.absolute() / GO_ON
+    inside, _, outside = os.environ.get(MOUNT_VARIABLE, "").partition("=")
+    if outside and file.is_relative_to(inside):
+        return str(outside / file.relative_to(inside))
+    return str(file)
 
 
 def take_go_on(state_dir: Path, names: Mapping[str, str]) -> GoOn | None:

@@ -10,6 +10,7 @@ import fcntl
 import os
 import re
 import shutil
+import socket
 import sys
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
@@ -31,6 +32,11 @@ DEVICE = "eth0"
 REQUEST_SUFFIX = ".link.json"
 LOCK = "links.lock"
 TOOLS = ("nsenter", "ip", "tc", "iptables")
+
+
+def ingress_devices(run: str) -> list[str]:
+    """Return a run's ifb devices on this machine. They outlive its containers."""
+    return [name for _, name in socket.if_nameindex() if name.startswith(made.ingress_prefix(run))]
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,9 +143,9 @@ class ContainerLinks:
 
     def _shape(self, node: str, enter: tuple[str, ...]) -> None:
         link = self._request(node).link
-        veth.shape(
-            veth.VethPair(enter, DEVICE, (), self._host_device(enter)), link, self._plan.shaping
-        )
+        ingress = f"{made.ingress_prefix(self._plan.key)}{list(self._addresses).index(node)}"
+        wire = veth.VethPair(enter, DEVICE, (), self._host_device(enter), ingress)
+        veth.shape(wire, link, self._plan.shaping)
         batch("ip", enter, [f"link set {DEVICE} {veth.segments_option(link, self._plan.shaping)}"])
 
     def _cut(self, node: str, others: Collection[str], *, known: set[str]) -> None:

@@ -39,7 +39,8 @@ LONGEST_PREFIX = 24
 
 LOG_OPTIONS = {"max-size": "1m", "max-file": "1"}  # small: peers log to the run directory
 SHARED_MEMORY = "2g"  # at most; the workers of a DataLoader pass their batches through it
-SIGNALLED = 128
+SIGNALLED = 128  # a container's exit code is this plus the number of the signal that has ended it
+LAST_SIGNAL = 31  # of the standard ones; a higher code, such as 255 for -1, is the program's own
 
 WAIT = 'until [ -e "$0" ]; do sleep 0.2; done; . "$0"'
 
@@ -55,8 +56,17 @@ def node_addresses(plan: Plan) -> dict[str, str]:
 
 def network(plan: Plan) -> tuple[str, str, str]:
     """Return the run's subnet, its gateway, and the name of its bridge."""
-    bridge = f"p2pfl{hashlib.sha256(plan.key.encode()).hexdigest()[:8]}"  # at most 15 letters
-    return str(_subnet(plan)), str(_free_addresses(plan)[0]), bridge
+    return str(_subnet(plan)), str(_free_addresses(plan)[0]), f"p2pfl{_digest(plan.key)}"
+
+
+def ingress_prefix(run: str) -> str:
+    """Return how the names of a run's ifb devices begin. A node's position follows."""
+    return f"p2i{_digest(run)}"
+
+
+def _digest(run: str) -> str:
+    """Return a short name for a run, since that of a network device has at most 15 letters."""
+    return hashlib.sha256(run.encode()).hexdigest()[:8]
 
 
 def container_name(run: str, node: str) -> str:
@@ -146,7 +156,8 @@ def status(state: str, description: str, *, has_script: bool) -> ProcessStatus:
     if found is None:
         return ProcessStatus("exited")
     code = int(found[1])
-    return ProcessStatus("exited", SIGNALLED - code if code > SIGNALLED else code)
+    is_signal = SIGNALLED < code <= SIGNALLED + LAST_SIGNAL
+    return ProcessStatus("exited", SIGNALLED - code if is_signal else code)
 
 
 def _script(process: ProcessSpec, log: str, environment: Mapping[str, str]) -> Iterator[str]:

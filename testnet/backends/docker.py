@@ -9,16 +9,18 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from pathlib import Path
 from threading import Thread
 from typing import Any
 
+from p2pfl_torrent.store.absence_files import MOUNT_VARIABLE
 from testnet.backends import BOOTSTRAP, PROBE, ProcessSpec, ProcessStatus, docker_labels
 from testnet.backends import containers as made
 from testnet.backends.container_links import ContainerLinks
 from testnet.backends.docker_labels import for_each_parallel, ignore_if_done
 from testnet.backends.gpu_devices import gpu_settings
-from testnet.engine import connect, engine_errors
+from testnet.engine import connect, engine_errors, is_rootless, why_unusable
 from testnet.image import find
 from testnet.plans.plan import GpuShare, Limits, LinkShape, Plan
 from testnet.programs.inputs import container_groups, container_user
@@ -45,8 +47,13 @@ class DockerBackend:
         """See ``Backend``.
 
         Raises:
-            Unavailable: the image is missing, or this machine cannot shape links.
+            Unavailable: the engine is unsuitable, the image is missing, or this machine cannot
+                shape links.
         """
+        with engine_errors("The engine does not describe itself"):
+            info = self._client.info()
+        if why := why_unusable(info):
+            raise Unavailable(why)
         image = find(
             self._client,
             cuda=any(peer.gpu for peer in self.plan.peers),
@@ -61,10 +68,16 @@ class DockerBackend:
         self.remove()
         self._make_network()
         user = self._prepare_directories()
+        groups = container_groups(self.plan)
+        if is_rootless(info):  # this user is root in its containers, and has no other groups there
+            user = "0:0"
+            groups = []
         for node in self._nodes():
             self._script(node).unlink(missing_ok=True)
         congestion = self._congestion()
-        for_each_parallel(lambda node: self._create(node, image, user, congestion), self._nodes())
+        for_each_parallel(
+            lambda node: self._create(node, image, user, groups, congestion), self._nodes()
+        )
         for_each_parallel(self._up, self._nodes())
         self._links.begin()
         if self.plan.shaping != "none":
@@ -83,7 +96,8 @@ class DockerBackend:
                 raise BackendError(
                     f"{node} of run {self.plan.run} is running already: stop it first."
                 )
-            container.update(**made.limit_settings(Limits()))
+            if self.plan.limited:
+                container.update(**made.limit_settings(Limits()))
         process.log.parent.mkdir(parents=True, exist_ok=True)
         self._change_owner(self._writable_folder(node))
         _write(script, text)
@@ -128,7 +142,15 @@ class DockerBackend:
             if node in found:
                 has_script = self._script(node).exists()
                 found[node] = made.status(entry["State"], entry["Status"], has_script=has_script)
+                if (found[node].exit_code or 0) > 0:
+                    found[node] = replace(found[node], problem=self._start_error(entry["Id"]))
         return found
+
+    def _start_error(self, container: str) -> str:
+        """Return why a container's shell has failed; "" if its command, which has a log, began."""
+        with engine_errors("The engine does not show a container's output"):
+            line = self._client.api.logs(container, tail=1).decode(errors="replace").strip()
+        return f"its container could not run the command: {line}" if line else ""
 
     def shape(self, node: str, link: LinkShape) -> None:
         """See ``Backend``."""
@@ -140,6 +162,8 @@ class DockerBackend:
 
     def set_limits(self, node: str, limits: Limits) -> None:
         """See ``Backend``. The limit of processes cannot be changed."""
+        if not self.plan.limited:
+            raise BackendError("This Docker engine cannot limit cores and memory.")
         with engine_errors(f"{node} cannot be limited"):
             self._container(node).update(**made.limit_settings(limits))
 
@@ -201,7 +225,7 @@ class DockerBackend:
                 labels=made.docker_labels(self.plan.key),
             )
 
-    def _create(self, node: str, image: str, user: str, congestion: str) -> None:
+    def _create(self, node: str, image: str, user: str, groups: list[str], congestion: str) -> None:
         name = made.container_name(self.plan.key, "")
         address = made.node_addresses(self.plan)[node]
         settings = made.settings(self.plan, node, image=image, user=user, congestion=congestion)
@@ -218,7 +242,7 @@ class DockerBackend:
             self._client.containers.create(
                 **settings,
                 volumes=volumes,
-                group_add=container_groups(self.plan),
+                group_add=groups,
                 mounts=[
                     {"Type": "bind", "Source": path, "Target": path, "ReadOnly": True}
                     for path in mounts
@@ -302,6 +326,7 @@ class DockerBackend:
             ) from error
         # In a container, the only visible GPU has number 0.
         environment = {"CUDA_VISIBLE_DEVICES": "0"} if self._gpu(node) else {}
+        environment[MOUNT_VARIABLE] = f"{made.RUN_DIR_MOUNT}={self.run_dir}"
         return made.script(process, log, environment)
 
     def _prepare_directories(self) -> str:

@@ -6,9 +6,11 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
+from testnet.backends.container_links import ingress_devices
 from testnet.backends.container_queue import remove_rules
 from testnet.backends.containers import RUN_LABEL
 from testnet.engine import connect, engine_errors
+from testnet.network.command import batch
 from testnet.processes import process_tags
 
 AT_ONCE = 8  # containers that are started, stopped or removed in parallel
@@ -55,12 +57,14 @@ def remove_run(run: str) -> None:
 
 
 def remove(client: Any, run: str) -> None:
-    """Remove a run's containers, networks, iptables rules and processes, whatever their state."""
+    """Remove a run's containers, devices, networks, iptables rules and processes, in any state."""
     with engine_errors(f"Run {run} cannot be removed"):
         listed = client.containers.list(all=True, ignore_removed=True, filters=run_filter(run))
         for_each_parallel(
             lambda one: ignore_if_done(lambda: one.remove(force=True, v=True)), listed
         )
+        # Before the network, by which a run is found again if this is interrupted.
+        batch("ip", (), [f"link delete {name}" for name in ingress_devices(run)])
         for network in client.networks.list(filters=run_filter(run)):
             ignore_if_done(network.remove)
     remove_rules(run)

@@ -263,7 +263,11 @@ class NetnsBackend(ProcessBackend):
     def veth_pair(self, node: str) -> wires.VethPair:
         """Return the virtual cable between a node and the switch."""
         holder = self._holder_of(node)
-        return wires.VethPair(self._inside(holder, node), DEVICE, self._switch(holder), _port(node))
+        port = _port(node)
+        ingress = wires.ingress_device(port)
+        return wires.VethPair(
+            self._inside(holder, node), DEVICE, self._switch(holder), port, ingress
+        )
 
     def _holder_of(self, node: str) -> int:
         if node not in self._addresses:

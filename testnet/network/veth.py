@@ -2,13 +2,15 @@
 
 Delays and losses are at the switch: according to tc-netem(8), TCP would notice a packet that is
 lost at its sender, as on no real link. Since a queue can only hold what leaves a device, packets
-from a node are redirected through an extra device (an ifb). The commands for netem are tested, but
-never ran; a kernel without it uses ``testnet.network.queue``.
+from a node are redirected through an extra device (an ifb). A kernel without netem uses
+``testnet.network.queue``.
+
+netem only delays and loses packets. Those that exceed the rate wait in the token bucket's queue,
+which counts bytes. netem's own limit counts packets, and so cannot suit all of their sizes.
 """
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass
 
 from testnet.backends import BOOTSTRAP, PROBE
@@ -24,11 +26,9 @@ BURST_SECONDS = 0.001  # of data that may leave at once, since timers are no fin
 LEAST_BURST = 1_600  # bytes: one packet
 MOST_BURST = 125_000  # bytes: a millisecond at 1 Gbit/s
 
-UNLIMITED = 100e9  # bit/s: for a bucket that only carries netem
-PACKET = 1500  # bytes
-SPARE = 1.5  # times the packets that fit into the delay at full size, since some are smaller
-LEAST_PACKETS = 64
-MOST_PACKETS = 100_000
+NETEM_LIMIT = 1 << 24  # packets: never reached, as netem holds only what was sent within the delay
+ROOT = "root"
+BEHIND_NETEM = "parent 20:1"
 
 MAX_UNBUNDLED_RATE = 100e6  # bit/s: up to this rate packets are sent and lost one by one
 MOST_SEGMENTS = 65_535
@@ -67,12 +67,14 @@ class VethPair:
         device: the cable's end there.
         enter_switch: words that run a command in the switch's network when put before it.
         switch_device: the cable's end there.
+        ingress: the device there through which packets from the node pass, with netem.
     """
 
     enter_node: tuple[str, ...]
     device: str
     enter_switch: tuple[str, ...]
     switch_device: str
+    ingress: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,12 +99,13 @@ def new_link_commands(device: str, port: str, link: LinkShape, shaping: Shaping)
     inside = rate_commands(device, link.up, had=False)
     if shaping != "netem":
         return ShapingCommands(inside, [], rate_commands(port, link.down, had=False))
+    ingress = ingress_device(port)
     outside = [
-        *delay_down(port, link, had=False),
-        *redirect_ingress(port),
-        *delay_up(port, link),
+        *link_commands(port, link, link.down, had=False),
+        *redirect_ingress(port, ingress),
+        _netem(ingress, link),
     ]
-    return ShapingCommands(inside, create_ingress_device(port), outside)
+    return ShapingCommands(inside, create_ingress_device(ingress), outside)
 
 
 def shape(wire: VethPair, link: LinkShape, shaping: Shaping) -> None:
@@ -113,62 +116,48 @@ def shape(wire: VethPair, link: LinkShape, shaping: Shaping) -> None:
     """
     if shaping == "none":
         return
-    had = _has_bucket(wire.enter_switch, wire.switch_device)
-    batch(
-        "tc",
-        wire.enter_node,
-        rate_commands(wire.device, link.up, _has_bucket(wire.enter_node, wire.device)),
-    )
+    inside = _queues(wire.enter_node, wire.device)
+    batch("tc", wire.enter_node, rate_commands(wire.device, link.up, has_bucket(inside)))
+    port = wire.switch_device
+    outside = _queues(wire.enter_switch, port)
     if shaping != "netem":
-        batch("tc", wire.enter_switch, rate_commands(wire.switch_device, link.down, had))
+        batch("tc", wire.enter_switch, rate_commands(port, link.down, has_bucket(outside)))
         return
-    batch("tc", wire.enter_switch, delay_down(wire.switch_device, link, had))
-    if f" {ingress_device(wire.switch_device)}: " not in run_command(
-        [*wire.enter_switch, "ip", "-o", "link", "show"]
-    ):
-        batch("ip", wire.enter_switch, create_ingress_device(wire.switch_device))
-        batch("tc", wire.enter_switch, redirect_ingress(wire.switch_device))
-    batch("tc", wire.enter_switch, delay_up(wire.switch_device, link))
+    if f" {wire.ingress}: " not in run_command([*wire.enter_switch, "ip", "-o", "link", "show"]):
+        batch("ip", wire.enter_switch, create_ingress_device(wire.ingress))
+    commands = link_commands(port, link, link.down, has_bucket(outside, BEHIND_NETEM))
+    if "qdisc ingress" not in outside:  # a restarted container has a new port, and the same ifb
+        commands += redirect_ingress(port, wire.ingress)
+    batch("tc", wire.enter_switch, [*commands, _netem(wire.ingress, link)])
 
 
-def rate_commands(device: str, rate: float | None, had: bool) -> list[str]:
+def rate_commands(device: str, rate: float | None, had: bool, parent: str = ROOT) -> list[str]:
     """Return tc commands that limit a device to a rate in bit/s; None removes the limit.
 
     Args:
         had: whether the device has a limit. It is then changed without losing queued packets.
+        parent: where the token bucket is attached.
     """
     if rate is None:
-        return [f"qdisc del dev {device} root"] if had else []
-    return [*_bucket(device, rate, had), _queue(device, rate)]
-
-
-def _bucket(device: str, rate: float, had: bool) -> list[str]:
-    """Return the commands for the token bucket alone, without its queue."""
+        return [f"qdisc del dev {device} {parent}"] if had else []
     burst = round(min(MOST_BURST, max(LEAST_BURST, rate / 8 * BURST_SECONDS)))
     limit = f"rate {rate:.0f} ceil {rate:.0f} burst {burst} cburst {burst} quantum 1514"
-    root = [] if had else [f"qdisc add dev {device} root handle 1: htb default 10"]
-    return [*root, f"class replace dev {device} parent 1: classid 1:10 htb {limit}"]
+    queue = round(max(LEAST_QUEUE, rate / 8 * QUEUE_SECONDS))
+    return [
+        *([] if had else [f"qdisc add dev {device} {parent} handle 1: htb default 10"]),
+        f"class replace dev {device} parent 1: classid 1:10 htb {limit}",
+        f"qdisc replace dev {device} parent 1:10 handle 10: bfifo limit {queue}",
+    ]
 
 
-def has_bucket(shown: str) -> bool:
+def has_bucket(shown: str, parent: str = ROOT) -> bool:
     """Return whether the output of ``tc qdisc show dev`` contains such a bucket."""
-    return any(line.startswith("qdisc htb 1: root") for line in shown.splitlines())
+    return any(line.startswith(f"qdisc htb 1: {parent}") for line in shown.splitlines())
 
 
-def _queue(device: str, rate: float) -> str:
-    limit = round(max(LEAST_QUEUE, rate / 8 * QUEUE_SECONDS))
-    return f"qdisc replace dev {device} parent 1:10 handle 10: bfifo limit {limit}"
-
-
-def delay_down(port: str, link: LinkShape, had: bool) -> list[str]:
-    """Return tc commands for packets to a node."""
-    bucket = _bucket(port, link.down or UNLIMITED, had)
-    return [*bucket, f"qdisc replace dev {port} parent 1:10 handle 10: {_netem(link, link.down)}"]
-
-
-def delay_up(port: str, link: LinkShape) -> list[str]:
-    """Return tc commands for packets from a node. Their rate is limited at the node's own end."""
-    return [f"qdisc replace dev {ingress_device(port)} root handle 10: {_netem(link, link.up)}"]
+def link_commands(device: str, link: LinkShape, rate: float | None, had: bool) -> list[str]:
+    """Return tc commands that give the packets leaving a device a delay, a loss and then a rate."""
+    return [_netem(device, link), *rate_commands(device, rate, had, BEHIND_NETEM)]
 
 
 def ingress_device(port: str) -> str:
@@ -176,27 +165,25 @@ def ingress_device(port: str) -> str:
     return f"i{port}"[:15]
 
 
-def create_ingress_device(port: str) -> list[str]:
+def create_ingress_device(ingress: str) -> list[str]:
     """Return ip commands that create this device."""
-    return [f"link add {ingress_device(port)} type ifb", f"link set {ingress_device(port)} up"]
+    return [f"link add {ingress} type ifb", f"link set {ingress} up"]
 
 
-def redirect_ingress(port: str) -> list[str]:
+def redirect_ingress(port: str, ingress: str) -> list[str]:
     """Return tc commands that redirect packets from a node through this device."""
     return [
         f"qdisc add dev {port} handle ffff: ingress",
         f"filter add dev {port} parent ffff: protocol all u32 match u32 0 0 "
-        f"action mirred egress redirect dev {ingress_device(port)}",
+        f"action mirred egress redirect dev {ingress}",
     ]
 
 
-def _netem(link: LinkShape, rate: float | None) -> str:
-    held = SPARE * link.delay + QUEUE_SECONDS
-    packets = MOST_PACKETS if rate is None else math.ceil(held * rate / 8 / PACKET)
-    limit = min(MOST_PACKETS, max(LEAST_PACKETS, packets))
+def _netem(device: str, link: LinkShape) -> str:
     loss = f" loss random {link.loss * 100:.6f}%" if link.loss else ""
-    return f"netem limit {limit} delay {link.delay * 1e6:.0f}us{loss}"
+    netem = f"netem limit {NETEM_LIMIT} delay {link.delay * 1e6:.0f}us{loss}"
+    return f"qdisc replace dev {device} root handle 20: {netem}"
 
 
-def _has_bucket(enter: tuple[str, ...], device: str) -> bool:
-    return has_bucket(run_command([*enter, "tc", "qdisc", "show", "dev", device]))
+def _queues(enter: tuple[str, ...], device: str) -> str:
+    return run_command([*enter, "tc", "qdisc", "show", "dev", device])

@@ -205,9 +205,11 @@ class _Planner:
 
     def why_no_limits(self) -> str:
         """Return why limits cannot be enforced; "" if they can."""
-        if self.backend == "docker":
-            return ""  # a Docker engine always enforces them
-        return self.machine.why_no_limits
+        if self.backend != "docker":
+            return self.machine.why_no_limits
+        if self.machine.engine_limits:
+            return ""
+        return "This Docker engine lacks control groups for them, as a rootless one often does."
 
     def congestion(self) -> str:
         """Choose one TCP congestion control for all nodes, so that the plan records it."""

@@ -191,10 +191,10 @@ def shaping_script(link: LinkShape) -> str:
     """Return a shell script that shapes a link from inside its network, in both directions."""
     way_in = veth.ingress_device(DEVICE)
     both = [
-        *[f"ip {line}" for line in veth.create_ingress_device(DEVICE)],
-        *[f"tc {line}" for line in veth.redirect_ingress(DEVICE)],
-        *[f"tc {line}" for line in veth.delay_down(DEVICE, replace(link, down=link.up), had=False)],
-        *[f"tc {line}" for line in veth.delay_down(way_in, link, had=False)],
+        *[f"ip {line}" for line in veth.create_ingress_device(way_in)],
+        *[f"tc {line}" for line in veth.redirect_ingress(DEVICE, way_in)],
+        *[f"tc {line}" for line in veth.link_commands(DEVICE, link, link.up, had=False)],
+        *[f"tc {line}" for line in veth.link_commands(way_in, link, link.down, had=False)],
     ]
     return "\n".join(["set -e", *both, ""])
 

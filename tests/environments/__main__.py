@@ -20,6 +20,7 @@ from tests.environments.selection import SELECTED
 
 PYTEST = ("-m", "pytest", "-q", "-rfEs", "-p", "no:cacheprovider", "--timeout", "1200")
 AT_A_TIME = 2
+ALONE = "netem"  # its tests measure links
 
 
 @dataclass(frozen=True)
@@ -53,7 +54,9 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("names", nargs="*", metavar="NAME", help=", ".join(others))
     parser.add_argument("--build", action="store_true", help="build them, and run no tests")
-    parser.add_argument("--without", choices=others, help="leave this one out")
+    parser.add_argument(
+        "--without", action="append", default=[], choices=others, help="leave this one out"
+    )
     parser.add_argument(
         "--skip-code", type=int, default=0, help="exit code if one cannot be built, and none fails"
     )
@@ -62,7 +65,7 @@ def main() -> int:
     options, arguments = parser.parse_args(words[:end]), words[end + 1 :]
     if unknown := set(options.names) - set(others):
         parser.error(f"there is no environment {min(unknown)}: use {', '.join(others)}")
-    chosen = [name for name in options.names or others if name != options.without]
+    chosen = [name for name in options.names or others if name not in options.without]
     began = time.monotonic()
     os.environ["CI"] = "1"  # hypothesis tries the same examples everywhere
     with ThreadPoolExecutor(AT_A_TIME) as pool:
@@ -72,7 +75,10 @@ def main() -> int:
             os.environ[BUILT_VARIABLE] = " ".join(built)
             names = built if arguments else ["newest", *built]  # which takes longest
             outcomes = [outcome for outcome in outcomes if outcome.name not in built]
-            outcomes += pool.map(partial(run_tests, arguments=arguments), names)
+            together = [name for name in names if name != ALONE]
+            outcomes += pool.map(partial(run_tests, arguments=arguments), together)
+            if ALONE in names:
+                outcomes.append(run_tests(ALONE, arguments))
     for outcome in outcomes:
         print(f"{outcome.name:8} {outcome.state}: {outcome.text}")
     print(f"The environments took {time.monotonic() - began:.0f} s.")

@@ -259,6 +259,15 @@ def _build_arm(folder: Path) -> None:
     )
 
 
+def _netem(folder: Path) -> Environment:
+    return Environment("netem", (sys.executable, "-m", "tests.environments.netem_kernel"))
+
+
+def _build_netem(folder: Path) -> None:
+    """It has the packages of .venv. Whether the kernel boots is seen when they are checked."""
+    folder.mkdir()
+
+
 _BUILDERS: dict[str, tuple[Callable[[Path], None], Callable[[Path], Environment]]] = {
     "oldest": (_build_oldest, _native),
     "conda": (_build_conda, _native),
@@ -266,4 +275,5 @@ _BUILDERS: dict[str, tuple[Callable[[Path], None], Callable[[Path], Environment]
     "frameworks": (_build_frameworks, _native),
     "windows": (_build_windows, _windows),
     "arm": (_build_arm, _arm),
+    "netem": (_build_netem, _netem),
 }

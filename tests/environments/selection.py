@@ -37,6 +37,7 @@ SYSTEM = (
 LIBRARIES = (
     "tests/core/model/test_compression.py",  # numpy, zstandard
     "tests/kernels/test_replacements.py",  # numba
+    "tests/overlay/connection/test_ciphers.py",  # cryptography
     "tests/overlay/connection/test_websocket.py",  # wsproto, h11
     "tests/overlay/connection/test_name_lookup.py",  # dnspython, multiaddr
     "tests/overlay/reach/test_lan_discovery.py",  # zeroconf
@@ -73,6 +74,7 @@ SELECTED = {
         "tests/overlay/test_missing_packages.py",
         *FAST,
     ),
+    "netem": ("tests/environments/netem.py", "--capture=no"),  # it prints what it has measured
     "newest": ("tests/environments/across.py",),  # .venv, in which `make test-all` runs the rest
 }
 """The arguments of pytest, by environment."""

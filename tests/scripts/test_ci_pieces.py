@@ -83,7 +83,7 @@ def test_the_first_level_runs_each_stage_whole_and_records_nothing(clone):
 
 
 @pytest.mark.parametrize(
-    "call", ["make test ", "check docs", "--ignore", "--timeout", "test-alone", "--without"]
+    "call", ["make test ", "check docs", "--ignore", "--timeout", "test-alone", "--without=arm"]
 )
 def test_each_stage_can_fail_the_first_level(clone, call):
     done = clone.run(FAILS_IN=call)

@@ -5,7 +5,13 @@ from __future__ import annotations
 import pytest
 
 from p2pfl_torrent.core.exchange.absences import SavedAbsences
-from p2pfl_torrent.store.absence_files import load_absences, save_absences, take_go_on
+from p2pfl_torrent.store.absence_files import (
+    MOUNT_VARIABLE,
+    go_on_path,
+    load_absences,
+    save_absences,
+    take_go_on,
+)
 
 A, B = "12D3KooWAAAA", "12D3KooWBBBB"
 SAVED = SavedAbsences(120, {A: (30, 1, False)})
@@ -41,3 +47,11 @@ def test_go_on_applies_once(tmp_path, text, members, unknown, encoding):
     (tmp_path / "go-on").write_text(text, encoding)
     assert take_go_on(tmp_path, {A: "Märy", B: "St Märy"}) == (members, unknown)
     assert take_go_on(tmp_path, {}) is None
+
+
+def test_the_path_of_go_on_is_that_outside_the_container(tmp_path, monkeypatch):
+    state = tmp_path / "fleet" / "state"
+    assert go_on_path(state) == str(state / "go-on")
+    monkeypatch.setenv(MOUNT_VARIABLE, f"{state.parent}={tmp_path / 'a=b'}")
+    assert go_on_path(state) == str(tmp_path / "a=b" / "state" / "go-on")
+    assert go_on_path(tmp_path / "fleet-2") == str(tmp_path / "fleet-2" / "go-on")

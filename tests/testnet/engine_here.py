@@ -7,6 +7,7 @@ import subprocess
 
 import pytest
 
+from testnet.backends.container_links import ingress_devices
 from testnet.engine import connect
 from testnet.image import find
 from testnet.testnet_errors import TestnetError
@@ -40,7 +41,7 @@ needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="Only root may shape l
 
 
 def on_this_machine(run: str) -> dict[str, list[str]]:
-    """List what exists of a run: containers, networks, bridges' rules and processes."""
+    """List what exists of a run: containers, networks, devices, bridges' rules and processes."""
 
     def lines(*command: str) -> list[str]:
         done = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60)
@@ -52,6 +53,7 @@ def on_this_machine(run: str) -> dict[str, list[str]]:
             "containers": sorted(one.name for one in client.containers.list(all=True)
                                  if run in one.name),
             "networks": sorted(one.name for one in client.networks.list() if run in one.name),
+            "devices": ingress_devices(run),
             "rules": lines("iptables", "-w", "-S") if os.geteuid() == 0 else [],
             "processes": lines("ps", "eww", "-eo", "pid,args"),
         }  # fmt: skip

@@ -1,37 +1,110 @@
-"""The package ``docker`` reaches an engine at its socket."""
+"""The package ``docker`` reaches the engine that the command ``docker`` would use."""
 
 from __future__ import annotations
 
+import hashlib
+import json
+import os
 import socketserver
 import tempfile
 import threading
 from contextlib import closing
+from dataclasses import replace
 from http.server import BaseHTTPRequestHandler
 
 import pytest
 
-from testnet.engine import connect
+from testnet import machine
+from testnet.backends.docker import DockerBackend
+from testnet.engine import connect, why_unusable
+from testnet.plans.plan import LinkShape
+from testnet.testnet_errors import Unavailable
+from tests.testnet import fleets
 
 
 class Engine(BaseHTTPRequestHandler):
-    """Answers every request with its version."""
+    """Answers a request with the first of its server's ``answers`` whose key is in the path."""
 
     def do_GET(self) -> None:
-        self.wfile.write(b'HTTP/1.0 200 OK\r\n\r\n{"ApiVersion": "1.41"}')
+        body = next(body for word, body in self.server.answers.items() if word in self.path)
+        body = body if isinstance(body, bytes) else json.dumps(body).encode()
+        self.wfile.write(b"HTTP/1.0 200 OK\r\n\r\n" + body)
 
 
-def test_the_engine_in_docker_host_is_reached(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture
+def engine(tmp_path, monkeypatch):
+    for name in ("DOCKER_CONTEXT", "DOCKER_TLS_VERIFY", "DOCKER_CERT_PATH"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
     with (
         tempfile.TemporaryDirectory() as folder,  # pytest's is too long for a socket's name
         socketserver.UnixStreamServer(f"{folder}/docker.sock", Engine) as server,
     ):
+        server.answers = {"version": {"ApiVersion": "1.41"}, "_ping": b"OK"}
         monkeypatch.setenv("DOCKER_HOST", f"unix://{folder}/docker.sock")
-        monkeypatch.delenv("DOCKER_TLS_VERIFY", raising=False)
         thread = threading.Thread(target=server.serve_forever, args=(0.01,))
         thread.start()
-        try:
-            with closing(connect()) as client:
-                assert client.api.api_version == "1.41"
-        finally:
-            server.shutdown()
-            thread.join()
+        yield server
+        server.shutdown()
+        thread.join()
+
+
+def add_context(config, name, host):
+    folder = config / "contexts/meta" / hashlib.sha256(name.encode()).hexdigest()
+    folder.mkdir(parents=True)
+    meta = {"Name": name, "Metadata": {}, "Endpoints": {"docker": {"Host": host}}}
+    (folder / "meta.json").write_text(json.dumps(meta))
+
+
+@pytest.mark.parametrize(
+    ("current", "variable", "has_host"),
+    [("dead", "", True), ("dead", "dead", True), ("mine", "", False), ("dead", "mine", False)],
+)
+def test_the_chosen_engine_is_reached(current, variable, has_host, engine, tmp_path, monkeypatch):
+    add_context(tmp_path, "mine", os.environ["DOCKER_HOST"])
+    add_context(tmp_path, "dead", f"unix://{tmp_path}/none")
+    (tmp_path / "config.json").write_text(json.dumps({"currentContext": current}))
+    monkeypatch.setenv("DOCKER_CONTEXT", variable)
+    if not has_host:
+        monkeypatch.delenv("DOCKER_HOST")
+    with closing(connect()) as client:
+        assert client.api.api_version == "1.41"
+
+
+def test_an_unknown_context_does_not_lead_to_another_engine(engine, tmp_path, monkeypatch):
+    monkeypatch.delenv("DOCKER_HOST")
+    (tmp_path / "config.json").write_text(json.dumps({"currentContext": "gone"}))
+    with pytest.raises(Unavailable, match="docker context ls"):
+        connect()
+
+
+def test_an_engine_with_remapped_users_is_refused(engine, tmp_path):
+    engine.answers["info"] = {"SecurityOptions": ["name=seccomp,profile=default", "name=userns"]}
+    assert "userns-remap" in machine._engine()[0]
+    backend = DockerBackend(fleets.plan("run", [LinkShape()]), tmp_path)
+    with closing(backend._client), pytest.raises(Unavailable, match="userns-remap"):
+        backend.build()
+
+
+@pytest.mark.parametrize("user", [0, 1000])
+def test_only_root_cannot_use_a_rootless_engine(user, monkeypatch):
+    monkeypatch.setattr(os, "geteuid", lambda: user)
+    assert bool(why_unusable({"SecurityOptions": ["name=rootless"]})) == (user == 0)
+    assert not why_unusable({"SecurityOptions": None})
+
+
+@pytest.mark.parametrize("output", [b"", b"sh: cannot create log: Permission denied\n"])
+def test_a_container_that_fails_before_its_command_has_a_reason(output, engine, tmp_path):
+    labels = {"org.p2pfl.testnet.place": "peer-1"}
+    engine.answers |= {
+        "/logs": output,
+        "/7/json": {"Config": {"Tty": True}},
+        "/json": [{"Id": "7", "State": "exited", "Status": "Exited (2)", "Labels": labels}],
+    }
+    (tmp_path / "containers").mkdir()
+    (tmp_path / "containers/peer-1").touch()
+    backend = DockerBackend(replace(fleets.plan("run", [LinkShape()]), backend="docker"), tmp_path)
+    with closing(backend._client):
+        status = backend.status()["peer-1"]
+    assert status.exit_code == 2
+    assert status.problem.endswith("Permission denied") if output else not status.problem

@@ -14,7 +14,7 @@ from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.store import StoreError
-from p2pfl_torrent.store.absence_files import GO_ON, load_absences, save_absences, take_go_on
+from p2pfl_torrent.store.absence_files import go_on_path, load_absences, save_absences, take_go_on
 from p2pfl_torrent.wording import some_of
 
 INTERVAL = 2.0  # seconds between two looks at the absences and the directory
@@ -25,7 +25,7 @@ def start_absences(local: LocalPeer, swarm: bytes, life: Lifecycle, nursery: tri
     life.activity.has_temporary_key = not local.config.storage.state_dir
     if not life.is_networked or life.round_terms.has_deadline:
         return
-    life.wait_reports.go_on_file = str(local.state_dir.absolute() / GO_ON)
+    life.wait_reports.go_on_file = go_on_path(local.state_dir)
     if (saved := load_absences(local.state_dir, swarm)) is not None:
         life.pace.absences.restore(saved, trio.current_time())
     nursery.start_soon(_keep, local, swarm, life)

@@ -107,6 +107,8 @@ def test_the_start_script_passes_any_arguments(tmp_path: Path) -> None:
         ("paused", "Up 2 seconds (Paused)", True, ProcessStatus("frozen")),
         ("exited", "Exited (0) 3 minutes ago", True, ProcessStatus("exited", 0)),
         ("exited", "Exited (137) 3 minutes ago", True, ProcessStatus("exited", -9)),
+        ("exited", "Exited (255) 3 minutes ago", True, ProcessStatus("exited", 255)),
+        ("exited", "Exited (200) 3 minutes ago", True, ProcessStatus("exited", 200)),
         ("exited", "Exited (1) 3 minutes ago", False, ProcessStatus("absent")),
         ("dead", "Dead", True, ProcessStatus("exited")),
     ],

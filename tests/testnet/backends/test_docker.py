@@ -32,7 +32,7 @@ from tests.testnet.waiting import eventually
 pytestmark = [pytest.mark.slow, pytest.mark.docker, needs_image]
 
 PORT = 4001
-NOTHING: dict[str, list[str]] = {"containers": [], "networks": [], "rules": [], "processes": []}
+NOTHING = {kind: [] for kind in ("containers", "networks", "devices", "rules", "processes")}
 SLEEPER = "import time; print('up', flush=True); time.sleep(600)"
 
 

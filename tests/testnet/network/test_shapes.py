@@ -48,24 +48,14 @@ def test_netem_delays_both_ways_and_loses_only_at_the_switch() -> None:
     fresh = veth.new_link_commands("eth0", "w-1", link, "netem")
     assert fresh.inside == veth.rate_commands("eth0", 5e6, had=False)
     assert fresh.made == ["link add iw-1 type ifb", "link set iw-1 up"]
-    down, up = fresh.outside[2], fresh.outside[-1]
-    assert down == (
-        "qdisc replace dev w-1 parent 1:10 handle 10: "
-        "netem limit 667 delay 100000us loss random 2.000000%"
-    )
-    assert up == (
-        "qdisc replace dev iw-1 root handle 10: "
-        "netem limit 167 delay 100000us loss random 2.000000%"
-    )
-    assert fresh.outside[3:-1] == veth.redirect_ingress("w-1")
-
-
-def test_netem_queues_are_long_enough() -> None:
-    fast = veth.delay_up("w-1", LinkShape(delay=0.005))[0]
-    assert "limit 100000 delay 5000us" in fast
-    assert "loss" not in fast
-    assert "limit 64 " in veth.delay_up("w-1", LinkShape(up=128e3, delay=0.3))[0]
-    assert f"rate {100e9:.0f} " in veth.delay_down("w-1", LinkShape(), had=False)[1]
+    netem = f"root handle 20: netem limit {1 << 24} delay 100000us loss random 2.000000%"
+    assert fresh.outside == [
+        f"qdisc replace dev w-1 {netem}",
+        "qdisc add dev w-1 parent 20:1 handle 1: htb default 10",
+        *veth.rate_commands("w-1", 20e6, had=True),
+        *veth.redirect_ingress("w-1", "iw-1"),
+        f"qdisc replace dev iw-1 {netem}",
+    ]
 
 
 def test_without_netem_only_rates_are_shaped() -> None:
