@@ -437,8 +437,8 @@ class SwarmMember:
         reason = (
             f"another running peer{where} has the same identity, {self._local.id}, as after "
             "copying a state directory or a disk image. The other members take both for one peer, "
-            "and ignore the data of one of them. Stop one, delete identity.key in its "
-            f"storage.state_dir ({self._local.state_dir} here), and start it again"
+            "and ignore the data of one of them. Stop the copy, and start it with a new, empty "
+            f"storage.state_dir (this peer's is {self._local.state_dir})"
         )
         if self.life.round:
             self._local.feed.emit(PeerDropped(self._local.id, reason, 0.0))

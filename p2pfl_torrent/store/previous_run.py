@@ -7,7 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from p2pfl_torrent.core.genesis import PreviousRun
-from p2pfl_torrent.core.model.tensors import Array, ModelSpec
+from p2pfl_torrent.core.model.tensors import Array, ModelSpec, model_hash
 from p2pfl_torrent.core.record.earlier_runs import close_record, follow_chain
 from p2pfl_torrent.store.atomic_files import replace_file
 from p2pfl_torrent.store.checkpoints import checkpoint_files, read_checkpoint
@@ -20,6 +20,7 @@ from p2pfl_torrent.store.store_errors import StoreError, storage_error
 from p2pfl_torrent.store.stored_genesis import load_genesis
 from p2pfl_torrent.store.stored_model import load_spec, spec_of_file
 from p2pfl_torrent.system.files import read_file
+from p2pfl_torrent.system.processes import worker_threads
 
 OPACUS_ACCOUNT = "account.pt"  # of the recipe in docs/how-to/privacy.md
 USE_FRESH = (
@@ -75,18 +76,27 @@ def previous_models(
             )
     for round in sorted(files, reverse=True):
         spec = stored or spec_of_file(files[round])
-        expected = _known_hash(previous, round) if stored else None
-        arrays = read_checkpoint(files[round], spec, expected)
+        arrays = read_checkpoint(files[round], spec, None)
+        known = _known_hashes(previous, round) if stored else set()
+        if known and model_hash(spec, arrays, worker_threads()) not in known:
+            raise StoreError(
+                f"{files[round]} holds other weights than were saved: set swarm.newcomer: true in "
+                "this site's own file, and it downloads the model from the other sites."
+            )
         yield round, spec, arrays | {alias: arrays[name] for alias, name in spec.aliases}
 
 
-def _known_hash(previous: Path, round: int) -> bytes | None:
-    if round:
-        return recorded_hash(previous, round)
+def _known_hashes(previous: Path, round: int) -> set[bytes]:
+    """Return the hash of a round's model. If the database is lost, return those in the record."""
+    if round and (recorded := recorded_hash(previous, round)):
+        return {recorded}
     with suppress(StoreError):
         if (genesis := load_genesis(previous)) is not None:
-            return bytes.fromhex(genesis.initial_hash)
-    return None
+            if not round:
+                return {bytes.fromhex(genesis.initial_hash)}
+            entries = (signed.entry for signed in RecordLog(previous, genesis.swarm_id).read())
+            return {entry.model_hash for entry in entries if entry.round == round}
+    return set()
 
 
 def inherit_account(previous: Path, state_dir: Path) -> None:

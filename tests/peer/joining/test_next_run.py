@@ -205,3 +205,19 @@ def test_next_says_whose_values_two_runs_reveal(capsys, option, name):
     assert main(["next", "swarm.yaml", *option.split()]) == 0
     out = capsys.readouterr().out
     assert f"differ by the values of {name}." in out if name else "differ" not in out
+
+
+@pytest.mark.parametrize("has_database", [True, False])
+async def test_damaged_weights_do_not_begin_the_next_run(has_database):
+    latest = await first_run("ab", behind="")
+    for name in () if has_database else "ab":
+        await trio.Path(f"state-{name}/chunks.sqlite").unlink()
+    file = trio.Path("state-a/checkpoints/round-2.safetensors")
+    saved = await file.read_bytes()
+    await file.write_bytes(saved[:-1] + bytes([saved[-1] ^ 0x40]))
+    with pytest.raises(P2PFLError, match=r"round-2.* other weights.* swarm\.newcomer: true"):
+        site("a", run="-2")
+    members = [site("a", {"swarm.newcomer": True}, "-2"), site("b", run="-2")]
+    async with running(*members):
+        await all_done(members)
+    assert verified_at("state-a-2").genesis.initial_hash == latest
