@@ -32,10 +32,13 @@ help:  ## this list
 
 setup: $(STAMP)  ## make .venv and install everything at the pinned versions
 
+# A .venv that works keeps its Python: another one would replace its settings, but not its programs.
 $(DEMO_STAMP): pyproject.toml constraints.txt scripts/check_machine.py
-	@$(PYTHON) scripts/check_machine.py
-	@echo "Creating $(VENV)"
-	@$(PYTHON) -m venv $(VENV)
+	@if $(BIN)/python $(SUITS) 2>/dev/null && $(BIN)/python -c 'import ssl' 2>/dev/null; then \
+		$(BIN)/python -c 'import pip' 2>/dev/null || $(BIN)/python -m ensurepip >/dev/null; \
+	else \
+		$(PYTHON) scripts/check_machine.py && echo "Creating $(VENV)" && $(PYTHON) -m venv --clear $(VENV); \
+	fi
 	@echo "Installing torch; with CUDA, that is a download of several GB"
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile \
 		-c constraints.txt --no-deps $(TORCH_ARGS) torch
@@ -68,7 +71,7 @@ test-slow: setup
 test-alone: setup
 	$(PYTEST) -m "$(ALONE)" $(ARGS) $(OR_NONE)
 
-test-environments: setup  ## chosen tests with the oldest versions, Python 3.15, Wine, ARM and the recipes (ARGS=oldest for one)
+test-environments: setup  ## chosen tests with the oldest versions, Python 3.15, Wine, ARM, netem and the recipes (ARGS=oldest for one)
 	$(BIN)/python -m tests.environments $(ARGS)
 
 check: setup  ## lint, format and types

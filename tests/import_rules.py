@@ -111,7 +111,7 @@ RULES = {
         "system wording __init__",
         f"{TRIO} argcomplete matplotlib rich msgspec numpy yaml",
     ),  # imports many, as any program that uses the library
-    "__init__": may_import("config core integrations peer statistics version"),
+    "__init__": may_import("config core integrations peer statistics system version"),
     "__main__": may_import("cli"),
 }
 

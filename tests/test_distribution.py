@@ -16,6 +16,16 @@ from p2pfl_torrent import __version__
 
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGES = ("p2pfl_torrent", "testnet")
+PEER = """
+import sys, torch, p2pfl_torrent
+assert "app.zip" in p2pfl_torrent.__file__
+model = torch.nn.Linear(1, 1, bias=False)
+with p2pfl_torrent.join(model, sys.argv[2:], rounds=1) as peer:
+    for _ in peer.rounds():
+        model.weight.data.fill_(float(sys.argv[1]))
+        peer.exchange(num_samples=1)
+print(round(model.weight.item(), 3))
+"""
 
 pytestmark = pytest.mark.timeout(400)  # several programs one after the other
 
@@ -91,3 +101,27 @@ def test_the_citation_file_has_the_current_series() -> None:
     citation = yaml.safe_load((ROOT / "CITATION.cff").read_text(encoding="utf-8"))
     assert __version__.startswith(f"{citation['version']}.")
     assert citation["license"] == "Apache-2.0"
+
+
+@pytest.mark.thorough
+def test_a_zipped_copy_without_text_files_trains(tmp_path: Path) -> None:
+    with zipfile.ZipFile(tmp_path / "app.zip", "w") as archive:
+        for path in (ROOT / "p2pfl_torrent").rglob("*.py"):
+            archive.write(path, path.relative_to(ROOT))
+        archive.writestr("app.py", PEER)
+    with subprocess.Popen(
+        [sys.executable, "-m", "app", "1"],
+        cwd=tmp_path,
+        env={**os.environ, "PYTHONPATH": "app.zip"},
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+    ) as first:
+        try:
+            address = next(
+                filter(None, map(re.compile(r"/ip4/127\S+/p2p/\w+").search, first.stdout))
+            )
+            output = run(tmp_path / "app.zip", tmp_path, "app", "3", address[0])
+        finally:
+            first.kill()
+    assert output.splitlines()[-1] == "2.0"

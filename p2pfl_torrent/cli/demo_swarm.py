@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from argparse import Namespace
 from pathlib import Path
 from typing import Any
@@ -29,7 +30,7 @@ def demo_config(arguments: Namespace) -> PeerConfig:
     task: dict[str, Any] = _given(
         download=arguments.download,
         recipe=arguments.recipe,
-        data_root=arguments.data and str(Path(arguments.data).expanduser().absolute()),
+        data_root=arguments.data and str(Path(os.path.expanduser(arguments.data)).absolute()),
         partition=arguments.partition,
         epochs=arguments.epochs,
     )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 from p2pfl_torrent.core.poll import Poll
@@ -20,7 +21,7 @@ def find_state(name: str) -> tuple[Path, str]:
     Raises:
         RunLogError: no peer of the fleet has kept a model.
     """
-    given = Path(name).expanduser()
+    given = Path(os.path.expanduser(name))
     try:
         directory = find_run(name)
     except NoRunError:

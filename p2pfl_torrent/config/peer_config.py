@@ -520,7 +520,7 @@ def merge_sources(
         elif isinstance(source, Mapping):
             keys, origin = check_keys(PeerConfig, source), _origin_of(source)
         elif isinstance(source, (str, os.PathLike)):
-            files.append(Path(source).expanduser())
+            files.append(Path(os.path.expanduser(source)))
             keys, origin = _read_file(files[-1])
             _check_same_run(merged.get("swarm", {}), keys.get("swarm", {}), files)
         else:

@@ -175,9 +175,12 @@ def runs_root(environment: Mapping[str, str] = os.environ) -> Path:
 def runs_roots(environment: Mapping[str, str] = os.environ) -> list[Path]:
     """Return all directories with this user's runs, with and without sudo."""
     if chosen := environment.get(RUNS_VARIABLE):
-        return [Path(chosen).expanduser().absolute()]
+        return [Path(os.path.expanduser(chosen)).absolute()]
     state = environment.get("XDG_STATE_HOME") or "~/.local/state"
-    home = Path(state).expanduser() / "p2pfl-torrent" / "testnet"
+    state = os.path.expanduser(state)
+    if state.startswith("~"):  # a container's user may have no home
+        state = os.path.abspath(".state")
+    home = Path(state, "p2pfl-torrent", "testnet")
     user, caller = environment.get("USER"), environment.get("SUDO_USER", "root")
     if user == "root" and caller != "root":
         return [SUDO_RUNS / caller, home]

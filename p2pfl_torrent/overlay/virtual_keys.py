@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable
-from pathlib import Path
 
 from p2pfl_torrent.core.errors import ConfigError
+from p2pfl_torrent.overlay.virtual_peer_ids import LISTED
 
-PEER_IDS = tuple(Path(__file__).with_suffix(".txt").read_text(encoding="ascii").split())
+PEER_IDS = tuple(LISTED.split())
 """The PeerIds of ``virtual_seed`` by number. Computing them would delay every peer's start."""
 
 _refused = frozenset(PEER_IDS)  # the nodes of a virtual fleet replace this with an empty set

@@ -1,3 +1,6 @@
+"""The PeerIds of virtual fleets. A frozen or zipped program would lack a text file with them."""
+
+LISTED = """
 12D3KooWPTjacBSkzYSGReERkUNAgxQLYK4S8HYefhnejDNKoi3h
 12D3KooWRLRzY64udUFnu4vy46NjjkPdTWUDXSVdZmrLZhgkXexb
 12D3KooWFqstUMd1VpCUxwmX7ev8daGaD9xKM6odA6AzakwKdwP9
@@ -999,3 +1002,4 @@
 12D3KooWKhAgot87dhCdqkrPKcBYLi1Rec2aTWvgh1X6g3ksBvVN
 12D3KooWJ1R7pKGt9ZSvbKKRXZp6ZbHcnFQNjwEh8FtenpboFuHR
 12D3KooWPkwMqxjgUk1PhRnHdDSrsTAHswnB76r7CRXZzZRFdZEY
+"""

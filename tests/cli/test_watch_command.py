@@ -197,6 +197,13 @@ def test_the_default_directory_of_runs() -> None:
     assert runs_root({}) == Path.home() / ".local/state/p2pfl-torrent/testnet"
 
 
+def test_a_user_without_a_home_has_runs_in_the_working_directory(monkeypatch, tmp_path) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("HOME")
+    monkeypatch.setattr("pwd.getpwuid", {}.__getitem__)
+    assert runs_root({}) == tmp_path / ".state/p2pfl-torrent/testnet"
+
+
 @pytest.mark.first_level
 @pytest.mark.thorough
 def test_names_are_shown_without_emoji_and_control_characters(tmp_path: Path, capsys) -> None:

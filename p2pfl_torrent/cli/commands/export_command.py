@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from argparse import Namespace
 from pathlib import Path
@@ -13,8 +14,8 @@ from p2pfl_torrent.peer.export.model_export import export_model
 def run(arguments: Namespace) -> int:
     """Write the file and its record, and print which round it is from."""
     state_dir, whose = find_state(arguments.state_dir)
-    output = Path(arguments.output).expanduser()
-    base = Path(arguments.base).expanduser() if arguments.base else None
+    output = Path(os.path.expanduser(arguments.output))
+    base = Path(os.path.expanduser(arguments.base)) if arguments.base else None
     model = export_model(state_dir, output, best=arguments.best, prefix=arguments.prefix, base=base)
     print(f"{output} has the model of round {model.round}.")
     if model.record is None:

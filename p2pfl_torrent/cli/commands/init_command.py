@@ -7,6 +7,7 @@ import sys
 from argparse import Namespace
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
+from importlib import resources
 from operator import attrgetter
 from pathlib import Path
 
@@ -257,7 +258,12 @@ def _write_program(configuration: Path, config: PeerConfig) -> list[str]:
         "so that the YAML files reach config= of attach, for example through a flag --swarm."
     )
     if not program.exists():
-        _write_new(str(program), Path(__file__).with_name(f"{PROGRAM}.txt").read_text("utf-8"))
+        _write_new(
+            str(program),
+            resources.files("p2pfl_torrent.cli.commands")
+            .joinpath(f"{PROGRAM}.txt")
+            .read_text("utf-8"),
+        )
         first = f"Put your model and data into {program}."
     peers = ["--peers", str(config.federate.client_num), "--run-dir", "trial"]
     return [

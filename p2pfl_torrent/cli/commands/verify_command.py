@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from argparse import Namespace
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
@@ -30,9 +31,11 @@ LIMITS = "The record shows who took part and what they agreed on, not that they 
 
 def run(arguments: Namespace) -> int:
     """Print what the record proves; VerificationError if it proves nothing."""
-    model = Path(arguments.model).expanduser()
+    model = Path(os.path.expanduser(arguments.model))
     _check_model(model)
-    record = Path(arguments.record).expanduser() if arguments.record else _record_beside(model)
+    record = (
+        Path(os.path.expanduser(arguments.record)) if arguments.record else _record_beside(model)
+    )
     verified = verify_files(model, record)
     _check_sites(verified, arguments.site or ())
     virtual = _virtual_keys(verified)

@@ -318,7 +318,7 @@ def _data_root(root: str | Path | None) -> Path:
             f"No folder of data files: name it with --data DIR (task.data_root in a "
             f"configuration, root=... in code), or set {DATA_VARIABLE} to it."
         )
-    return Path(given).expanduser()
+    return Path(os.path.expanduser(given))
 
 
 @contextmanager

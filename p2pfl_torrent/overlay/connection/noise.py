@@ -28,6 +28,7 @@ from p2pfl_torrent.overlay.connection.encryptor import (
     SessionBroken,
     SharedBuffers,
     split_messages,
+    writing_into,
 )
 from p2pfl_torrent.overlay.connection.tcp_transport import ExactTcpStream
 from p2pfl_torrent.overlay.limits import MIN_PROGRESS, STALL_TIMEOUT
@@ -223,7 +224,8 @@ class NoiseSession(BaseSession):
 
     def _decrypt_messages(self, sink: Sink) -> None:
         ciphertext, plain, end = self._buffers.receive, self._buffers.plaintext, self._received_end
-        decrypt_into, nonce = self._decryptor.cipher.decrypt_into, self._decryptor.format_nonce
+        decrypt_into = writing_into(self._decryptor, "decrypt")
+        nonce = self._decryptor.format_nonce
         number, start = self._receive_nonce, 0
         # Bytes decrypted into ``room`` are reported together, at the end.
         room, used = sink.get_buffer(), 0
