@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 import yaml
+from packaging.requirements import Requirement
 
 import p2pfl_torrent
 from benchmarks.__main__ import BENCHMARKS
@@ -22,6 +23,7 @@ from p2pfl_torrent import PeerConfig
 from p2pfl_torrent.cli.arguments import parse_arguments
 from testnet.arguments import parse as parse_testnet
 from testnet.plans.description import load
+from tests.environments.lower_bounds import tomllib
 from tests.page_reader import ROOT, Block, Reader, blocks, commands, matches
 
 PAGES = {
@@ -73,6 +75,10 @@ def test_a_block_has_a_known_language_and_a_reason_if_it_is_not_run(
 def test_a_configuration_is_valid(page: str, block: Block, tmp_path: Path) -> None:
     if block.language == "yaml":
         PeerConfig.from_mapping(yaml.safe_load(block.text))
+    elif block.marked("file") == "pyproject.toml":
+        assert all(
+            map(Requirement, tomllib.loads(block.text)["tool"]["uv"]["override-dependencies"])
+        )
     else:
         (tmp_path / "fleet.toml").write_text(block.text, encoding="utf-8")
         load(tmp_path / "fleet.toml")
