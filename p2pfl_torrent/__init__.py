@@ -36,7 +36,8 @@ if TYPE_CHECKING:
         SiteTable,
         UpdateProgress,
     )
-    from p2pfl_torrent.core.round_report import OwnerReport, PrivacyLoss, RoundReport
+    from p2pfl_torrent.core.round_account import OwnerReport
+    from p2pfl_torrent.core.round_report import PrivacyLoss, RoundReport
     from p2pfl_torrent.core.user_events import (
         AverageRejected,
         BlockRefused,

@@ -150,7 +150,7 @@ def _report_metrics(report: RoundReport) -> Iterator[Metric]:
     seconds.add_metric(["download"], report.download_seconds)
     yield seconds
     yield GaugeMetricFamily(
-        f"{last}_completeness_ratio", "Share of the updates that arrived", report.completeness
+        f"{last}_completeness_ratio", "Share of the updates that arrived", report.arrived or 0.0
     )
     for what in ("accuracy", "loss"):
         family = GaugeMetricFamily(

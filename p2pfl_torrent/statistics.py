@@ -12,16 +12,16 @@ from p2pfl_torrent.core.peer_statistics import (
     SiteTable,
     UpdateProgress,
 )
+from p2pfl_torrent.core.round_account import OwnerReport
 from p2pfl_torrent.core.round_report import (
     GAP,
     NameOf,
-    OwnerReport,
     RoundReport,
     describe_result,
     describe_steps,
     short_number,
 )
-from p2pfl_torrent.core.site_table import FAULT_STATES, work_left
+from p2pfl_torrent.core.site_table import FAULT_STATES
 from p2pfl_torrent.core.user_events import (
     AverageRejected,
     BlockRefused,
@@ -109,5 +109,4 @@ __all__ = [
     "describe_result",
     "describe_steps",
     "short_number",
-    "work_left",
 ]

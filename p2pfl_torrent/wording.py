@@ -103,28 +103,16 @@ NO_DEADLINE = 86_400.0
 """Seconds from which views show no countdown: such a time-out only stands for "never"."""
 
 
-def describe_rounds(
-    sentence: str, labels: Sequence[str], rounds: Iterable[int], where: str = ""
-) -> str:
+def describe_rounds(sentence: str, labels: Sequence[str], rounds: Iterable[int]) -> str:
     """Complete a sentence with the peers and the rounds that it is about."""
     was = "was" if len(labels) == 1 else "were"
-    return sentence.format(who=named(labels), was=was, where=where, when=in_rounds(rounds))
+    return sentence.format(who=named(labels), was=was, when=in_rounds(rounds))
 
 
-def describe_counted_updates(
-    count: int, expected: int, missing: Sequence[str], when: str = ""
-) -> str:
-    """Say how many of the expected updates were merged, and whose were not; empty if all were."""
-    if count >= expected:
-        return ""
-    return f"{count} of {expected} counted{when}{describe_without(expected - count, missing)}"
-
-
-def describe_without(count: int, missing: Sequence[str]) -> str:
-    """Return `` (without east)`` for so many missing sites, of which some have never joined."""
-    never = count - len(missing)
+def describe_without(missing: Sequence[str], never_joined: int) -> str:
+    """Return `` (without east)`` for the sites that a round lacks; empty if there are none."""
     absent = [named(missing)] if missing else []
-    absent += [f"{never} that never joined"] if never > 0 else []
+    absent += [f"{never_joined} that never joined"] if never_joined else []
     return f" (without {joined(absent)})" if absent else ""
 
 

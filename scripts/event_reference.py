@@ -27,7 +27,8 @@ from p2pfl_torrent.core.peer_statistics import (
     UpdateProgress,
 )
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.round_report import OwnerReport, PrivacyLoss, RoundReport
+from p2pfl_torrent.core.round_account import OwnerReport
+from p2pfl_torrent.core.round_report import PrivacyLoss, RoundReport
 from p2pfl_torrent.core.user_events import PeerEvent
 from p2pfl_torrent.runlog import (
     Sample,

@@ -112,7 +112,7 @@ def test_the_alerts_of_the_manual_fire_only_on_their_faults(tmp_path):
         "members": "4x960",
         "site_awaited": "1x960",
         "neighbours": "0x960",
-        "last_round_completeness_ratio": "0.5x960",
+        "last_round_completeness_ratio": "0.95x960",
         "blocks_refused_total": "0x99 1x860",
     }
 

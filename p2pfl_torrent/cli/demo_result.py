@@ -31,12 +31,6 @@ class BaselineAccuracies:
     central: float
 
 
-def peers_by_round(peers: Sequence[PeerState]) -> list[tuple[int, list[PeerState]]]:
-    """Return each round's number with the peers that finished it."""
-    numbers = sorted({number for peer in peers for number in peer.reports})
-    return [(n, [peer for peer in peers if n in peer.reports]) for n in numbers]
-
-
 def failure_reason(peers: Sequence[PeerState], rounds: int) -> str | None:
     """Return why the peers did not all finish, with the same model if their mode has one."""
     for peer in peers:
@@ -58,9 +52,9 @@ def print_results(console: Console, swarm: SwarmState, baselines: BaselineAccura
     peers = swarm.peers.values()
     console.print(result_tables.rounds_table(swarm))
     for peer in peers:
-        for report in (report for _, report in sorted(peer.reports.items()) if report.late):
-            late = describe_rounds(LATE, [peer.label], [report.round])
-            console.print(f"{late}.", style="yellow", markup=False)
+        if late := [n for n in peer.reports if peer.has_caught_up(swarm.account(n))]:
+            text = describe_rounds(LATE, [peer.label], late)
+            console.print(f"{text}.", style="yellow", markup=False)
     console.print()
     comparisons = []
     for peer, alone in zip(peers, baselines.alone, strict=True):
@@ -74,12 +68,13 @@ def json_result(
     peers: Sequence[PeerState], baselines: BaselineAccuracies, seconds: float
 ) -> dict[str, Any]:
     """Return the demo's result for ``--json``."""
+    numbers = sorted({number for peer in peers for number in peer.reports})
     return {
         "peers": len(peers),
         "seconds": seconds,
         "accuracy_central": baselines.central,
         "accuracy_alone": baselines.alone,
-        "rounds": [_round(number, several) for number, several in peers_by_round(peers)],
+        "rounds": [_round(n, [peer for peer in peers if n in peer.reports]) for n in numbers],
     }
 
 
@@ -90,7 +85,7 @@ def _round(number: int, peers: Sequence[PeerState]) -> dict[str, Any]:
         "round": number,
         "seconds": max(r.metrics.get("train_seconds", 0.0) + r.seconds for r in reports),
         "exchange_seconds": max(r.seconds for r in reports),
-        "completeness": mean(peer.arrived_share(number) for peer in peers) or 0.0,
+        "completeness": mean(report.arrived for report in reports) or 0.0,
         "bytes_payload": sum(r.bytes_payload for r in reports),
         "bytes_duplicate": sum(r.bytes_duplicate for r in reports),
         "hashes_equal": len({r.model_hash for r in reports}) == 1,

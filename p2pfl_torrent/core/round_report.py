@@ -5,10 +5,12 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Final, Literal
 
 from p2pfl_torrent.core.older_pickles import loads_older_pickles
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.round_account import Outcome, OwnerReport, RoundAccount, from_owners
 from p2pfl_torrent.wording import (
     counted,
     describe_unsummed,
@@ -24,7 +26,6 @@ ClosedBy = Literal["complete", "settled", "deadline", "alone", "late", "solo", "
 NameOf = Callable[[str], str]
 """Returns the name under which a PeerId is shown."""
 
-MERGED = ("complete", "partial", "late", "dead")  # statuses of updates that were averaged
 SOLO: Final = "solo"  # ``closed_by`` of a round with too few members
 TAKEN: Final = "late"  # and of one whose result was downloaded from other members
 UNDERWAY: Final = "underway"  # and of one that is exchanged while the next one is trained
@@ -40,59 +41,6 @@ CLOSE_REASONS = {
     TAKEN: "this site was late and caught up",
     UNDERWAY: "it is still being exchanged",
 }
-
-
-@dataclass(frozen=True, slots=True)
-class OwnerReport:
-    """What happened to one owner's update in one round.
-
-    Attributes:
-        owner: the peer that trained the update.
-        trained_round: the round in which it was trained; lower than the report's round if it was
-            late.
-        num_samples: its weight before any discount. A short round raises it above the samples.
-        weight: its weight in the average: num_samples times the staleness discount.
-        chunks: number of its chunks that were received in time and merged.
-        filled: number of missing chunks that were replaced by the owner's last received one.
-        total: number of chunks in an update.
-        status: "complete", "partial", "late" (merged in this round, but trained in an earlier one),
-            "missing" (not received, though its owner is live), "dead" (its owner died first),
-            "dropped" (older than max_staleness), "refused" (its values could not be averaged),
-            "another base" (only in logs of earlier versions; see is_rebased), "absent" (its owner
-            did not take part in the round: it was disconnected, stopped without leaving, returned
-            too late, or had no data), "left" (its owner left, and no other member has replaced
-            it) or "repeated" (its owner has a new key, and the update of the key that it takes for
-            its former one has counted instead).
-        critical: share of its critical chunks that had arrived when the round closed, 0-1. These
-            are the chunks that its owner ranked highest; ``bittorrent.critical_share`` sets how
-            many.
-        depth: with ``chunk.compression: progressive``, the bytes that have counted of the merged
-            chunks, as a share of their exact values, 0-1. With other codecs it is 1.
-        is_rebased: whether its change was added to other weights than it was trained from. Its
-            training has then counted, but not what only those weights had learned before.
-    """
-
-    owner: PeerId
-    trained_round: int
-    num_samples: int
-    weight: float
-    chunks: int
-    filled: int
-    total: int
-    status: str
-    critical: float
-    depth: float = 1.0
-    is_rebased: bool = False
-
-    @property
-    def merged(self) -> bool:
-        """Whether at least a part of the update went into the average."""
-        return self.status in MERGED
-
-    @property
-    def completeness(self) -> float:
-        """Share of its chunks that were received in time and merged, 0-1."""
-        return self.chunks / self.total if self.total else 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -197,6 +145,7 @@ class RoundReport:
             round early; else 0.
         total_rounds: the number of the run's last round; 0 in logs of earlier versions.
         names: the names in ``swarm.sites`` of the members that the report's line mentions.
+        peer: this peer's id; empty if it has merged nothing, and in logs of earlier versions.
     """
 
     round: int
@@ -247,6 +196,7 @@ class RoundReport:
     steps_planned: int = 0
     total_rounds: int = 0
     names: Mapping[str, str] = field(default_factory=dict)
+    peer: str = ""
 
     def __str__(self) -> str:
         return describe_round(self, lambda peer: self.names.get(peer) or short_id(peer))
@@ -266,6 +216,15 @@ class RoundReport:
     def lacking(self) -> tuple[PeerId, ...]:
         """Members whose updates of this round were not merged, as far as ``owners`` lists them."""
         return tuple(own.owner for own in self._of_this_round() if not own.merged)
+
+    @property
+    def arrived(self) -> float | None:
+        """Share of the others' expected updates that this peer's average has, 0-1.
+
+        Unlike in ``completeness``, an update that was never announced counts as 0. None if this
+        peer has not merged the round.
+        """
+        return account_of(self).arrived
 
     @property
     def depths(self) -> list[float]:
@@ -291,13 +250,36 @@ class RoundReport:
         return self.closed_by == UNDERWAY
 
 
+def account_of(report: RoundReport) -> RoundAccount:
+    """Return what a report says about each site's update."""
+    if report.closed_by in (SOLO, TAKEN, UNDERWAY):
+        return RoundAccount(report.round, is_known=report.solo, is_alone=report.solo)
+    return from_owners(
+        report.round,
+        report.owners,
+        site=report.peer,
+        expected=report.expected,
+        completeness=report.completeness,
+        seconds=report.exchange_seconds,
+        untouched=report.untouched,
+        group=report.group,
+    )
+
+
 def with_context(report: RoundReport, total_rounds: int, names: Mapping[str, str]) -> RoundReport:
     """Return a report with what its line needs to know of the run.
 
     Args:
         names: of all sites, by PeerId.
     """
-    mentioned = (*report.lacking, *report.unsummed, *_rebased(report))
+    account = account_of(report)
+    incomplete = (*account.lacking, *account.sites(Outcome.IN_PART))
+    mentioned = (
+        *incomplete,
+        *(site for site, _ in account.late),
+        *report.unsummed,
+        *_rebased(report),
+    )
     known: dict[str, str] = {peer: names[peer] for peer in mentioned if peer in names}
     return replace(report, total_rounds=total_rounds, names=known)
 
@@ -312,40 +294,17 @@ def with_scores_after(report: RoundReport, scores: Mapping[str, float]) -> Round
     )
 
 
-def report_without_merging(
-    *,
-    round: int,
-    next_round: int,
-    closed_by: ClosedBy,
-    members: int,
-    seconds: float,
-    model_hash: str,
-    metrics: Mapping[str, float],
-    exchange_seconds: float = 0.0,
-    download_seconds: float = 0.0,
-    late: bool = False,
-    attested: bool | None = None,
-) -> RoundReport:
-    """Create the report of a call that merged nothing: for a solo, missed or unfinished round."""
-    return RoundReport(
-        round=round,
-        next_round=next_round,
-        closed_by=closed_by,
-        members=members,
-        owners=(),
-        completeness=0.0,
-        bytes_payload=0,
-        bytes_duplicate=0,
-        bytes_uploaded=0,
-        seconds=seconds,
-        exchange_seconds=exchange_seconds,
-        aggregate_seconds=0.0,
-        download_seconds=download_seconds,
-        model_hash=model_hash,
-        late=late,
-        attested=attested,
-        metrics=dict(metrics),
-    )
+report_without_merging = partial(
+    RoundReport,
+    owners=(),
+    completeness=0.0,
+    bytes_payload=0,
+    bytes_duplicate=0,
+    bytes_uploaded=0,
+    exchange_seconds=0.0,
+    aggregate_seconds=0.0,
+)
+"""Creates the report of a call that merged nothing: for a solo, missed or unfinished round."""
 
 
 def describe_round(report: RoundReport, name_of: NameOf) -> str:
@@ -362,7 +321,8 @@ def describe_result(report: RoundReport, name_of: NameOf) -> str:
     if "loss" in report.metrics:
         training.append(f"loss {short_number(report.metrics['loss'])}")
     scores = _scores(report)
-    sites = _sites(report)
+    account = account_of(report)
+    sites = _sites(report, account)
     quality = ["lossy"] if report.is_exact is False else []
     if report.privacy is not None:
         quality.append(f"epsilon {rounded_up(report.privacy.epsilon)}")
@@ -373,11 +333,10 @@ def describe_result(report: RoundReport, name_of: NameOf) -> str:
         if not (least_important := exchange or scores):
             break
         least_important.pop()
-    missing = sorted_names(map(name_of, report.lacking))
-    sites += describe_without(report.expected - len(report.counted), missing)
+    sites += describe_without(sorted_names(map(name_of, account.lacking)), account.never_joined)
     is_last = report.next_round > report.total_rounds > 0 and not report.underway
     model = f"model {report.model_hash[:8]}" if is_last else ""
-    notes = "; ".join(_shortcomings(report, name_of))
+    notes = "; ".join(_shortcomings(report, account, name_of))
     parts = (*training, *scores, sites, *quality, *exchange, model, notes)
     return GAP.join(part for part in parts if part)
 
@@ -408,25 +367,31 @@ def _scores(report: RoundReport) -> list[str]:
     return scores
 
 
-def _sites(report: RoundReport) -> str:
+def _sites(report: RoundReport, account: RoundAccount) -> str:
     """Return how many updates have counted; empty if this peer has not computed the average."""
     if report.solo:
         return "solo: nothing was merged" if report.next_round == report.round else "alone"
-    if report.expected:
-        return f"{len(report.counted)} of {report.expected} sites"
-    return counted(len(report.counted), "site") if report.owners else ""
+    if account.expected:
+        return f"{len(account.counted)} of {account.expected} sites"
+    return counted(len(account.counted), "site") if account.outcomes else ""
 
 
 def _rebased(report: RoundReport) -> list[PeerId]:
     return [own.owner for own in report._of_this_round() if own.merged and own.is_rebased]
 
 
-def _shortcomings(report: RoundReport, name_of: NameOf) -> list[str]:
+def _shortcomings(report: RoundReport, account: RoundAccount, name_of: NameOf) -> list[str]:
     """Return a phrase for an unusual end of a round, and for each defect of its average."""
     parts = [CLOSE_REASONS[report.closed_by]] if report.closed_by in CLOSE_REASONS else []
-    if report.owners and report.completeness < 1 and not report.alone:
+    if (in_part := account.sites(Outcome.IN_PART)) and not report.untouched:
+        parts.append(f"{some_of(sorted_names(map(name_of, in_part)))} counted in part")
+    if in_part and account.arrived and account.arrived < 1:
         viability = " and viable" if report.viable else " and not viable"
-        parts.append(f"{report.completeness:.0%} complete{'' if report.late else viability}")
+        parts.append(f"{account.arrived:.0%} complete{'' if report.late else viability}")
+    if late := sorted_names({name_of(site) for site, _ in account.late}):
+        parts.append(f"with a late update of {some_of(late)}")
+    if report.attested and report.owners:
+        parts.append("this site then took the others' model")
     if rebased := sorted_names(map(name_of, _rebased(report))):
         parts.append(f"{some_of(rebased)} had trained from another model")
     if report.doubtful:

@@ -12,12 +12,8 @@ from p2pfl_torrent.core.peer_statistics import SiteTable
 from p2pfl_torrent.core.peers import PeerId
 
 # Reports that programs pickled with earlier releases name this module.
-from p2pfl_torrent.core.round_report import (  # noqa: F401
-    ClosedBy,
-    OwnerReport,
-    PrivacyLoss,
-    RoundReport,
-)
+from p2pfl_torrent.core.round_account import OwnerReport  # noqa: F401
+from p2pfl_torrent.core.round_report import ClosedBy, PrivacyLoss, RoundReport  # noqa: F401
 
 
 @dataclass(frozen=True, slots=True)
@@ -253,6 +249,9 @@ class StateProgress:
 @dataclass(frozen=True, slots=True)
 class RoundStarted:
     """Training of a round may begin.
+
+    It follows the last round's ``RoundFinished``, unless rounds overlap or that report waits for a
+    trainer's validation. Its logged time may be earlier, since the round is open by then.
 
     Attributes:
         round: its number, from 1. After the last round, one more event has the next number.
@@ -567,7 +566,7 @@ class Participation:
     """This peer is about to leave, and has counted whose updates the run's rounds contain.
 
     Attributes:
-        rounds: in the run's record, those before a restart included.
+        rounds: of which the run's record lists the updates, those before a restart included.
         counted: for each member, the number of these rounds in which it has counted.
         from_other_model: for a member that began rounds with another model than most members, the
             number of those rounds. What it has learned in them may be missing, even if it counted.
@@ -576,6 +575,8 @@ class Participation:
         silent: for a member that does not answer, the number of last rounds in which nothing has
             arrived from it. It may be down, or its link may carry nothing.
         advice: what would help these members; "" if there are none.
+        unknown: the number of further rounds, whose entries the record lacks, as after a power cut.
+        never_joined: the number of expected sites that ``counted`` lacks, since they never joined.
     """
 
     rounds: int
@@ -584,6 +585,8 @@ class Participation:
     cut_off: dict[PeerId, int] = field(default_factory=dict)
     silent: dict[PeerId, int] = field(default_factory=dict)
     advice: str = ""
+    unknown: int = 0
+    never_joined: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -229,6 +229,11 @@ def read_fleet(directory: Path) -> FleetFile | None:
     return read_json(directory / FLEET, FleetFile)
 
 
+def is_run(directory: Path) -> bool:
+    """Return whether a directory has the files of a fleet, or the logs of any peer."""
+    return (directory / FLEET).exists() or bool(log_folders(directory))
+
+
 def find_run(name: str) -> Path:
     """Find the directory of a run, given by its path or by the name of a fleet.
 
@@ -236,7 +241,7 @@ def find_run(name: str) -> Path:
         NoRunError: there is no such run.
     """
     for path in (Path(name), find_named(name)):
-        if (path / FLEET).exists() or log_folders(path):
+        if is_run(path):
             return path
     raise NoRunError(
         f"No run found at {name}: give the run directory of a peer, a demo or a fleet, or a "

@@ -7,24 +7,26 @@ statistics, the report with times and traffic.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
 from itertools import chain
 from typing import Generic, TypeVar
 
 from p2pfl_torrent.core.peer_statistics import SiteRow, SiteTable
-from p2pfl_torrent.core.round_report import SOLO, TAKEN, OwnerReport, RoundReport
+from p2pfl_torrent.core.round_account import Outcome, OwnerReport, RoundAccount, combine
+from p2pfl_torrent.core.round_report import TAKEN, RoundReport, account_of
 from p2pfl_torrent.core.user_events import (
     Joined,
     Left,
+    MemberChanged,
     PeerEvent,
     RoundFinished,
     RoundStarted,
     SitesChanged,
 )
 from p2pfl_torrent.fleetlog import FleetEvent, FleetPeer
-from p2pfl_torrent.wording import byte_share, mean, short_id
+from p2pfl_torrent.wording import byte_share, describe_without, mean, short_id, sorted_names
 
 
 @dataclass
@@ -39,9 +41,12 @@ class PeerHistory:
         mode, settings, choice, names: as in ``Joined``.
         sites: its latest table of all sites.
         ending: the ``SiteRow.state`` with which its log has ended; empty while it may run.
+        stopped: the result of ``why_left`` for that end.
         ids: all PeerIds that it has had; without a state directory, each start has another.
         known: the PeerIds of all sites that its log names.
         most_members: the highest number of live members in its rounds.
+        merged_later: by round, the sites whose updates of that round it has merged in a later one.
+        last_event: the time of its last event or statistics; 0 if that is unknown.
     """
 
     label: str
@@ -57,6 +62,9 @@ class PeerHistory:
     known: set[str] = field(default_factory=set)
     most_members: int = 0
     ending: str = ""
+    stopped: str = ""
+    merged_later: dict[int, set[str]] = field(default_factory=dict)
+    last_event: float = 0.0
 
     @property
     def is_sampled(self) -> bool:
@@ -107,24 +115,19 @@ class PeerHistory:
         values = {round: score(report, name) for round, report in reports}
         return {round: value for round, value in values.items() if value is not None}
 
-    def arrived_share(self, round: int) -> float | None:
-        """Return the share of the other members' updates that this peer's merge had, 0-1.
+    def was_alone(self, round: int) -> bool:
+        """Whether it has merged no other peer's update, although it should have."""
+        return account_of(self.reports[round]).is_alone and not self.trains_alone
 
-        ``RoundReport.completeness`` covers only what was announced. Here, an update that the merge
-        lacked counts as 0, whatever the reason. None if this peer did not merge in that round.
-        """
-        report = self.reports.get(round)
-        if report is None or report.closed_by in (SOLO, TAKEN):
-            return None
-        others = [o for o in report.owners if o.trained_round == round and o.owner != self.peer]
-        expected = len(others) + report.never_joined
-        shares = [
-            1.0 if own.status == "complete" else own.completeness for own in others if own.merged
-        ]
-        # In the mode reduce, completeness is that of the averages, which may lack parts of updates.
-        if not expected or (len(shares) == expected and self.mode != "reduce"):
-            return report.completeness
-        return min(report.completeness, sum(shares) / expected)
+    def has_caught_up(self, account: RoundAccount) -> bool:
+        """Whether it was too late for a round, by its own report and by the round's account."""
+        report = self.reports.get(account.round)
+        return report is not None and report.late and self.peer not in account.counted
+
+    @property
+    def arrived(self) -> float | None:
+        """The mean ``RoundReport.arrived`` of its rounds."""
+        return mean(report.arrived for report in self.reports.values())
 
     def handle_event(self, event: PeerEvent) -> None:
         """Process an event."""
@@ -132,20 +135,22 @@ class PeerHistory:
             self.peer, self.mode, self.settings = event.peer, event.mode, event.settings
             self.choice, self.names = event.choice, event.names
             self.ids.add(event.peer)
+            self.ending = self.stopped = ""
             self.known.update(event.names)
         elif isinstance(event, SitesChanged):
             before = self.sites.rows if self.sites.peer == event.table.peer else ()
             rows = {row.peer: row for row in (*before, *event.table.rows)}
             self.sites = replace(event.table, rows=tuple(rows.values()))
             self.ids.add(event.table.peer)
-            self.ending = ""
+            self.ending = self.stopped = ""
             self.known.update(rows)
             self.names = self.names or {row.peer: row.name for row in rows.values() if row.name}
         elif isinstance(event, Left):
+            self.stopped = why_left(event)
             self.ending = "failed" if event.error else "stopped"
-            if event.reason == "finished":
-                has_finished = self.sites.round > self.round  # no further round has begun
-                self.ending = "finished" if has_finished else "left"
+            if event.reason == "finished":  # and it has left early if a further round has begun
+                reached = self.last_report.next_round if self.last_report else 0
+                self.ending = "finished" if max(reached, self.sites.round) > self.round else "left"
         elif isinstance(event, RoundStarted):
             self.round = event.round
             self.most_members = max(self.most_members, event.members)
@@ -154,12 +159,10 @@ class PeerHistory:
             self.known.update(own.owner for own in owners)
             self.most_members = max(self.most_members, event.report.members)
             self.reports.pop(event.report.round, None)  # so that a repeated round comes last
-            self.reports[event.report.round] = replace(event.report, owners=owners)
-
-    def was_alone(self, round: int) -> bool:
-        """Whether no other peer's update was merged, even if parts of some had arrived."""
-        report = self.reports[round]
-        return report.alone or (report.counted == (self.peer,) and report.group is None)
+            report = replace(event.report, owners=owners, peer=event.report.peer or self.peer)
+            self.reports[report.round] = report
+            for site, round in account_of(report).late:
+                self.merged_later.setdefault(round, set()).add(site)
 
 
 @cache
@@ -197,22 +200,6 @@ class Fault:
     def __str__(self) -> str:
         """Describe a peer that has it."""
         return FAULTS.get(self.what, self.what.replace("_", " "))
-
-
-@dataclass(frozen=True, slots=True)
-class RoundAttendance:
-    """The updates that were merged in a round, according to most peers that merged any other.
-
-    Attributes:
-        counted: members whose updates were merged, at least partly.
-        lacking: the other known members, with the status of their updates.
-        expected: the number of members whose updates the round should have had.
-    """
-
-    round: int
-    counted: frozenset[str]
-    lacking: Mapping[str, str]
-    expected: int
 
 
 PARTIAL_MODES = ("neighbour", "fragment")
@@ -268,28 +255,18 @@ def mean_scores(reports: Sequence[RoundReport], when: str) -> dict[str, float]:
 
 
 def average_kind(reports: Iterable[RoundReport]) -> str:
-    """Return "lossy", "partial" or "exact" for the worst of some averages; "" if none is known.
-
-    A partial average is one of exact values that lacks chunks for which its peer has waited.
-    """
+    """Return "lossy", "partial" or "exact" for the worst of some averages; "" if none is known."""
     known = [report for report in reports if report.is_exact is not None]
     if not known:
         return ""
     if not all(report.is_exact for report in known):
         return "lossy"
-    return "partial" if any(map(_lacks_chunks, known)) else "exact"
-
-
-def _lacks_chunks(report: RoundReport) -> bool:
-    if report.completeness < 1 and not report.alone:
-        return True
-    incomplete = ("partial", "missing", "dead", "refused", "another base")
-    return any(own.status in incomplete for own in report.owners)
+    return "partial" if any(account_of(each).is_partial for each in known) else "exact"
 
 
 def count_models(reports: Iterable[RoundReport]) -> int:
-    """Count the different models after a round, except later ones that peers have caught up to."""
-    return len({each.model_hash for each in reports if each.next_round <= each.round + 1})
+    """Count the models after a round, without those of peers that repeat it or have skipped on."""
+    return len({each.model_hash for each in reports if each.next_round == each.round + 1})
 
 
 def average_cell(reports: Sequence[RoundReport]) -> str:
@@ -298,6 +275,13 @@ def average_cell(reports: Sequence[RoundReport]) -> str:
         return kind or "-"
     depth = mean(depth for report in reports for depth in report.depths) or 1.0
     return f"{byte_share(depth)} of bytes" if depth < 1 else "lossy"
+
+
+def counted_cell(account: RoundAccount) -> str:
+    """Return ``5 of 6`` for the updates that have counted in a round."""
+    if not account.outcomes:
+        return "none" if account.is_known else "unknown"
+    return f"{len(account.counted)} of {account.expected}"
 
 
 P = TypeVar("P", bound=PeerHistory)
@@ -313,6 +297,7 @@ class RunHistory(Generic[P]):
         peers: the peers, by label.
         faults: the faults that were injected, the oldest first.
         down: peers that a fault killed and that were not started again.
+        declared_dead: for a PeerId, when any peer last declared it dead.
     """
 
     def __init__(
@@ -328,6 +313,27 @@ class RunHistory(Generic[P]):
         self.peers = {label: create_peer(label) for label in self.seats}
         self.faults: list[Fault] = []
         self.down: set[str] = set()
+        self.declared_dead: dict[str, float] = {}
+
+    def record_event(self, peer: P, event: PeerEvent, t: float) -> None:
+        """Process an event that a peer has logged at the time ``t``."""
+        peer.last_event = max(peer.last_event, t)
+        peer.handle_event(event)
+        if isinstance(event, MemberChanged) and event.change == "dead":
+            self.declared_dead[event.member] = max(t, self.declared_dead.get(event.member, t))
+
+    def is_lost(self, peer: P) -> bool:
+        """Whether a peer's log has no end, and it was killed or declared dead since it last wrote.
+
+        A peer that is only cut off goes on writing, and so its own log outweighs the others' word.
+        """
+        is_dead = peer.label in self.down or self.declared_dead.get(peer.peer, 0) > peer.last_event
+        return is_dead and peer.ending in ("", "silent")
+
+    def dead_in(self, round: int) -> set[str]:
+        """Return the PeerIds of the lost peers that have not finished a round."""
+        lost = filter(self.is_lost, self.peers.values())
+        return {p.peer for p in lost if not p.last_report or p.last_report.next_round <= round}
 
     @property
     def trains_alone(self) -> bool:
@@ -429,49 +435,38 @@ class RunHistory(Generic[P]):
         active = (each for each in self.faults if each.ended is None and label in each.peers)
         return list(dict.fromkeys(map(str, active)))
 
-    def attendance(self, round: int, known: Collection[str] = ()) -> RoundAttendance | None:
-        """Return whose updates were merged in a round; None if no peer merged any other.
-
-        Args:
-            known: members with updates in earlier rounds, as some logs do not list absent ones.
-        """
-        finished = [peer for peer in self.peers.values() if round in peer.reports]
-        late = {peer.peer for peer in finished if peer.reports[round].late}
-        alike: defaultdict[frozenset[str], list[RoundReport]] = defaultdict(list)
-        for peer in finished:
-            report = peer.reports[round]
-            if report.counted and not peer.was_alone(round):
-                alike[frozenset(report.counted)].append(report)
-        if not alike:
-            return None
-        by_frequency = sorted(
-            alike.values(), key=lambda each: (len(each), len(each[0].counted)), reverse=True
-        )
-        of_group = {each[0].group: each for each in reversed(by_frequency)}  # the most frequent
-        closed = [report for each in of_group.values() for report in each]
-        counted: frozenset[str] = frozenset(
-            peer for each in of_group.values() for peer in each[0].counted
-        )
-        lacking: dict[str, str] = {
-            own.owner: "late" if own.owner in late else own.status
-            for report in closed
-            for own in report.owners
-            if own.trained_round == round and own.owner not in counted
+    def account(self, round: int) -> RoundAccount:
+        """Combine the accounts of all peers that have finished a round."""
+        lost = self.dead_in(round)
+        accounts = []
+        for peer in self.peers.values():
+            if (report := peer.reports.get(round)) and report.next_round == round + 1:
+                own = account_of(report).revised(peer.merged_later.get(round, ()), lost)
+                if report.attested:  # its owners are not those of the model that the peer has taken
+                    own = RoundAccount(round, is_known=False)
+                accounts.append((report.model_hash, 1, own))
+        # A peer with a model of its own expects no number of updates, and old logs lack the mode.
+        account = combine(round, accounts, is_shared=any(each.expected for _, _, each in accounts))
+        if not account.outcomes or (account.expected and account.group is None):
+            return account
+        # No report lists all members, so a site's own log must show that it has missed the round.
+        away = {
+            peer.peer: Outcome.AWAY
+            for peer in self.peers.values()
+            if next(iter(peer.reports), round) < round
+            and (peer.peer in lost or peer.ending or peer.round > round)
+            and not (round in peer.reports and peer.reports[round].owners)
         }
-        expected = sum(max(report.expected for report in each) for each in of_group.values())
-        if not expected:
-            if len(counted) + len(lacking) < closed[0].members:
-                # Each peer merges only its neighbours' updates, so take all that were merged.
-                counted = frozenset().union(*alike)
-                lacking = {
-                    own.owner: "late" if own.owner in late else own.status
-                    for peer in finished
-                    for own in peer.reports[round].owners
-                    if own.trained_round == round and own.owner not in counted
-                }
-            lacking.update((peer, "absent") for peer in known if peer not in counted | set(lacking))
-            expected = len(counted) + len(lacking)
-        return RoundAttendance(round, counted, lacking, expected)
+        outcomes = {**away, **account.outcomes}
+        expected = max(account.expected, len(outcomes))
+        group = account.group if self.lacks_logs else None
+        return replace(account, outcomes=outcomes, expected=expected, group=group)
+
+    def describe_lacking(self, account: RoundAccount, when: str = "") -> str:
+        """Say how many updates have counted in a round, and whose have not; empty if all have."""
+        lacking = sorted_names(map(self.name_of, account.lacking))
+        without = describe_without(lacking, account.never_joined)
+        return without and f"{len(account.counted)} of {account.expected} counted{when}{without}"
 
     def means(self, what: str) -> dict[int, float]:
         """Return the peers' mean of a ``score`` of their reports, by round, where it is known."""
@@ -492,8 +487,8 @@ class RunHistory(Generic[P]):
         return reports if any(map(has_scores, current.values())) else current
 
     def arrived_shares(self, round: int) -> list[float]:
-        """Return the ``arrived_share`` of each peer that has merged in a round."""
-        shares = (peer.arrived_share(round) for peer in self.peers.values())
+        """Return ``RoundReport.arrived`` of each peer that has merged in a round."""
+        shares = (report.arrived for report in self.reports_of(round))
         return [share for share in shares if share is not None]
 
     def score_names(self) -> list[str]:
@@ -537,7 +532,8 @@ class RunHistory(Generic[P]):
     def name_of(self, peer: str) -> str:
         """Return the label of a PeerId, else its site's name, else its last characters."""
         names = (each.names[peer] for each in self.peers.values() if peer in each.names)
-        return self.label_of(peer) or next(names, None) or short_id(peer)
+        former = (f"{p.label}'s former key" for p in self.peers.values() if peer in p.ids)
+        return self.label_of(peer) or next(chain(names, former), short_id(peer))
 
     def label_of(self, peer: str) -> str | None:
         """Return the label of a PeerId; None if the run has no such peer."""

@@ -334,6 +334,7 @@ class ArrayPeer:
         self._held = report
         if not self.holds(report):
             self.release_report()
+        self.feed.release()
 
     def holds(self, report: RoundReport) -> bool:
         """Whether ``finished`` keeps this report until ``release_report`` or the next exchange."""
@@ -344,6 +345,7 @@ class ArrayPeer:
         if (held := self._held) is not None:
             self._held = None
             self.member.report_round(scored or held)
+        self.feed.release()
 
     def rounds(self) -> Iterator[int]:
         """Yield the number of each round to train, and warn if there were none at the start.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 import threading
 import time
@@ -12,7 +13,7 @@ from dataclasses import replace
 
 from p2pfl_torrent.config import SiteNames
 from p2pfl_torrent.core.advice import FOR_ROUNDS
-from p2pfl_torrent.core.user_events import PeerEvent, StorageChanged, WarningIssued
+from p2pfl_torrent.core.user_events import PeerEvent, RoundStarted, StorageChanged, WarningIssued
 from p2pfl_torrent.peer.outputs.event_logging import log_event
 from p2pfl_torrent.peer.outputs.user_warnings import UserWarnings
 from p2pfl_torrent.wording import joined, name_order
@@ -105,6 +106,7 @@ class EventFeed:
         self.advice = FOR_ROUNDS
         self.describe_room: Callable[[], str] | None = None
         self._subscriptions: list[Subscription] = []
+        self._postponed: tuple[RoundStarted, float] | None = None
         self._lock = threading.Lock()
         self._ended = False
 
@@ -134,12 +136,23 @@ class EventFeed:
             event = replace(event, detail=f"{event.detail} {self.describe_room()}")
         self.deliver(event)
 
-    def deliver(self, event: PeerEvent) -> None:
+    def deliver(self, event: PeerEvent, t: float | None = None) -> None:
         """As ``emit``, but a warning is not issued: the user has already seen it."""
         log_event(event, self._with_names)
-        t = time.time()
+        t = time.time() if t is None else t
         for subscription in self._subscriptions:
             subscription.put(event, t)
+
+    def postpone(self, start: RoundStarted) -> None:
+        """Keep the start of a round, with its time, until ``release`` or the next start."""
+        self.release()
+        self._postponed = start, time.time()
+
+    def release(self, before: float = math.inf) -> None:
+        """Deliver the postponed start, if it is that of a round before ``before``."""
+        if (postponed := self._postponed) is not None and postponed[0].round < before:
+            self._postponed = None
+            self.deliver(*postponed)
 
     def _sort_by_name(self, peers: re.Match[str]) -> str:
         """Sort a list of PeerIds by their sites' names, which the core does not know."""

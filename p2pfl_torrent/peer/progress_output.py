@@ -52,7 +52,7 @@ class ProgressOutput:
         self._names = SiteNames(inner.config).by_id
         self._reported: set[str] = set()  # advice
         self._absent: set[str] = set()
-        self._rounds = RoundLines(exact_seconds=lambda: inner.member.sites.exact_seconds)
+        self._rounds = RoundLines(lambda rounds: inner.member.sites.seconds_for(rounds))
         self._snapshot: PeerStatistics | None = None
         self._has_reported_idling = False
         self._has_trained = False

@@ -40,6 +40,7 @@ from p2pfl_torrent.core.user_events import (
     PeerDropped,
     PeerEvent,
     RoundFinished,
+    RoundStarted,
     ScoresShown,
     WaitingForMembers,
     WarningIssued,
@@ -274,6 +275,9 @@ class SwarmMember:
         self.adopted: RoundReport | None = None  # if most members had other final weights
 
     def _emit(self, event: PeerEvent) -> None:
+        if isinstance(event, RoundStarted) and self._is_exchanging and not self.plan.terms.overlap:
+            self._local.feed.postpone(event)  # until the program has the last round's result
+            return
         is_urgent = isinstance(event, WarningIssued) and event.topic in (STUCK, FAILING, DISMISSED)
         self._local.feed.emit(self.refusals.with_absent(event), is_urgent=is_urgent)
         if isinstance(event, ScoresShown):
@@ -678,7 +682,9 @@ class SwarmMember:
         )
         if not (report.underway or is_after_end):
             self._last_report = report
+            self._local.feed.release(before=report.next_round)
             self._local.feed.emit(RoundFinished(report))
+            self._local.feed.release()
             self.sites.add_scores(self._local.id, report.scores("after"))
 
     def statistics(self) -> PeerStatistics:
@@ -722,7 +728,7 @@ class SwarmMember:
                 overdue = await self._hand_over()
             await self.keeper.complete()
             sites = self._local.config.swarm.sites.values()
-            for event in participation(self.life, self.keeper.record, sites, overdue):
+            for event in participation(self.life, self.sites.counts, sites, overdue):
                 self._local.feed.emit(event)
         if self.life.round > self.life.total:
             self._sharing.delete_patches()

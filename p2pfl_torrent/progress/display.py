@@ -62,9 +62,9 @@ class Display:
         """Whether this is a live view, which also shows statistics, and not plain lines."""
         return self._live is not None
 
-    def show_event(self, label: str, event: PeerEvent) -> None:
-        """Show a peer's event."""
-        self.show_lines(self.swarm.handle_event(label, event))
+    def show_event(self, label: str, event: PeerEvent, t: float = 0.0) -> None:
+        """Show a peer's event, with its time if it comes from a log."""
+        self.show_lines(self.swarm.handle_event(label, event, t))
 
     def show_statistics(self, label: str, snapshot: PeerStatistics) -> None:
         """Show a peer's latest statistics."""

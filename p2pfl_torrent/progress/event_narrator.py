@@ -16,7 +16,6 @@ from p2pfl_torrent.wording import (
     VALUES_CUT,
     counted,
     describe_average,
-    describe_counted_updates,
     describe_rounds,
     describe_scores,
     describe_shared,
@@ -25,7 +24,6 @@ from p2pfl_torrent.wording import (
     number,
     rounded_up,
     some_of,
-    sorted_names,
     with_names,
 )
 
@@ -72,12 +70,8 @@ class SiteNarrator:
                 return [f"{label} {text}"] if is_news else []
             case events.MemberChanged(change="suspected"):
                 return []
-            case events.MemberChanged(change="dead"):
-                self._dead.add(event.member)
-            case events.MemberChanged(change="returned"):
-                if event.member not in self._dead:
-                    return []
-                self._dead.remove(event.member)
+            case events.MemberChanged(change="dead" | "returned"):
+                return [text] if _note_status(self._dead, event) else []
             case events.WaitingForAbsent():
                 self._has_waited = True
                 self._dead.update(event.causes)
@@ -123,8 +117,8 @@ class EventNarrator:
             case events.Left():
                 lines = [] if event.reason == "finished" else [f"{label} {text}"]
                 return [*lines, *self.describe_finished_rounds()]
-            case events.MemberChanged():
-                return [text] if self._is_new_status(event) else []
+            case events.MemberChanged(change="dead" | "returned"):  # its own log shows the rest
+                return [text] if _note_status(self._dead, event) else []
             case events.WarningIssued():
                 return self._warn(label, event, text)
             case events.StorageChanged():
@@ -168,6 +162,9 @@ class EventNarrator:
             case events.ImportanceSwitched():
                 key = (text,)
             case events.WaitingForMembers():
+                is_outdated = event.members < len(self._joined) and not self._last_described_round
+                if is_outdated and not event.advice:  # the logs show more peers than it has met yet
+                    return []
                 # All peers of a new run wait at the same time; later, a peer can wait alone.
                 text = f"{label} {text}"
                 key = (self._last_described_round, event.wanted - event.members, event.advice)
@@ -260,19 +257,11 @@ class EventNarrator:
         shown.add(text)
         return [text]
 
-    def _is_new_status(self, event: events.MemberChanged) -> bool:
-        """Whether a member is newly dead or returned; its own log shows when it joins or leaves."""
-        is_new = (event.member in self._dead) == (event.change == "returned")
-        if event.change not in ("dead", "returned") or not is_new:
-            return False
-        self._dead ^= {event.member}
-        return True
-
     def _finish(self, label: str, report: events.RoundReport) -> list[str]:
         lines, peer = [], self._run.peers[label]
-        if peer.was_alone(report.round) and not peer.trains_alone:
+        if peer.was_alone(report.round):
             lines.append(describe_rounds(ALONE, [label], [report.round]))
-        elif report.late:
+        elif report.late and peer.has_caught_up(self._run.account(report.round)):
             lines.append(describe_rounds(LATE, [label], [report.round]))
         if report.unsummed and (report.round, report.unsummed) not in self._described:
             self._described.add((report.round, report.unsummed))
@@ -302,11 +291,7 @@ class EventNarrator:
         before = mean_scores(scored, "before").get("accuracy")
         models = count_models(reports)
         epsilons = [report.privacy.epsilon for report in reports if report.privacy]
-        attendance = self._run.attendance(round)
-        merged = "" if together else "no peer merged another's update"
-        if attendance is not None:
-            missing = sorted_names(map(self._run.name_of, attendance.lacking))
-            merged = describe_counted_updates(len(attendance.counted), attendance.expected, missing)
+        merged = self._run.describe_lacking(self._run.account(round))
         short = [
             f"{steps} at {peer.label}"
             for peer in peers
@@ -316,7 +301,7 @@ class EventNarrator:
             f"merging took accuracy from {number(before)} to {number(after)}" if after else "",
             *describe_scores(*(_other_scores(scored, when) for when in ("before", "after"))),
             *describe_shared(reports[0].shared_metrics, reports[0].best_round),
-            merged,
+            merged if together else "no peer merged another's update",
             some_of(short) if short else "",
             *describe_average(average_kind(reports), [d for each in together for d in each.depths]),
             "" if complete in (1, None) else f"{complete:.0%} arrived",
@@ -325,6 +310,13 @@ class EventNarrator:
             "one model" if models <= 1 else f"{models} models",
         ]
         return f"round {round} is over: {', '.join(part for part in parts if part)}"
+
+
+def _note_status(dead: set[str], event: events.MemberChanged) -> bool:
+    """Record that a member is dead or has returned; return whether that is news."""
+    was_dead = event.member in dead
+    (dead.add if event.change == "dead" else dead.discard)(event.member)
+    return was_dead != (event.member in dead)
 
 
 def _other_scores(reports: list[events.RoundReport], when: str) -> dict[str, float]:

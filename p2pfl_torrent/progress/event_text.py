@@ -140,9 +140,15 @@ def _describe_participation(event: events.Participation, name_of: NameOf) -> str
     parts = []
     for number in sorted(set(event.counted.values()), reverse=True):
         names = [name_of(member) for member, count in event.counted.items() if count == number]
-        who = "every site" if len(names) == len(event.counted) > 1 else some_of(sorted_names(names))
-        parts.append(f"{who} counted in {number}")
-    text = f"of {counted(event.rounds, 'round')}, {'; '.join(parts)}"
+        is_all = len(names) == len(event.counted) + event.never_joined > 1
+        parts.append(
+            f"{'every site' if is_all else some_of(sorted_names(names))} counted in {number}"
+        )
+    if event.never_joined:
+        parts.append(f"{counted(event.never_joined, 'site')} never joined")
+    if event.unknown:
+        parts.append(f"this site's record lacks the other {counted(event.unknown, 'round')}")
+    text = f"of {counted(event.rounds + event.unknown, 'round')}, {'; '.join(parts)}"
     losses = describe_weak_links(event.from_other_model, event.cut_off, event.silent, name_of)
     return f"{text}, but {losses}. {event.advice}".rstrip() if losses else text
 

@@ -73,15 +73,15 @@ class RunFollower:
                 label = self._name_after_site(label)
             events.extend((logged.t, label, logged.event) for logged in new)
         found: list[tuple[str, PeerEvent]] = []
-        for _, label, event in sorted(events, key=lambda each: each[0]):
+        for t, label, event in sorted(events, key=lambda each: each[0]):
             if isinstance(event, FleetEvent):
                 self._display.show_lines(self._handle_fleet_event(event))
             else:
-                self._display.show_event(label, event)
+                self._display.show_event(label, event, t)
                 found.append((label, event))
         if self._display.is_due or any(isinstance(each, Left) for _, each in found):
             for label in self._tails:
-                self._update_statistics(label)
+                self._mark_if_silent(label, self._update_statistics(label))
             self._display.refresh()
         return found
 
@@ -108,26 +108,26 @@ class RunFollower:
         state = self._display.swarm
         return state.handle_fleet_event(event) if isinstance(state, FleetState) else []
 
-    def _update_statistics(self, label: str) -> None:
-        """Read a peer's statistics if the file has changed, as decoding takes time."""
+    def _update_statistics(self, label: str) -> float:
+        """Read a peer's statistics if they are new; otherwise return their age in seconds."""
         try:
             written = os.stat(os.path.join(self._dirs[label], STATISTICS)).st_mtime_ns
         except OSError:
-            return
-        if written == self._statistics_read.get(label):
-            self._mark_if_silent(label, written / 1e9)
-        else:
-            self._statistics_read[label] = written
-            snapshot = read_statistics(self._dirs[label])
-            if snapshot is not None:
-                self._display.show_statistics(label, snapshot)
+            return 0.0
+        if written == self._statistics_read.get(label):  # decoding takes time
+            return time.time() - written / 1e9
+        self._statistics_read[label] = written
+        if (snapshot := read_statistics(self._dirs[label])) is not None:
+            self._display.show_statistics(label, snapshot)
+        return 0.0
 
-    def _mark_if_silent(self, label: str, written: float) -> None:
+    def _mark_if_silent(self, label: str, age: float) -> None:
         """Mark a peer that may have been killed. In a fleet, the launcher reports that itself."""
         swarm = self._display.swarm
         peer = swarm.peers[label]
         # Between ``agree`` and joining, the program runs without a peer that would write.
         has_peer = any(row.state != "preparing" for row in peer.sites.rows[:1])
         is_running = not peer.has_ended and (has_peer or peer.phase not in ("starting", "joining"))
-        if is_running and not isinstance(swarm, FleetState) and time.time() > written + SILENCE:
+        is_silent = age > SILENCE or swarm.is_lost(peer)
+        if is_running and is_silent and not isinstance(swarm, FleetState):
             peer.mark_silent()

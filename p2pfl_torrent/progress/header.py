@@ -72,10 +72,7 @@ def header(swarm: SwarmState, width: int) -> list[Line]:
     [(phase, _)] = running.most_common(1)
     if phase == "waiting" and "exchanging" in running:
         phase = "exchanging"
-    left: list[Cell] = [
-        (swarm.name, "bold"),
-        (f"  {_round(swarm)}  ", "bold"),
-    ]
+    left: list[Cell] = [(swarm.name, "bold"), (f"  {_round(swarm)}  ", "bold")]
     for place, each in enumerate(sorted(phases, key=_phase_order)):
         text = phase_name(each) if len(phases) == 1 else f"{phases[each]} {phase_name(each)}"
         left += [(", " if place else "", ""), (text, PHASE_STYLES.get(each, ""))]
@@ -129,7 +126,7 @@ def describe_endings(swarm: SwarmState) -> list[str]:
         if peer.is_unfinished:
             round = swarm.ending_round(peer.label)
             when = f"in round {round}" if round else "before round 1"
-            why = peer.problem or (peer.reason if peer.shown_phase == "stopped" else "")
+            why = peer.problem or (peer.stopped if peer.shown_phase == "stopped" else "")
             labels[f"{peer.shown_phase} {when}{why and f' ({why})'}"].append(peer.label)
     return [f"{some_of(peers)}: {ending}" for ending, peers in labels.items()]
 

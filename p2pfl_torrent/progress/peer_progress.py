@@ -74,7 +74,6 @@ class PeerProgress:
                 self._wait = event
             case events.RoundStarted():
                 self._wait, self._idle = None, ""  # the call is about to return
-                self._rounds.note_start()
             case events.RoundFinished() if not event.report.underway:
                 if text := self._rounds.describe(event.report):
                     self._line.print(text)

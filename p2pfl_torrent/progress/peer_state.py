@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import dataclass
 
-from p2pfl_torrent.fleetlog.run_history import PeerHistory, mean_score, why_left
+from p2pfl_torrent.fleetlog.run_history import PeerHistory, mean_score
 from p2pfl_torrent.statistics import (
     Joined,
     Left,
@@ -21,8 +21,8 @@ from p2pfl_torrent.statistics import (
 )
 from p2pfl_torrent.wording import printable
 
-LOST_PHASES = ("failed", "killed", "gone")
-"""Phases of peers that ended unexpectedly."""
+LOST_PHASES = ("failed", "killed", "gone", "silent")
+"""Phases of peers that ended unexpectedly. A silent one may yet write again."""
 
 
 @dataclass
@@ -38,7 +38,6 @@ class PeerState(PeerHistory):
             falls when a peer decides to fetch more, and a bar must not.
         is_downloading: whether it has begun to download the others' model in this round.
         problem: the error, if the phase is "failed".
-        reason: the result of ``why_left``, if the phase is "left".
     """
 
     phase: str = "starting"
@@ -49,7 +48,6 @@ class PeerState(PeerHistory):
     exchange_share: float = 0.0
     is_downloading: bool = False
     problem: str = ""
-    reason: str = "finished"
 
     @property
     def is_lost(self) -> bool:
@@ -74,9 +72,9 @@ class PeerState(PeerHistory):
         signal, or "left early" because its program has ended its loop.
         """
         if self.phase == "left":
-            if self.reason != "finished":
+            if self.ending in ("stopped", "failed"):
                 return "stopped"
-            return "left early" if self._has_rounds_left else "left"
+            return "left early" if self.ending == "left" else "left"
         if self.is_downloading and self.phase in ("exchanging", "aggregating"):
             return "downloading"
         # A wait for members, or for the partners of a secure sum, comes before the exchange.
@@ -92,13 +90,6 @@ class PeerState(PeerHistory):
         published = sum(update.round == shown.round for update in self.other_updates)
         is_waiting = shown.completeness == 1 and published < len(shown.members) - 1
         return "waiting" if is_waiting else self.phase
-
-    @property
-    def _has_rounds_left(self) -> bool:
-        if self.snapshot is None:
-            return False
-        next_round = self.last_report.next_round if self.last_report else 0
-        return max(next_round, self.snapshot.round) <= self.snapshot.total_rounds
 
     @property
     def accuracies(self) -> list[float]:
@@ -147,7 +138,6 @@ class PeerState(PeerHistory):
             self.is_downloading = event.done < event.total
         elif isinstance(event, Left):
             self.phase = "left"
-            self.reason = why_left(event)
 
     def update_statistics(self, snapshot: PeerStatistics) -> None:
         """Process new statistics."""
@@ -157,6 +147,7 @@ class PeerState(PeerHistory):
         self.exchange_share = max(before, snapshot.exchange_share)
         self.snapshot = snapshot
         self.peer = snapshot.peer
+        self.last_event = max(self.last_event, snapshot.sites.time)
         if snapshot.sites.time >= self.sites.time:
             self.sites = snapshot.sites
         if self.phase == "silent":
@@ -167,7 +158,7 @@ class PeerState(PeerHistory):
             self.round = max(self.round, min(snapshot.round, snapshot.total_rounds))
 
     def mark_silent(self) -> None:
-        """Record that its logs have stood still for long."""
+        """Record that its logs have stood still for long, or since the others have lost it."""
         self.phase = self.ending = "silent"
 
     def mark_failed(self, problem: str) -> None:
@@ -180,7 +171,7 @@ def current_peers(peers: Collection[PeerState]) -> list[PeerState]:
 
     If all have, these are the peers that came furthest.
     """
-    if remaining := [peer for peer in peers if not peer.is_unfinished and peer.phase != "silent"]:
+    if remaining := [peer for peer in peers if not peer.is_unfinished]:
         return remaining
     furthest = max((max(peer.reports, default=0) for peer in peers), default=0)
     return [peer for peer in peers if max(peer.reports, default=0) == furthest]

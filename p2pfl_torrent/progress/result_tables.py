@@ -13,6 +13,7 @@ from p2pfl_torrent.fleetlog.run_history import (
     P,
     RunHistory,
     average_cell,
+    counted_cell,
     has_scores,
     mean_of,
     mean_scores,
@@ -36,21 +37,12 @@ def rounds_table(run: RunHistory[P]) -> Table:
     rounds = [(number_, list(by_peer.values())) for number_, by_peer in run.reports()]
     cut_short = any(r.completeness < 1 and not r.solo for _, reports in rounds for r in reports)
     viable = ("viable",) if cut_short else ()
-    lacking = any(len(r.counted) < r.expected for _, reports in rounds for r in reports)
-    counted = ("counted",) if lacking else ()
+    accounts = {number_: run.account(number_) for number_, _ in rounds}
+    counted = ("counted",) if any(map(run.describe_lacking, accounts.values())) else ()
     is_lossy = any(report.is_exact is False for _, reports in rounds for report in reports)
     average = ("average",) if is_lossy else ()
     table = FittedTable(["unused", "viable", "used", "complete", "counted"])
-    for name in (
-        "round",
-        "to merge",
-        *counted,
-        "complete",
-        *viable,
-        *average,
-        "used",
-        "unused",
-    ):
+    for name in ("round", "to merge", *counted, "complete", *viable, *average, "used", "unused"):
         table.add_column(name, justify="right", no_wrap=True)
     all_reports = [report for _, reports in rounds for report in reports]
     shown = main_score(all_reports)
@@ -65,7 +57,7 @@ def rounds_table(run: RunHistory[P]) -> Table:
         table.add_row(
             str(number_),
             f"{max((r.seconds for r in reports), default=0):.1f} s",
-            *(_attendance(reports) for _ in counted),
+            *(counted_cell(accounts[number_]).replace(" of ", "/") for _ in counted),
             "-" if arrived is None else f"{arrived:.0%}",
             *(f"{sum(r.viable for r in reports)}/{len(reports)}" for _ in viable),
             *(average_cell(reports) for _ in average),
@@ -88,16 +80,6 @@ def _score_cell(reports: Sequence[RoundReport], name: str) -> str:
     before = mean_of(reports, f"{name}_before")
     after = mean_scores(reports, "after").get(name)
     return number(before) if after is None else change(before, after)
-
-
-def _attendance(reports: Sequence[RoundReport]) -> str:
-    """Return how many members' updates were merged, as ``5/6``; ``3-5/6`` if peers differ."""
-    most = max(reports, key=lambda report: len(report.counted))
-    if not most.expected:
-        return "-"
-    fewest = min(len(r.counted) for r in reports if r.expected and r.group == most.group)
-    start = f"{fewest}-" if fewest < len(most.counted) else ""
-    return f"{start}{len(most.counted)}/{most.expected}"
 
 
 def model_hashes(reports: Sequence[RoundReport]) -> Text:

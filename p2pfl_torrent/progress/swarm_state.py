@@ -53,11 +53,11 @@ class SwarmState(RunHistory[PeerState]):
         seats = self.seats | {seat.label: seat}
         self.seats = {each: seats[each] for each in self.peers}
 
-    def handle_event(self, label: str, event: PeerEvent) -> list[str]:
-        """Process a peer's event; return the lines that describe it, which may be none."""
+    def handle_event(self, label: str, event: PeerEvent, t: float = 0.0) -> list[str]:
+        """Process a peer's event of the time ``t``; return the lines that describe it, if any."""
         if isinstance(event, RoundStarted) and 0 < self.total_rounds < event.round:
             return []  # a peer logs the start of another round after the last one
-        self.peers[label].handle_event(event)
+        self.record_event(self.peers[label], event, t)
         self._keep_marked_killed(label)
         if isinstance(event, ChunkReceived):
             self.replication.record_chunk(label, event)

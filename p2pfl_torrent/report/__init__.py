@@ -3,7 +3,7 @@
 run_summary          the data of a run, limited in size
 load_run             reads a run directory into a run summary
 run_figures          times, bytes and shares, for a run's page and for comparisons
-round_attendance     whose updates were merged in which rounds
+round_attendance     describes whose updates have counted in which rounds
 slow_links           finds links that slowed down the exchange
 deadline_advice      estimates the deadline that they need
 link_findings        describes them

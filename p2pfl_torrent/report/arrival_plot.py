@@ -66,7 +66,7 @@ def plot_arrivals(run: RunSummary) -> Plot | None:
             handletextpad=0.2, columnspacing=0.3,
         )  # fmt: skip
 
-    arrived = f"{peer.arrived_share(number) or 0:.0%} of the updates' bytes arrived"
+    arrived = f"{peer.reports[number].arrived or 0:.0%} of the updates' bytes arrived"
     return Plot(
         "arrival",
         "Which chunks arrived first",

@@ -277,10 +277,10 @@ def _read_curve(directory: Path, name: str, source: str) -> RunCurve:
             for number, extremes in _extremes(run, what, key):
                 rounds[number].update(extremes)
     peers = run.peers.values()
-    settings = {**next((peer.settings for peer in peers if peer.joined), {}), **fleet.settings}
+    settings = {**next((peer.settings for peer in peers if peer.peer), {}), **fleet.settings}
     for key in ("swarm.seed", "topology.members"):  # these differ among the runs of a variant
         settings.pop(key, None)
-    is_complete = any(peer.stopped and peer.stopped[1] == "finished" for peer in peers)
+    is_complete = any(peer.stopped == "finished" for peer in peers)
     sites = {
         peer.label: _site_result(peer, keys | loss)
         for peer in peers

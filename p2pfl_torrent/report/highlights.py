@@ -4,28 +4,23 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from itertools import chain, islice
 from statistics import median
 
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.round_account import Outcome, RoundAccount
 from p2pfl_torrent.fleetlog import SERVER, describe_congestion
 from p2pfl_torrent.fleetlog.run_history import average_kind, count_models, score
 from p2pfl_torrent.report.arrival_plot import describe_importance
 from p2pfl_torrent.report.link_findings import describe_links, describe_slowest_uplink
-from p2pfl_torrent.report.round_attendance import (
-    describe_attendance,
-    late_updates,
-    round_attendance,
-)
-from p2pfl_torrent.report.run_figures import (
-    arrived_in_run,
-)
+from p2pfl_torrent.report.round_attendance import describe_attendance, round_attendance
+from p2pfl_torrent.report.run_figures import arrived_in_run
 from p2pfl_torrent.report.run_summary import PeerSummary, RunSummary
 from p2pfl_torrent.report.score_direction import direction
 from p2pfl_torrent.report.site_findings import describe_holdups, where_logged
 from p2pfl_torrent.report.site_warnings import POOR_MODEL, describe_warnings
-from p2pfl_torrent.report.slow_links import SlowLink, slow_links
+from p2pfl_torrent.report.slow_links import slow_links
 from p2pfl_torrent.report.slow_machines import describe_slow_machines
 from p2pfl_torrent.wording import (
     ALONE,
@@ -42,7 +37,6 @@ from p2pfl_torrent.wording import (
     describe_weak_links,
     duration,
     in_rounds,
-    name_order,
     named,
     printable,
     score_title,
@@ -55,8 +49,7 @@ MAX_SENTENCES = 5  # most peers with a sentence each; more are summarised
 MAX_FINDINGS = 5
 LAST_MERGES = 3  # over which a site's scores are compared
 FAR_WORSE = {1: 0.2, -1: 1.0}  # by direction: a score loses a fifth, or an error doubles
-ABSENT = ("missing", "dead")
-HEADLINE_STATUSES = ("absent", "left")  # named in the headline instead
+LEAST_WAIT = 0.1  # seconds; a round that has ended sooner has not waited for a site
 
 ALL_COMPLETE = "all complete"
 
@@ -82,9 +75,10 @@ def headline(run: RunSummary) -> str:
         if done < run.total_rounds
         else counted(done, "round")
     )
-    lacking = describe_attendance(run, round_attendance(run))
+    accounts = round_attendance(run)
+    lacking = describe_attendance(run, accounts)
     complete = _completeness(run)
-    is_explained = lacking and (complete == ALL_COMPLETE or _lacks_only_the_dead(run))
+    is_explained = lacking and (complete == ALL_COMPLETE or _lacks_only_the_dead(run, accounts))
     parts = [f"{which} by {peers}", *([] if is_explained else [complete])]
     if lossy := _rounds_with_average(run, "lossy"):
         parts.append(f"with a lossy average in {counted(len(lossy), 'round')}")
@@ -94,68 +88,52 @@ def headline(run: RunSummary) -> str:
 def findings(run: RunSummary) -> tuple[list[str], list[str]]:
     """Divide ``highlights`` into the few that matter most, in that order, and the details.
 
-    The result comes first. Each kind of finding gets one sentence, so that none hides the others.
-    A link that has cut rounds short comes before the missing and late updates that it explains.
+    The result comes first. Each topic gets one sentence, so that none hides the others.
     """
-    links = slow_links(run)
-    cutting = [link for link in links if link.cut_rounds]
-    kinds = (
-        _learning(run),
-        _models(run),
-        _weak_links(run),
-        (sentence for name in run.score_names() for sentence in _harmed_sites(run, name)),
-        _secure_sums(run),
-        _attacks(run),
-        describe_warnings(run, POOR_MODEL),
-        _ends(run),
-        describe_holdups(run),
-        describe_links(run, cutting),
-        [describe_importance(run)],
-        _absent(run, links),
-        describe_slow_machines(run),
-        _late(run),
-        _privacy(run),
-        _restarts(run),
-        () if cutting else chain(describe_links(run, links), describe_slowest_uplink(run, links)),
-        _not_emulated(run),
-    )
-    sentences = highlights(run)
-    firsts = (next((each for each in kind if each in sentences), None) for kind in kinds)
-    main = list(filter(None, firsts))[:MAX_FINDINGS]
-    main += _simulation(run)
-    return main, [sentence for sentence in sentences if sentence not in main]
+    topics = [(rank, list(sentences)) for rank, sentences in _topics(run)]
+    ranked = sorted((rank, sentences[0]) for rank, sentences in topics if rank and sentences)
+    main = [*(sentence for _, sentence in ranked[:MAX_FINDINGS]), *_simulation(run)]
+    return main, [each for _, sentences in topics for each in sentences if each not in main]
 
 
 def highlights(run: RunSummary) -> list[str]:
     """Return a sentence for each notable fact, ordered by topic."""
+    return [sentence for _, sentences in _topics(run) for sentence in sentences]
+
+
+def _topics(run: RunSummary) -> list[tuple[int, Iterable[str]]]:
+    """Return the sentences of each topic, with its rank among the findings; 0 for details.
+
+    A link that has cut rounds short ranks before the missing and late updates that it explains.
+    """
     links = slow_links(run)
+    accounts = round_attendance(run)
     return [
-        *_simulation(run),
-        *_learning(run),
-        *_models(run),
-        *_weak_links(run),
-        *_earlier_models(run),
-        *islice(describe_warnings(run, POOR_MODEL), MAX_SENTENCES),
-        *_mode(run),
-        *_depths(run),
-        *filter(None, [describe_importance(run)]),
-        *_why_lossy(run),
-        *_privacy(run),
-        *_secure_sums(run),
-        *describe_slowest_uplink(run, links),
-        *describe_links(run, links),
-        *filter(None, [describe_congestion([run.congestion])]),
-        *_relayed(run),
-        *_absent(run, links),
-        *islice(describe_slow_machines(run), MAX_SENTENCES),
-        *_late(run),
-        *_ends(run),
-        *describe_holdups(run),
-        *_restarts(run),
-        *_faults(run),
-        *_not_emulated(run),
-        *_attacks(run),
-        *_log(run),
+        (0, _simulation(run)),
+        (1, _learning(run)),
+        (4, (each for name in _score_names(run) for each in _harmed_sites(run, name))),
+        (2, _models(run)),
+        (3, _weak_links(run)),
+        (0, _earlier_models(run)),
+        (7, islice(describe_warnings(run, POOR_MODEL), MAX_SENTENCES)),
+        (0, chain(_mode(run), _depths(run))),
+        (11, filter(None, [describe_importance(run)])),
+        (0, _why_lossy(run)),
+        (15, _privacy(run)),
+        (5, _secure_sums(run)),
+        (0 if links else 17, describe_slowest_uplink(run, links)),
+        (10 if any(link.cut_rounds for link in links) else 17, describe_links(run, links)),
+        (0, chain(filter(None, [describe_congestion([run.congestion])]), _relayed(run))),
+        (12, _missed(run, accounts, {link.peer for link in links})),
+        (13, islice(describe_slow_machines(run), MAX_SENTENCES)),
+        (14, _late(run, accounts)),
+        (8, _ends(run)),
+        (9, describe_holdups(run)),
+        (16, _restarts(run)),
+        (0, _faults(run)),
+        (18, _not_emulated(run)),
+        (6, _attacks(run)),
+        (0, _log(run)),
     ]
 
 
@@ -178,15 +156,12 @@ def _completeness(run: RunSummary) -> str:
     return f"{min(whole, 0.999):.1%} of the updates' bytes arrived in time"
 
 
-def _lacks_only_the_dead(run: RunSummary) -> bool:
+def _lacks_only_the_dead(run: RunSummary, accounts: Sequence[RoundAccount]) -> bool:
     """Whether updates were incomplete, but only because their owners had died."""
-    gaps = {
-        (own.owner, number + 1 if own.status in ("absent", "dead") else number)
-        for number, by_peer in run.rounds()
-        for done in by_peer.values()
-        for own in done.incomplete_owners
-    }  # a peer can finish a round, and die before its update has spread
-    return bool(gaps) and all(owner in run.dead_in(number) for owner, number in gaps)
+    gaps = [(each.lacking | each.sites(Outcome.IN_PART), each.round) for each in accounts]
+    # A peer can finish a round, and die before its update has spread.
+    is_explained = all(sites <= run.dead_in(round + 1) for sites, round in gaps)
+    return is_explained and any(sites for sites, _ in gaps)
 
 
 def _mode(run: RunSummary) -> Iterator[str]:
@@ -247,9 +222,13 @@ def _not_emulated(run: RunSummary) -> Iterator[str]:
         yield f"The testnet differed from its fleet. {' '.join(notes[: 2 * MAX_SENTENCES])}"
 
 
-def _learning(run: RunSummary) -> Iterator[str]:
+def _score_names(run: RunSummary) -> list[str]:
     names = sorted(run.score_names(), key=lambda name: "loss" in name.lower())
-    for what in [name for name in names if name != "loss" or "accuracy" not in names]:
+    return [name for name in names if name != "loss" or "accuracy" not in names]
+
+
+def _learning(run: RunSummary) -> Iterator[str]:
+    for what in (names := _score_names(run)):
         after = run.means(f"{what}_after")
         if not after:
             continue
@@ -262,7 +241,6 @@ def _learning(run: RunSummary) -> Iterator[str]:
         own = "its own model" if run.lacks_logs and len(run.peers) == 1 else "the peers' own models"
         alone = "" if before is None else f"; {own} had {before:.3f} before that merge"
         yield f"{text}{alone}.{_score_range(run, what, last)}"
-        yield from _harmed_sites(run, what)
     if not names and (losses := run.means("loss_before")):
         yield f"The training loss{where_logged(run)} was {_first_and_last(losses)}."
     for what in run.shared_names():
@@ -365,19 +343,13 @@ def _privacy(run: RunSummary) -> Iterator[str]:
 
 def _secure_sums(run: RunSummary) -> Iterator[str]:
     """Warn of members that were missing from sums, and of changes that were cut or lost."""
-    unsummed, cut, rounded = _RoundsByPeer(), _RoundsByPeer(), _RoundsByPeer()
-    for peer in run.peers.values():
-        for number, done in peer.rounds.items():
-            for member in done.report.unsummed:
-                unsummed.add(member, number)
-            if done.report.values_cut:
-                cut.add(peer.peer, number)
-            if done.report.rounded_to_zero:
-                rounded.add(peer.peer, number)
-    if unsummed:
-        when = in_rounds({number for rounds in unsummed.values() for number in rounds})
+    reports = [report for peer in run.peers.values() for report in peer.reports.values()]
+    if unsummed := dict.fromkeys(member for each in reports for member in each.unsummed):
+        when = in_rounds(each.round for each in reports if each.unsummed)
         yield f"Warning: {when}, {describe_unsummed([run.name_of(peer) for peer in unsummed])}."
+    cut = [(each.peer, each.round) for each in reports if each.values_cut]
     yield from _describe_rounds(run, cut, VALUES_CUT, "beyond federate.secure_range")
+    rounded = [(each.peer, each.round) for each in reports if each.rounded_to_zero]
     yield from _describe_rounds(run, rounded, ROUNDED_TO_ZERO, "with most changes rounded to 0")
 
 
@@ -392,103 +364,65 @@ def _relayed(run: RunSummary) -> Iterator[str]:
         yield f"{size(relayed)} went through relays, at most {share:.0%} of the traffic."
 
 
-def _absent(run: RunSummary, links: Sequence[SlowLink]) -> Iterator[str]:
-    """Describe missing and incomplete updates, except those that a slow link explains."""
-    slow = {link.peer for link in links}
-    ids = {peer.label: peer.peer for peer in run.peers.values()}
-    absent, partly, refused, dropped = (_RoundsByPeer() for _ in range(4))
-    for number, by_peer in run.rounds():
-        dead = run.dead_in(number)
-        for label, done in by_peer.items():
-            for owner in done.incomplete_owners:
-                is_explained = owner.status == "partial" and slow & {ids[label], owner.owner}
-                if is_explained or owner.status in HEADLINE_STATUSES or owner.owner in dead:
-                    continue
-                if owner.status == "repeated":  # its site has counted under another key
-                    continue
-                if owner.status == "dropped":  # reported some rounds after it was trained
-                    dropped.add(owner.owner, owner.trained_round, label)
-                    continue
-                kind = partly if owner.status == "partial" else refused
-                (absent if owner.status in ABSENT else kind).add(owner.owner, number, label)
-    for peer, rounds in absent.items():
-        for number in rounds:
-            partly.get(peer, {}).pop(number, None)  # some had a part, others nothing
-    yield from _describe_rounds(
-        run, absent, "{who} {was} not waited for{where} {when}", "not waited for", "by"
-    )
-    yield from _describe_rounds(
-        run, partly, "Only a part of what {who} sent arrived in time{where} {when}", "cut short"
-    )
-    yield from _describe_rounds(
-        run, refused, "What {who} sent could not be averaged{where} {when}", "not averaged"
-    )
-    yield from _describe_rounds(
-        run, dropped, "What {who} trained {when} arrived too late to be merged{where}", "too late"
-    )
+def _with_outcome(accounts: Sequence[RoundAccount], outcome: Outcome) -> list[tuple[str, int]]:
+    return [(site, each.round) for each in accounts for site in each.sites(outcome)]
 
 
-def _late(run: RunSummary) -> Iterator[str]:
-    merged_later, late, solo = _RoundsByPeer(), _RoundsByPeer(), _RoundsByPeer()
-    for owner, number in late_updates(run):
-        merged_later.add(owner, number)
-    for peer in run.peers.values():
-        for number, done in peer.rounds.items():
-            if done.report.late:
-                late.add(peer.peer, number)
-            if done.is_alone and not run.trains_alone:
-                solo.add(peer.peer, number)
+def _missed(run: RunSummary, accounts: Sequence[RoundAccount], slow: Set[str]) -> Iterator[str]:
+    """Describe missing updates, and incomplete ones unless a slow link or a death explains them."""
+    by_round = {each.round: each for each in accounts}
+    too_late = _with_outcome(accounts, Outcome.TOO_LATE)
+    waits = {(site, n): by_round[n].awaited.get(site, 0.0) for site, n in too_late}
+    awaited = {each for each in waits if waits[each] >= LEAST_WAIT}
+    waited = f", although the others waited up to {duration(max(waits.values(), default=0))}"
+    in_part = _with_outcome(accounts, Outcome.IN_PART)
+    in_part = [(site, n) for site, n in in_part if site not in slow | run.dead_in(n)]
+    unusable = _with_outcome(accounts, Outcome.UNUSABLE)
+    for seen, sentence, together in (
+        (awaited, "Nothing from {who} arrived in time {when}" + waited, "too late"),
+        (waits.keys() - awaited, "{who} {was} not waited for {when}", "not waited for"),
+        (in_part, "Only a part of what {who} sent arrived in time {when}", "cut short"),
+        (unusable, "What {who} sent could not be averaged {when}", "not averaged"),
+    ):
+        yield from _describe_rounds(run, seen, sentence, together)
+
+
+def _late(run: RunSummary, accounts: Sequence[RoundAccount]) -> Iterator[str]:
     sentence = "What {who} trained {when} counted in a later round, with less weight"
-    yield from _describe_rounds(run, merged_later, sentence, "counted late")
+    later = _with_outcome(accounts, Outcome.LATER)
+    yield from _describe_rounds(run, later, sentence, "counted late")
+    peers = run.peers.values()
+    late = [(p.peer, each.round) for each in accounts for p in peers if p.has_caught_up(each)]
     yield from _describe_rounds(run, late, LATE, "too late")
-    yield from _describe_rounds(run, solo, ALONE, "alone")
-
-
-class _RoundsByPeer(dict[str, dict[int, set[str]]]):
-    """For each PeerId, the rounds in which something happened to it and the peers that saw it."""
-
-    def add(self, peer: str, number: int, witness: str = "") -> None:
-        """Record a round, and the label of a peer that saw it."""
-        self.setdefault(peer, {}).setdefault(number, set()).add(witness)
+    alone = [(peer.peer, n) for peer in peers for n in peer.reports if peer.was_alone(n)]
+    yield from _describe_rounds(run, alone, ALONE, "alone")
 
 
 def _describe_rounds(
-    run: RunSummary, seen: _RoundsByPeer, sentence: str, together: str, witness: str = "at"
+    run: RunSummary, seen: Iterable[tuple[str, int]], sentence: str, together: str
 ) -> Iterator[str]:
     """Yield one sentence for all peers with the same rounds, or a summary if there are too many.
 
     Args:
+        seen: each PeerId and round in which it has happened.
         sentence: template of the sentence.
         together: what happened to the peers, for the summary.
-        witness: the word before the peers that saw it.
     """
-    groups: defaultdict[tuple[tuple[int, ...], str], list[str]] = defaultdict(list)
-    affected = {peer: rounds for peer, rounds in seen.items() if rounds}
-    for peer in sorted(affected, key=lambda peer: name_order(run.name_of(peer))):
-        where = _name_observers(run, peer, affected[peer], witness)
-        groups[tuple(sorted(affected[peer])), where].append(run.name_of(peer))
+    rounds: defaultdict[str, set[int]] = defaultdict(set)
+    for peer, number in seen:
+        rounds[run.name_of(peer)].add(number)
+    names = sorted_names(rounds)
+    groups: defaultdict[frozenset[int], list[str]] = defaultdict(list)
+    for name in names:
+        groups[frozenset(rounds[name])].append(name)
     if len(groups) > MAX_SENTENCES:
-        most = max(affected, key=lambda peer: len(affected[peer]))
+        most = max(names, key=lambda name: len(rounds[name]))
         yield (
-            f"{len(affected)} peers were {together} in one round or more, most often "
-            f"{run.name_of(most)} ({counted(len(affected[most]), 'round')})."
+            f"{len(rounds)} peers were {together} in one round or more, most often "
+            f"{most} ({counted(len(rounds[most]), 'round')})."
         )
-        return
-    for (rounds, where), names in groups.items():
-        yield describe_rounds(sentence, names, rounds, where) + "."
-
-
-def _name_observers(
-    run: RunSummary, peer: str, rounds: Mapping[int, set[str]], witness: str
-) -> str:
-    """Name the peers that saw it; empty if all others did."""
-    saw = {label for labels in rounds.values() for label in labels if label}
-    others = {
-        each.label
-        for each in run.peers.values()
-        if each.peer != peer and rounds.keys() & each.rounds
-    }
-    return f" {witness} {named(sorted_names(saw))}" if saw and not others.issubset(saw) else ""
+    else:
+        yield from (f"{describe_rounds(sentence, who, when)}." for when, who in groups.items())
 
 
 def _ends(run: RunSummary) -> Iterator[str]:
@@ -497,17 +431,17 @@ def _ends(run: RunSummary) -> Iterator[str]:
     killed: defaultdict[int, list[str]] = defaultdict(list)
     left: defaultdict[tuple[int, str], list[str]] = defaultdict(list)
     for peer in run.peers.values():
-        if not peer.joined and peer.sites.rows and peer.stopped is None:
+        if not peer.peer and peer.sites.rows and not peer.stopped:
             yield f"{peer.label} has called agree, and has not joined yet."
-        elif not peer.joined:
-            why = f": {peer.stopped[1].rstrip('.')}" if peer.stopped is not None else ""
+        elif not peer.peer:
+            why = f": {peer.stopped.rstrip('.')}" if peer.stopped else ""
             yield f"{peer.label} never joined{why}."
-        elif peer.stopped is None and peer.label in run.down:
+        elif not peer.stopped and peer.label in run.down:
             killed[run.ending_round(peer.label)].append(peer.label)
-        elif peer.stopped is None:
+        elif not peer.stopped:
             unended.append(peer)
-        elif peer.stopped[1] != "finished":
-            left[peer.round, peer.stopped[1].rstrip(".")].append(peer.label)
+        elif peer.stopped != "finished":
+            left[peer.round, peer.stopped.rstrip(".")].append(peer.label)
     for number, labels in sorted(killed.items()):
         yield describe_rounds("{who} {was} killed {when} and not started again.", labels, [number])
     for (number, why), labels in left.items():

@@ -10,11 +10,7 @@ from itertools import pairwise
 from statistics import median_low
 
 from p2pfl_torrent.fleetlog.round_costs import RoundCosts
-from p2pfl_torrent.fleetlog.run_history import (
-    RoundAttendance,
-    average_cell,
-    score,
-)
+from p2pfl_torrent.fleetlog.run_history import average_cell, counted_cell, score
 from p2pfl_torrent.fleetlog.site_text import (
     choose_rows,
     describe_wait,
@@ -27,13 +23,7 @@ from p2pfl_torrent.report.highlights import findings, headline
 from p2pfl_torrent.report.network_plots import plot_connect_times, plot_topology
 from p2pfl_torrent.report.opening import opening
 from p2pfl_torrent.report.plotting import DARK, NARROW, WIDE, Plot, format_bytes, to_svg, variables
-from p2pfl_torrent.report.round_attendance import (
-    HEADS,
-    TITLE,
-    attendance_rows,
-    round_attendance,
-    rounds_by_member,
-)
+from p2pfl_torrent.report.round_attendance import HEADS, TITLE, attendance_rows, rounds_by_member
 from p2pfl_torrent.report.round_plots import (
     describe_usual_round,
     plot_completeness,
@@ -81,7 +71,6 @@ def html_page(run: RunSummary, drawn: Sequence[Plot]) -> str:
     if run.simulated_time:
         when = "simulated time"
     took = duration(run.ended - run.began)
-    attended = round_attendance(run)
     main, details = findings(run)
     parts = [
         html_head(f"{run.name}: report"),
@@ -95,9 +84,9 @@ def html_page(run: RunSummary, drawn: Sequence[Plot]) -> str:
         "</main>",
         f"<section><h2>Further findings</h2>{_html_list(details)}</section>" if details else "",
         *_warnings(run, {*main, *details}),
-        *_attendance(run, attended),
+        *_attendance(run),
         *_depths(run),
-        *_rounds(run, attended),
+        *_rounds(run),
         *_choices(run),
         *_scores(run),
         *_scores_by_site(run),
@@ -193,9 +182,8 @@ def _warnings(run: RunSummary, shown: Collection[str]) -> Iterator[str]:
         yield f"<section><h2>Warnings</h2>{_html_list(others[:MAX_ROWS])}</section>"
 
 
-def _attendance(run: RunSummary, rounds: Sequence[RoundAttendance]) -> Iterator[str]:
-    rows = attendance_rows(rounds_by_member(run, rounds))
-    if rows:
+def _attendance(run: RunSummary) -> Iterator[str]:
+    if rows := attendance_rows(rounds_by_member(run)):
         yield html_table(TITLE, HEADS, rows)
 
 
@@ -210,7 +198,7 @@ def _depths(run: RunSummary) -> Iterator[str]:
         yield html_table("Share of each update's bytes that counted", heads, rows[:MAX_ROWS])
 
 
-def _rounds(run: RunSummary, attended: Sequence[RoundAttendance]) -> Iterator[str]:
+def _rounds(run: RunSummary) -> Iterator[str]:
     rounds = run.rounds()
     if not rounds:
         return
@@ -219,15 +207,12 @@ def _rounds(run: RunSummary, attended: Sequence[RoundAttendance]) -> Iterator[st
         "complete", "average", "received", "used", "unused", "before", "after", "models",
         "closed by",
     )  # fmt: skip
-    counted = {each.round: f"{len(each.counted)} of {each.expected}" for each in attended}
     what = "accuracy" if run.means("accuracy_after") else "loss"
     before = run.means(f"{what}_before")
     after = run.means(f"{what}_after")
     costs = pairwise([RoundCosts(0.0, 0, 0), *round_costs(run).values()])
     rows = [
-        _round(
-            run, number, counted.get(number, "none"), cost, before.get(number), after.get(number)
-        )
+        _round(run, number, cost, before.get(number), after.get(number))
         for (number, _), cost in list(zip(rounds, costs, strict=True))[-MAX_ROWS:]
     ]
     caption = (
@@ -244,7 +229,6 @@ def _rounds(run: RunSummary, attended: Sequence[RoundAttendance]) -> Iterator[st
 def _round(
     run: RunSummary,
     number: int,
-    counted: str,
     costs: tuple[RoundCosts, RoundCosts],
     before: float | None,
     after: float | None,
@@ -255,7 +239,7 @@ def _round(
     return (
         str(number),
         str(len(reports)),
-        counted,
+        counted_cell(run.account(number)),
         f"{at_end.seconds - at_start.seconds:.1f}",
         f"{max(report.seconds for report in reports):.1f} s",
         _percent(mean(run.arrived_shares(number))),
@@ -331,14 +315,14 @@ def _peer(
 ) -> tuple[str, ...]:
     traffic = peer_traffic(peer)
     final = peer.last_scored
-    if peer.stopped is not None:
-        end = peer.stopped[1]
-    elif peer.joined and peer.label in run.down:
+    if peer.stopped:
+        end = peer.stopped
+    elif peer.peer and peer.label in run.down:
         end = f"killed in round {run.ending_round(peer.label)}"
-    elif peer.joined and peer.is_running:
+    elif peer.peer and peer.is_running:
         end = "running"
     else:
-        end = f"log ends {in_rounds([peer.round])}" if peer.joined else "never joined"
+        end = f"log ends {in_rounds([peer.round])}" if peer.peer else "never joined"
     return (
         peer.label,
         *((run.seats[peer.label].device,) if with_device else ()),
@@ -346,7 +330,7 @@ def _peer(
         format_bytes(traffic.received),
         format_bytes(traffic.sent),
         str(len(peer.neighbours)),
-        _percent(mean(map(peer.arrived_share, peer.reports))),
+        _percent(peer.arrived),
         *(format_number(score(final, f"{name}_after") if final else None) for name in scores),
         end,
     )
@@ -365,7 +349,7 @@ def _connections(run: RunSummary) -> Iterator[str]:
 
 
 def _settings(run: RunSummary) -> Iterator[str]:
-    joined = [peer for peer in run.peers.values() if peer.joined]
+    joined = [peer for peer in run.peers.values() if peer.peer]
     labels: dict[tuple[str, str], list[str]] = {}
     for peer in joined:
         for setting in peer.settings.items():

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import math
 import time
 from array import array
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
@@ -14,7 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from p2pfl_torrent.core import user_events as events
-from p2pfl_torrent.core.round_report import RoundReport
+from p2pfl_torrent.core.round_account import Outcome
+from p2pfl_torrent.core.round_report import RoundReport, account_of
 from p2pfl_torrent.core.site_table import FAULT_STATES, STARTING_STATES
 from p2pfl_torrent.fleetlog import (
     FAULTS,
@@ -27,12 +27,8 @@ from p2pfl_torrent.fleetlog import (
     launcher_pid,
     read_run,
 )
-from p2pfl_torrent.fleetlog.run_history import why_left
 from p2pfl_torrent.fleetlog.run_origin import read_origin
-from p2pfl_torrent.report.run_figures import (
-    count_received,
-    measure_peak_rates,
-)
+from p2pfl_torrent.report.run_figures import count_received, measure_peak_rates
 from p2pfl_torrent.report.run_summary import (
     MAX_ARRIVALS,
     MAX_WARNINGS,
@@ -63,13 +59,11 @@ def load_run(directory: Path) -> RunSummary:
     errors: list[RunLogError] = []
     for label, peer in run.peers.items():
         run_dir = directory / run.seats[label].run_dir
-        reader = _PeerLogReader(peer)
+        reader = _PeerLogReader(run, peer)
         for logged in read_events(run_dir, errors.append):
             reader.handle_event(logged.t, logged.event)
             if isinstance(shown := logged.event, events.ScoresShown):
                 run.shown_scores.setdefault((shown.round, shown.member), {}).update(shown.scores)
-            elif isinstance(logged.event, events.MemberChanged) and logged.event.change == "dead":
-                run.declared_dead.add(logged.event.member)
         with suppress(RunLogError):  # the events alone give a page
             snapshot = None if peer.ending else read_statistics(run_dir)
             if snapshot is not None and snapshot.sites.time > peer.sites.time:
@@ -86,47 +80,17 @@ def load_run(directory: Path) -> RunSummary:
         raise NoRunError(
             f"{directory} has no events yet, so there is nothing to report: try again later."
         )
-    _mark_early_ends(run)
-    _mark_running(run, now=None if (directory / FLEET).exists() else now)
+    furthest = run.last_report.next_round if run.last_report else 1
+    has_launcher = (directory / FLEET).exists()
+    for peer in run.peers.values():
+        is_written = run.is_running if has_launcher else peer.last_event > now - SILENCE
+        peer.is_running = is_written and not peer.stopped and not run.is_lost(peer)
+        # Its log says "finished". A restarted peer may have come back only for the final model.
+        if peer.ending == "left" and 0 < peer.round < furthest and not peer.was_restarted:
+            peer.stopped = "its training ended before that of the others"
     if run.lacks_logs and run.observer is not None:
         run.name = run.observer.sites.name or run.name
     return run
-
-
-def _mark_running(run: RunSummary, now: float | None) -> None:
-    """Mark the peers whose logs are still being written.
-
-    Args:
-        now: the time at which the logs were read; None if a launcher shows whether they run.
-    """
-    table = run.site_table()
-    rows = table.rows if table else ()
-    silent_since: dict[str, float] = {
-        row.peer: row.since or math.inf for row in rows if row.state == "silent"
-    }
-    for label, peer in run.peers.items():
-        if peer.stopped is not None or label in run.down:
-            continue
-        if now is None:
-            peer.is_running = run.is_running
-        else:  # a peer that is only cut off goes on writing after the others have lost it
-            peer.is_running = peer.last_event > max(now - SILENCE, silent_since.get(peer.peer, 0.0))
-
-
-def _mark_early_ends(run: RunSummary) -> None:
-    """Give a reason to the peers that left in order, but before the others' last round.
-
-    Their logs say "finished", like those of the others.
-    """
-    reached = {
-        label: peer.last_report.next_round for label, peer in run.peers.items() if peer.last_report
-    }
-    furthest = max(reached.values(), default=1)
-    for label, peer in run.peers.items():
-        # A restarted peer may have come back only for the final model.
-        is_early = reached.get(label, 1) < furthest and peer.round and not peer.was_restarted
-        if is_early and peer.stopped is not None and peer.stopped[1] == "finished":
-            peer.stopped = peer.stopped[0], "its training ended before that of the others"
 
 
 def _accumulate_counts(samples: Iterable[Sample]) -> Iterator[Sample]:
@@ -196,11 +160,6 @@ class _UnfinishedRound:
     holdups: Counter[str] = field(default_factory=Counter)
     held_until: float = 0.0
 
-    def unannounced(self, report: RoundReport, local: str) -> list[str]:
-        """Return the live members whose updates were still not announced when the round closed."""
-        missing = (own.owner for own in report.owners if own.status == "missing")
-        return [owner for owner in missing if owner != local and owner not in self.published]
-
     def gave_up(self, called: float, closed: float, mode: str) -> float:
         """Return when the round stopped waiting for updates that were not announced.
 
@@ -213,18 +172,17 @@ class _UnfinishedRound:
         pauses = pairwise(sorted([called, closed, *(t for t in singles if t > called)]))
         return max(pauses, key=lambda pause: pause[1] - pause[0])[1]
 
-    def last_trainer(self, report: RoundReport, peer: PeerSummary, waited: float) -> str:
-        """Return ``PeerRound.last_trainer``, given the seconds of the wait."""
+    def last_trainer(self, waits: Mapping[str, float], peer: PeerSummary, waited: float) -> str:
+        """Return ``PeerRound.last_trainer``, given the seconds of each wait and of all."""
         for site, seconds in self.holdups.most_common(1):
             if 2 * seconds > waited:
                 return site
-        if late := self.unannounced(report, peer.peer):
-            return late[0] if len(late) == 1 else ""
+        longest = max(waits.values(), default=0.0)
+        last: Sequence[str] = [site for site in waits if waits[site] == longest]
         has_countdown = peer.settings.keys() & {"bittorrent.timeout", "federate.quorum"}
-        publish_together = "federate.secure_sums" in peer.settings and not has_countdown
-        if publish_together:
-            return self.last_awaited[0] if len(self.last_awaited) == 1 else ""
-        return max(_awaited(report), key=lambda owner: self.published.get(owner, 0.0), default="")
+        if "federate.secure_sums" in peer.settings and not has_countdown:  # all publish together
+            last = self.last_awaited
+        return last[0] if len(last) == 1 else ""
 
     def transfer_seconds(self, report: RoundReport, called: float, mode: str) -> Sequence[float]:
         """Return ``PeerRound.transfer_seconds``, as an array since long runs have millions."""
@@ -237,31 +195,13 @@ class _UnfinishedRound:
                 seconds[owner] = max(seconds.get(owner, 0.0), t - began)
         return array("f", (seconds.get(own.owner, -1.0) for own in report.owners))
 
-    def awaited_seconds(
-        self, report: RoundReport, called: float, closed: float, local: str
-    ) -> dict[str, float]:
-        """Return ``PeerRound.awaited_seconds`` of the peer ``local``."""
-        return {
-            own.owner: closed - max(called, self.published[own.owner])
-            for own in report.owners
-            if own.status in ("partial", "missing")
-            and own.owner != local
-            and own.owner in self.published
-        }
-
-    def owner_rates(self, report: RoundReport, closed: float) -> dict[str, float]:
-        """Return ``PeerRound.owner_rates``."""
-        partial = (own.owner for own in report.owners if own.status == "partial")
+    def owner_rates(self, in_part: Iterable[str], closed: float) -> dict[str, float]:
+        """Return ``PeerRound.owner_rates``, given the owners that have counted in part."""
         return {
             owner: self.owner_bytes[owner] / max(0.001, closed - self.published[owner])
-            for owner in (self.last_owner, *partial)
+            for owner in (self.last_owner, *in_part)
             if owner in self.published
         }
-
-
-def _awaited(report: RoundReport) -> list[str]:
-    """Return the members whose updates a round has merged, or has waited for in vain."""
-    return [*report.counted, *(own.owner for own in report.owners if own.status == "missing")]
 
 
 def _begins_agreement(event: events.PeerEvent) -> bool:
@@ -274,7 +214,8 @@ def _begins_agreement(event: events.PeerEvent) -> bool:
 class _PeerLogReader:
     """Collects the data of one peer from its events."""
 
-    def __init__(self, peer: PeerSummary) -> None:
+    def __init__(self, run: RunSummary, peer: PeerSummary) -> None:
+        self._run = run
         self._peer = peer
         self._unfinished: defaultdict[int, _UnfinishedRound] = defaultdict(_UnfinishedRound)
         self._has_trained = False
@@ -285,12 +226,11 @@ class _PeerLogReader:
         """Process an event."""
         peer = self._peer
         peer.first_event = peer.first_event or t
-        peer.last_event = max(peer.last_event, t)
         if isinstance(event, events.Joined) or _begins_agreement(event):
             self._counted_until = t  # the peer has waited for nobody while it was down
         elif isinstance(event, (events.SitesChanged, events.RoundClosed, events.Left)):
             self.count_waits(t)
-        peer.handle_event(event)
+        self._run.record_event(peer, event, t)
         match event:
             case events.ChunkReceived():
                 self._take_chunk(t, event)
@@ -305,11 +245,7 @@ class _PeerLogReader:
             case events.RoundFinished():
                 self._finish(t, peer.reports[event.report.round])
             case events.Joined():
-                peer.stopped = None
-                peer.joined.append(t)
                 peer.was_restarted = peer.round > 0
-            case events.Left():
-                peer.stopped = (t, why_left(event))
             case events.ManifestSeen() | events.DeadlineSet() | events.RoundClosed():
                 self._take_exchange(t, event)
             case events.EdgeChanged() if event.seconds is not None:
@@ -391,28 +327,34 @@ class _PeerLogReader:
         elif report.aggregate_seconds:  # the report is logged only after the program's validation
             ended = min(t, closed + report.download_seconds + report.aggregate_seconds)
         called = ended - report.seconds
-        published = (unfinished.published.get(owner, 0.0) for owner in _awaited(report))
-        all_published = max([unfinished.held_until, *published])
-        if unfinished.unannounced(report, peer.peer):
-            all_published = unfinished.gave_up(called, closed, peer.mode)
+        account = account_of(report)
+        in_part = account.sites(Outcome.IN_PART)
+        waits = dict.fromkeys(
+            account.awaited, unfinished.gave_up(called, closed, peer.mode) - called
+        )
+        for site in (account.counted | waits.keys()).intersection(unfinished.published):
+            waits[site] = max(0.0, unfinished.published[site] - called)
+        all_published = max(unfinished.held_until, called + max(waits.values(), default=0.0))
+        fetched = (in_part | account.awaited.keys()).intersection(unfinished.published) - {
+            peer.peer
+        }
         peer.rounds[number] = PeerRound(
             training_started=None if unfinished.began is None else min(unfinished.began, called),
             exchange_started=called,
             averaging_started=min(ended, max(called, closed)),
             ended=ended,
             report=report,
-            is_alone=peer.was_alone(number),
             all_announced=max(called, unfinished.announced),
             all_published=all_published,
-            last_trainer=unfinished.last_trainer(report, peer, all_published - called),
+            last_trainer=unfinished.last_trainer(waits, peer, all_published - called),
             transfer_seconds=unfinished.transfer_seconds(report, called, peer.mode),
-            awaited_seconds=unfinished.awaited_seconds(report, called, closed, peer.peer),
+            awaited_seconds={site: closed - called - waits[site] for site in fetched},
             late_rate=unfinished.late_bytes / max(0.001, closed - (unfinished.announced or called)),
-            owner_rates=unfinished.owner_rates(report, closed),
+            owner_rates=unfinished.owner_rates(in_part, closed),
             seconds_allowed=unfinished.seconds_allowed,
         )
         for own in report.owners:
-            if own.status == "partial" and own.trained_round == number:
+            if own.status == "partial":
                 middle = own.total // 2
                 peer.cut_chunks.update(rank >= middle for rank in range(own.total))
                 peer.timely_chunks.update(

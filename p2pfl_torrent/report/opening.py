@@ -35,7 +35,7 @@ def _spelt(count: int, thing: str = "") -> str:
 def _losses(run: RunSummary) -> Iterator[str]:
     dead = run.dead_in(run.last_report.round) if run.last_report else set()
     stopped = sum(
-        peer.peer in dead or (peer.stopped is not None and peer.stopped[1] != "finished")
+        peer.peer in dead or peer.stopped not in ("", "finished")
         for label, peer in run.peers.items()
         if label not in run.down
     )

@@ -1,4 +1,4 @@
-"""Finds out whose updates were merged in which rounds."""
+"""Describes whose updates have counted in which rounds, from the accounts of the rounds."""
 
 from __future__ import annotations
 
@@ -6,51 +6,37 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from p2pfl_torrent.fleetlog.run_history import RoundAttendance
+from p2pfl_torrent.core.round_account import IN_AVERAGE, Outcome, RoundAccount
 from p2pfl_torrent.report.run_summary import RunSummary
-from p2pfl_torrent.wording import describe_counted_updates, in_rounds, ranges, sorted_names
+from p2pfl_torrent.wording import in_rounds, ranges
 
 MAX_GROUPS = 3  # most groups of rounds in the headline; of more, only the worst
 MAX_ROWS = 12  # most members with a row of their own, if some lack an update
 TITLE = "Whose update was merged"
 HEADS = ("member", "counted in rounds", "not counted")
 
-REASONS = {
-    "missing": "did not arrive in time", "absent": "took no part", "left": "had left",
-    "late": "too late", "dropped": "too late", "refused": "could not be averaged",
-    "another base": "could not be averaged", "repeated": "its former key counted",
-}  # fmt: skip
-"""Why an update was not merged, by its status in the round's report."""
+
+def round_attendance(run: RunSummary) -> list[RoundAccount]:
+    """Return the account of each round that a peer has finished or caught up on."""
+    reports = (report for peer in run.peers.values() for report in peer.reports.values())
+    numbers = {number for each in reports for number in range(each.round, each.next_round)}
+    return [run.account(number) for number in sorted(numbers)]
 
 
-def round_attendance(run: RunSummary) -> list[RoundAttendance]:
-    """Return the attendance of each round in which updates were merged."""
-    found: list[RoundAttendance] = []
-    known: set[str] = set()
-    for number, _ in run.reports():
-        attendance = run.attendance(number, known)
-        if attendance is not None:
-            known |= attendance.counted
-            found.append(attendance)
-    return found
-
-
-def describe_attendance(run: RunSummary, rounds: Sequence[RoundAttendance]) -> str:
+def describe_attendance(run: RunSummary, rounds: Sequence[RoundAccount]) -> str:
     """Describe the rounds with missing updates, and name the members; empty if there are none."""
-    alike: defaultdict[tuple[int, int, tuple[str, ...]], list[int]] = defaultdict(list)
+    alike: defaultdict[str, list[RoundAccount]] = defaultdict(list)
     for each in rounds:
-        if len(each.counted) < each.expected:
-            missing = tuple(sorted_names(map(run.name_of, each.lacking)))
-            alike[len(each.counted), each.expected, missing].append(each.round)
-    texts = {
-        key: describe_counted_updates(*key, f" {in_rounds(numbers)}")
-        for key, numbers in alike.items()
-    }
+        if text := run.describe_lacking(each):
+            alike[text].append(each)
+
+    def describe(same: Sequence[RoundAccount]) -> str:
+        return run.describe_lacking(same[0], f" {in_rounds(each.round for each in same)}")
+
     if len(alike) <= MAX_GROUPS:
-        return "; ".join(texts.values())
-    worst = min(alike, key=lambda key: (key[0] - key[1], alike[key]))
-    short = sum(map(len, alike.values()))
-    return f"not all counted in {short} of them, fewest: {texts[worst]}"
+        return "; ".join(map(describe, alike.values()))
+    worst = min(alike.values(), key=lambda same: len(same[0].counted) - same[0].expected)
+    return f"not all counted in {sum(map(len, alike.values()))} of them, fewest: {describe(worst)}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,43 +48,32 @@ class MemberRounds:
         counted: rounds in which its update was merged.
         not_counted: the other rounds, by reason.
         counted_late: rounds whose update was merged in a later round.
+        unknown: rounds of which the logs do not say.
     """
 
     member: str
     counted: Sequence[int]
     not_counted: Mapping[str, Sequence[int]]
     counted_late: Sequence[int]
+    unknown: Sequence[int]
 
 
-def late_updates(run: RunSummary) -> set[tuple[str, int]]:
-    """Return (owner, round) of the updates that another peer merged in a later round."""
-    return {
-        (own.owner, own.trained_round)
-        for peer in run.peers.values()
-        for report in peer.reports.values()
-        for own in report.owners
-        if own.status == "late" and own.owner != peer.peer
-    }
-
-
-def rounds_by_member(run: RunSummary, rounds: Sequence[RoundAttendance]) -> list[MemberRounds]:
+def rounds_by_member(run: RunSummary) -> list[MemberRounds]:
     """Return the attendance of each member, those without a log last."""
+    rounds = round_attendance(run)
     places = {peer.peer: place for place, peer in enumerate(run.peers.values())}
-    members = {member for each in rounds for member in (*each.counted, *each.lacking)}
-    late = late_updates(run)
-    dead = {each.round: run.dead_in(each.round) for each in rounds}
+    members = {member for each in rounds for member in each.outcomes}
     found = []
     for member in sorted(members, key=lambda member: (places.get(member, len(places)), member)):
-        reasons: defaultdict[str, list[int]] = defaultdict(list)
-        counted_late = []
+        numbers: defaultdict[Outcome, list[int]] = defaultdict(list)
         for each in rounds:
-            if member in each.lacking and (member, each.round) in late:
-                counted_late.append(each.round)
-            elif member in each.lacking:
-                status = "absent" if member in dead[each.round] else each.lacking[member]
-                reasons[REASONS.get(status, status)].append(each.round)
-        counted = [each.round for each in rounds if member in each.counted]
-        found.append(MemberRounds(run.name_of(member), counted, reasons, counted_late))
+            numbers[each.outcome(member)].append(each.round)
+        numbers.pop(Outcome.EXCUSED, None)
+        counted = sorted(number for outcome in IN_AVERAGE for number in numbers.pop(outcome, ()))
+        late = numbers.pop(Outcome.LATER, [])
+        unknown = numbers.pop(Outcome.UNKNOWN, [])
+        reasons = {outcome.value: each for outcome, each in numbers.items()}
+        found.append(MemberRounds(run.name_of(member), counted, reasons, late, unknown))
     return found
 
 
@@ -122,4 +97,5 @@ def attendance_rows(members: Sequence[MemberRounds]) -> list[tuple[str, str, str
 def _describe_counted(member: MemberRounds) -> str:
     parts = [ranges(member.counted)] if member.counted else []
     parts += [f"late: {ranges(member.counted_late)}"] if member.counted_late else []
+    parts += [f"unknown: {ranges(member.unknown)}"] if member.unknown else []
     return "; ".join(parts) or "none"

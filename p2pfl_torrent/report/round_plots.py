@@ -8,6 +8,8 @@ from math import ceil
 from statistics import fmean
 from typing import TYPE_CHECKING
 
+from p2pfl_torrent.core.round_account import Outcome
+from p2pfl_torrent.core.round_report import account_of
 from p2pfl_torrent.core.site_table import FAULT_STATES
 from p2pfl_torrent.fleetlog.run_history import PARTIAL_MODES, score
 from p2pfl_torrent.report.plotting import (
@@ -241,8 +243,8 @@ def describe_usual_round(run: RunSummary) -> str:
     trainer = "a group's slowest trainer" if run.has_groups else "the slowest trainer"
     peers = run.peers.values()
     has_faults = any(state in FAULT_STATES for peer in peers for _, state in +peer.holdups)
-    owners = (own for peer in peers for report in peer.reports.values() for own in report.owners)
-    if has_faults or any(own.status == "missing" for own in owners):
+    accounts = (account_of(report) for peer in peers for report in peer.reports.values())
+    if has_faults or any(each.sites(Outcome.TOO_LATE) for each in accounts):
         trainer = "slow or absent sites"
     usual = (
         f"{length}: {training:.0%} training, {exchange + averaging:.0%} exchanging and averaging, "

@@ -17,7 +17,7 @@ MIN_RATE_SECONDS = 4.0  # a shorter time would measure buffers
 
 
 def arrived_in_run(run: RunSummary) -> float | None:
-    """Return the mean ``PeerHistory.arrived_share`` of all peers and rounds."""
+    """Return the mean ``RoundReport.arrived`` of all peers and rounds."""
     return mean(share for number, _ in run.reports() for share in run.arrived_shares(number))
 
 

@@ -7,13 +7,9 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
-from p2pfl_torrent.core.round_report import OwnerReport, RoundReport
+from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.user_events import ChoiceMade, ChunkReceived, Participation, SlowTraining
-from p2pfl_torrent.fleetlog import (
-    FleetEvent,
-    FleetFile,
-    describe_simulated_time,
-)
+from p2pfl_torrent.fleetlog import FleetEvent, FleetFile, describe_simulated_time
 from p2pfl_torrent.fleetlog.run_history import PeerHistory, RunHistory
 from p2pfl_torrent.fleetlog.run_origin import RunOrigin
 from p2pfl_torrent.runlog import Sample
@@ -65,7 +61,6 @@ class PeerRound:
         exchange_started: start of its exchange.
         averaging_started: start of its averaging, or of a model's download before that.
         ended: when the aggregate was complete.
-        is_alone: whether no other's update was merged.
         all_announced: when all received updates had been announced, and the exchange had begun.
         all_published: when the last update that this peer waited for had been announced, or the
             wait for a late or absent site had ended.
@@ -83,7 +78,6 @@ class PeerRound:
     averaging_started: float
     ended: float
     report: RoundReport
-    is_alone: bool = False
     all_announced: float = 0.0
     all_published: float = 0.0
     late_rate: float = 0.0
@@ -108,11 +102,6 @@ class PeerRound:
         """The time from the start of its training to that of its exchange."""
         return self.exchange_started - self.phase_times[0]
 
-    @property
-    def incomplete_owners(self) -> list[OwnerReport]:
-        """The owners whose updates were not completely merged in this round."""
-        return [own for own in self.report.owners if own.status not in ("complete", "late")]
-
 
 @dataclass(frozen=True, slots=True)
 class Received:
@@ -127,11 +116,8 @@ class PeerSummary(PeerHistory):
     """A peer with its traffic and the course of its rounds.
 
     Attributes:
-        joined: the time of each time it joined the swarm, also after restarts.
-        stopped: when it stopped, and why; None if its log does not say.
         is_running: whether its log has no end, and is still being written.
         first_event: time of its first event; 0 if there is none.
-        last_event: time of its last event or, if its log has no end, of its last statistics.
         rounds: its rounds; of a repeated one, the last attempt.
         bytes_by_sender: bytes of chunks received, by sender.
         neighbours: the peers to which it had an edge.
@@ -154,11 +140,8 @@ class PeerSummary(PeerHistory):
         received, received_until: its bytes in the whole run, and until the end of each round.
     """
 
-    joined: list[float] = field(default_factory=list)
-    stopped: tuple[float, str] | None = None
     is_running: bool = False
     first_event: float = 0.0
-    last_event: float = 0.0
     rounds: dict[int, PeerRound] = field(default_factory=dict)
     bytes_by_sender: Counter[str] = field(default_factory=Counter)
     neighbours: set[str] = field(default_factory=set)
@@ -190,7 +173,6 @@ class RunSummary(RunHistory[PeerSummary]):
     Attributes:
         fleet_events: the events of the fleet, in order.
         shown_scores: the scores that members have shown in sums, by round and PeerId.
-        declared_dead: the PeerIds that any peer has declared dead.
         unreadable_lines: number of log lines that could not be read.
         is_running: whether the run has not ended yet.
         simulated_time: a sentence if the run was on virtual time; else "".
@@ -202,7 +184,6 @@ class RunSummary(RunHistory[PeerSummary]):
         super().__init__(fleet.name, fleet.topology, fleet.rounds, fleet.seats, PeerSummary)
         self.fleet_events: list[FleetEvent] = []
         self.shown_scores: dict[tuple[int, str], dict[str, float]] = {}
-        self.declared_dead: set[str] = set()
         self.unreadable_lines = 0
         self.is_running = is_running
         self.simulated_time = describe_simulated_time(fleet.settings)
@@ -234,16 +215,6 @@ class RunSummary(RunHistory[PeerSummary]):
             return peers
         off = {name for each in self.faults if each.what == "clock_skew" for name in each.peers}
         return [peer for peer in peers if peer.label not in off] or peers
-
-    def dead_in(self, round: int) -> set[str]:
-        """Return the PeerIds whose logs break off for good before the end of a round."""
-        return {
-            peer.peer
-            for label, peer in self.peers.items()
-            if peer.stopped is None
-            and (peer.last_report is None or peer.last_report.next_round <= round)
-            and (label in self.down or peer.peer in self.declared_dead)
-        }
 
     def name_with_device(self, peer: str) -> str:
         """Return the name of a PeerId and, in a fleet, its device."""

@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from statistics import median_low
 
+from p2pfl_torrent.core.round_report import account_of
 from p2pfl_torrent.report.run_summary import PeerRound, RunSummary
 
 SENT, RECEIVED = "sent", "received"
@@ -81,7 +82,8 @@ def slow_links(run: RunSummary) -> list[SlowLink]:
         together = {
             peer: done
             for peer, done in by_peer.items()
-            if not done.is_alone and done.report.closed_by in ("complete", "settled")
+            if not account_of(done.report).is_alone
+            and done.report.closed_by in ("complete", "settled")
         }
         if len(together) < MIN_PEERS:
             continue
@@ -129,7 +131,7 @@ def _lacking(done: PeerRound, dead: Collection[str]) -> dict[str, float]:
         return {}
     return {
         own.owner: 1 - own.completeness
-        for own in done.incomplete_owners
+        for own in done.report.owners
         if own.status in ("partial", "missing") and own.owner not in dead
     }
 

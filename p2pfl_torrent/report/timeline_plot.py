@@ -88,12 +88,8 @@ def _choose_peers(run: RunSummary) -> list[PeerSummary]:
     affected = {label for fault in run.faults for label in fault.peers}
 
     def is_healthy(peer: PeerSummary) -> bool:
-        ended = peer.stopped is not None and peer.stopped[1] == "finished"
-        return (
-            peer.label not in affected
-            and ended
-            and not any(done.report.late for done in peer.rounds.values())
-        )
+        was_late = any(report.late for report in peer.reports.values())
+        return peer.stopped == "finished" and peer.label not in affected and not was_late
 
     first = {peer.label for peer in sorted(run.peers.values(), key=is_healthy)[:MAX_ROWS]}
     return [peer for peer in run.peers.values() if peer.label in first]
@@ -150,8 +146,8 @@ def _draw_rows(axes: Axes, run: RunSummary, peers: Sequence[PeerSummary]) -> Non
     for (name, colour), of_phase in zip(styles, found, strict=True):
         draw_boxes(axes, of_phase, color=colour, label=name)
     for row, peer in enumerate(peers):
-        silent = peer.stopped is None and not peer.is_running and peer.label not in run.down
-        if silent or (peer.stopped is not None and peer.stopped[1] != "finished"):
+        is_silent = not (peer.stopped or peer.is_running or peer.label in run.down)
+        if is_silent or peer.stopped not in ("", "finished"):
             axes.plot(peer.last_event - run.began, row, "x", color=WRONG, ms=6, mew=1.8)
 
 

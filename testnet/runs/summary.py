@@ -158,7 +158,7 @@ def _peer(state: FleetState, outcome: RunOutcome, peer: PeerState) -> dict[str, 
         "exit": outcome.exit_codes.get(peer.label),
         "problem": peer.problem,
         "rounds": sorted(peer.reports),
-        "completeness": {n: peer.arrived_share(n) or 0.0 for n in peer.reports},
+        "completeness": {n: report.arrived or 0.0 for n, report in peer.reports.items()},
         "accuracy": peer.last_scored.accuracy_after if peer.last_scored else None,
         "model_hash": last.model_hash if last is not None else "",
     }
@@ -224,7 +224,7 @@ def _peers(state: FleetState, outcome: RunOutcome) -> Table | Text:
         well = outcome.finished(peer, state.total_rounds)
         if many and well and label not in unlimited:
             continue
-        complete = mean(map(peer.arrived_share, peer.reports))
+        complete = peer.arrived
         table.add_row(
             seat.device,
             label,

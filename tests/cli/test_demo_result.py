@@ -94,7 +94,7 @@ def test_a_round_lists_only_the_peers_that_finished_it() -> None:
 def test_a_repeated_solo_round_counts_once() -> None:
     solo = replace(REPORT, closed_by="solo", next_round=1)
     made = finished("peer-1", solo, solo, REPORT)
-    assert made.reports == {1: REPORT}
+    assert made.reports == {1: replace(REPORT, peer="id of peer-1")}
 
 
 CAUGHT_UP = replace(REPORT, closed_by="late", late=True, next_round=3, model_hash="cd" * 32)

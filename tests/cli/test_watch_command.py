@@ -173,6 +173,19 @@ def test_a_peer_that_starts_later_is_watched_too(
     assert "peer-2 has joined" in capsys.readouterr().out
 
 
+def test_watching_waits_for_the_first_log_in_a_directory(tmp_path, capsys, monkeypatch):
+    def start_and_finish(seconds):
+        with RunLogWriter(tmp_path / "north") as log:
+            log.write(Joined("f" * 64, PeerId("id-1"), 1, 1))
+            log.write(Left("finished"))
+
+    monkeypatch.setattr(watch_command, "time", SimpleNamespace(sleep=start_and_finish))
+    assert main(["watch", str(tmp_path), "--plain"]) == 0
+    waiting, joined, _ = capsys.readouterr().out.splitlines()
+    assert waiting == f"Waiting for a site's logs in {tmp_path}"
+    assert joined.startswith("joined swarm")
+
+
 def test_damaged_or_missing_runs_are_errors(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -9,7 +9,8 @@ from rich.console import Console, RenderableType
 
 from p2pfl_torrent.core.peer_statistics import NeighbourStatistics, PeerStatistics, UpdateProgress
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.round_report import MERGED, OwnerReport, RoundReport
+from p2pfl_torrent.core.round_account import MERGED, OwnerReport
+from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.user_events import Joined, RoundFinished, RoundStarted, TrainingProgress
 from p2pfl_torrent.progress.swarm_state import SwarmState
 

@@ -21,6 +21,7 @@ from p2pfl_torrent.core.user_events import (
     ScoresShown,
     StorageChanged,
     WaitingForAbsent,
+    WaitingForMembers,
     WaitingToLeave,
     WarningIssued,
 )
@@ -83,7 +84,7 @@ def test_members_without_a_merged_update_are_named_once() -> None:
     swarm, _ = joined(3)
     swarm.peers["peer-1"].peer, swarm.peers["peer-2"].peer = IDS[:2]
     together = report(1, owners=owners("complete", "complete", "absent"), expected=3)
-    alone = report(1, "cd", owners=owners("absent", "absent", "complete"), expected=3)
+    alone = report(1, "cd", owners=owners("absent", "absent", "complete"), expected=3, peer=IDS[2])
     assert swarm.handle_event("peer-1", RoundFinished(together)) == []
     assert swarm.handle_event("peer-3", RoundFinished(replace(alone, completeness=0.0))) == [
         "peer-3 was alone in round 1: no other update was merged"
@@ -261,7 +262,9 @@ def test_a_peer_that_merged_nothing_lowers_the_share() -> None:
     swarm, _ = joined(3)
     merged = owners("complete", "partial", "absent")
     together = report(1, owners=merged, expected=3, completeness=0.6)
-    alone = report(1, "cd", owners=owners("absent", "absent", "complete"), completeness=0.0)
+    alone = report(
+        1, "cd", owners=owners("absent", "absent", "complete"), completeness=0.0, peer=IDS[2]
+    )
     swarm.handle_event("peer-1", RoundFinished(together))
     swarm.handle_event("peer-3", RoundFinished(alone))
     [line] = swarm.handle_event("peer-2", RoundFinished(together))
@@ -277,3 +280,16 @@ def test_a_warning_names_sites_as_the_table_does_and_keeps_addresses(labels):
     warning = WarningIssued("gone", f"{unknown} has lost {known}. Give it {address}")
     [line] = swarm.handle_event("north", warning)
     assert line.endswith(f"warning: ..BBBBBB has lost north. Give it {address}")
+
+
+def test_a_wait_for_peers_that_have_joined_is_shown_only_with_advice():
+    swarm, _ = joined(6)
+    assert swarm.handle_event("peer-2", WaitingForMembers(2, 6, 60.0)) == []
+    [line] = swarm.handle_event("peer-2", WaitingForMembers(2, 6, 60.0, "Open the port."))
+    assert line.endswith("2 of 6 are here. Open the port.")
+
+
+def test_the_former_key_of_a_restarted_peer_keeps_its_name():
+    swarm, _ = joined(2)
+    swarm.handle_event("peer-2", Joined("f" * 64, PeerId("new"), 1, 2))
+    assert [swarm.name_of(each) for each in ("new", "id-1")] == ["peer-2", "peer-2's former key"]

@@ -5,12 +5,15 @@ from __future__ import annotations
 import io
 import os
 
+import pytest
 from rich.console import Console
 
+from p2pfl_torrent.cli import main
 from p2pfl_torrent.cli.commands.watch_command import create_view
+from p2pfl_torrent.core.user_events import MemberChanged
 from p2pfl_torrent.runlog import STATISTICS, RunLogWriter
 from tests.progress.swarms import snapshot
-from tests.report.written_runs import Written, write_demo
+from tests.report.written_runs import BEGAN, Written, peer_id, write_demo
 
 
 def test_a_killed_peer_is_shown_as_silent_until_it_writes_again(tmp_path):
@@ -25,3 +28,15 @@ def test_a_killed_peer_is_shown_as_silent_until_it_writes_again(tmp_path):
         log.write_statistics(snapshot(1))
         follower.poll()
     assert display.swarm.peers["peer-2"].phase == "exchanging"
+
+
+@pytest.mark.parametrize(("seconds", "phase"), [(25, "silent"), (5, "training")])
+def test_the_others_word_counts_unless_a_peer_has_written_since(tmp_path, seconds, phase):
+    write_demo(tmp_path, Written(peers=3, killed={3: 2}))
+    with RunLogWriter(tmp_path / "peer-1") as log:
+        log.write(MemberChanged(peer_id(3), "dead"), BEGAN + seconds)
+    display, follower = create_view(tmp_path, Console(file=io.StringIO()))
+    follower.poll()
+    assert display.swarm.peers["peer-3"].phase == phase
+    if phase == "silent":
+        assert main(["watch", str(tmp_path), "--plain"]) == 0

@@ -58,10 +58,10 @@ def test_the_comparison_ends_with_the_means_and_the_accuracy_on_all_data() -> No
     assert lines[-1].split() == ["all", "data", "in", "one", "place", "0.970"]
 
 
-def test_the_table_of_rounds_shows_a_range_if_the_peers_have_merged_different_updates() -> None:
-    statuses = ("complete", "missing")
-    reports = [report(1, owners=owners("complete", each), expected=2) for each in statuses]
-    assert "1-2/2" in drawn(result_tables.rounds_table(run_of(reports)), 100)[1]
+def test_the_table_of_rounds_counts_the_updates_in_the_model_of_most_peers() -> None:
+    most = report(1, owners=owners("complete", "complete", "missing"), expected=3)
+    late = report(1, "cd", owners=owners("complete", "complete", "complete"), expected=3)
+    assert " 2/3 " in drawn(result_tables.rounds_table(run_of([most, most, late])), 100)[1]
 
 
 def test_a_round_without_a_validation_shows_no_training_loss_among_test_losses() -> None:

@@ -1,12 +1,13 @@
 """The line that a user's program prints for each round."""
 
-from itertools import accumulate
-
 import pytest
 
 from p2pfl_torrent.core.round_report import PrivacyLoss, with_context
+from p2pfl_torrent.core.site_table import work_left
 from p2pfl_torrent.progress.round_lines import RoundLines
 from tests.progress.swarms import IDS, owners, report
+
+HALF = {"last": "partial", "completeness": 0.5}
 
 
 def finished(round, last="complete", **values):
@@ -22,10 +23,8 @@ def finished(round, last="complete", **values):
     return report(round, **ordinary | values)
 
 
-def run_of(*durations):
-    lines = RoundLines(accumulate([5000, *durations]).__next__)
-    lines.note_start()
-    return lines
+def run_of(seconds):
+    return RoundLines(lambda rounds_left: work_left([seconds], rounds_left, 0, 0))
 
 
 def test_an_ordinary_round_gets_one_line_once():
@@ -36,8 +35,8 @@ def test_an_ordinary_round_gets_one_line_once():
     assert lines.describe(first) == ""
 
 
-def test_one_long_round_does_not_change_the_pace_and_the_last_names_the_model():
-    lines = run_of(600, 30_000, 600, 600)
+def test_the_time_left_falls_and_the_last_round_names_the_model():
+    lines = run_of(600)
     ends = [lines.describe(finished(n, total_rounds=4)).split("  ")[-1] for n in (1, 2, 3, 4)]
     assert ends == ["30 min left", "20 min left", "10 min left", "model abababab"]
 
@@ -63,13 +62,23 @@ def test_the_line_says_who_is_missing_and_what_was_amiss():
 @pytest.mark.parametrize(
     ("values", "expected"),
     [
-        ({"completeness": 0.5, "viable": True}, "  50% complete and viable"),
-        ({"completeness": 0.5}, "  50% complete and not viable"),
-        ({"completeness": 0.5, "late": True}, "  50% complete"),
+        (HALF | {"viable": True}, "  ..CCCCCC counted in part; 50% complete and viable"),
+        (HALF, "; 50% complete and not viable"),
+        (HALF | {"late": True}, "; 50% complete"),
         ({"completeness": 1.0, "viable": True}, "  3 of 3 sites  exchange 1.2 s"),
         ({"doubtful": True}, "  too few updates for the aggregator's guarantee"),
         ({"untouched": 3}, "  chunks without any update: 3"),
-        ({"last": "late"}, "  3 of 3 sites  exchange 1.2 s"),
+        (
+            {"untouched": 4},
+            "  0 of 3 sites (without ..AAAAAA, ..BBBBBB and ..CCCCCC)  exchange 1.2 s  "
+            "chunks without any update: 4",
+        ),
+        (
+            {"round": 2, "owners": owners("complete", "missing", round=2) + owners("", "late")[1:]}
+            | {"expected": 2},
+            "  1 of 2 sites (without ..BBBBBB)  exchange 1.2 s  with a late update of ..BBBBBB",
+        ),
+        ({"attested": True}, "  this site then took the others' model"),
         (
             {"last": "absent", "expected": 4},
             "  2 of 4 sites (without ..CCCCCC and 1 that never joined)  exchange 1.2 s",
@@ -91,11 +100,11 @@ def test_the_line_says_who_is_missing_and_what_was_amiss():
     ],
 )
 def test_problems_of_a_round_are_described(values, expected):
-    assert str(finished(1, **values)).endswith(expected)
+    assert str(finished(**{"round": 1, **values})).endswith(expected)
 
 
 def test_the_loss_of_progress_is_shown_if_the_report_has_none():
-    lines = run_of(60, 60)
+    lines = run_of(60)
     lines.note_loss(1, 0.00002)
     assert "  loss 2e-05  " in lines.describe(finished(1, metrics={}))
     assert "loss" not in lines.describe(finished(2, metrics={}))

@@ -30,8 +30,11 @@ def test_an_average_that_lacks_chunks_is_not_called_exact(tmp_path):
     assert "exact" not in text
 
 
-@pytest.mark.parametrize(("status", "kind"), [("missing", "partial"), ("left", "exact")])
-def test_an_average_is_partial_if_an_awaited_update_was_never_announced(status, kind):
+@pytest.mark.parametrize(
+    ("status", "kind"),
+    [("missing", "partial"), ("absent", "partial"), ("left", "partial"), ("repeated", "exact")],
+)
+def test_an_average_is_partial_if_it_lacks_a_site(status, kind):
     assert average_cell([report(1, is_exact=True, owners=owners("complete", status))]) == kind
 
 
@@ -64,7 +67,7 @@ def test_the_findings_name_a_slow_link_before_its_effects(tmp_path):
     written = Written(peers=5, partial=frozenset({(1, 4)}), absent=late, late=late, killed={2: 3})
     main, _ = findings(load_run(write_demo(tmp_path, written)))
     assert main[3].startswith("peer-4's link was slow")
-    assert main[4].startswith("peer-4 was not waited for")
+    assert main[4].startswith("What peer-4 trained in round 2 counted in a later round")
 
 
 def test_the_rate_of_a_slow_sender_counts_only_its_own_update(tmp_path):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from dataclasses import replace
 from pathlib import Path
@@ -17,7 +18,6 @@ from p2pfl_torrent.report.html_page import create_plots
 from p2pfl_torrent.report.load_run import load_run
 from p2pfl_torrent.report.round_attendance import (
     attendance_rows,
-    round_attendance,
     rounds_by_member,
 )
 from p2pfl_torrent.report.run_summary import MAX_POINTS, DownsampledSeries
@@ -34,6 +34,10 @@ from p2pfl_torrent.statistics import (
 from p2pfl_torrent.wording import in_rounds, ranges
 from tests.progress.swarms import IDS, snapshot
 from tests.report.written_runs import BEGAN, Written, peer_id, write_demo, write_run
+
+
+def says(run_summary, beginning):
+    return any(each.startswith(beginning) for each in highlights(run_summary))
 
 
 def test_a_run_without_problems(tmp_path: Path) -> None:
@@ -58,22 +62,32 @@ def test_a_site_that_trained_from_another_model_is_a_finding(tmp_path: Path) -> 
 def test_missing_updates_are_described(tmp_path: Path) -> None:
     run = Written(rounds=5, absent=frozenset({(2, 3), (4, 3), (5, 3)}))
     sentences = highlights(load_run(write_demo(tmp_path, run)))
-    assert "peer-3 was not waited for in rounds 2 and 4-5." in sentences
+    [sentence] = [each for each in sentences if "waited" in each]
+    assert re.fullmatch(
+        r"Nothing from peer-3 arrived in time in rounds 2 and 4-5, although the others waited up "
+        r"to [3-7]\.\d+ s\.",
+        sentence,
+    )
+
+
+def test_a_site_is_not_waited_for_only_if_the_round_ended_at_once(tmp_path: Path) -> None:
+    run = load_run(write_demo(tmp_path, Written(rounds=1, absent=frozenset({(1, 3)}))))
+    for peer in run.peers.values():
+        peer.reports[1] = replace(peer.reports[1], exchange_seconds=0.01)
+    assert "peer-3 was not waited for in round 1." in highlights(run)
 
 
 def test_a_dropped_update_belongs_to_the_round_of_its_training(tmp_path: Path) -> None:
     late = frozenset({(1, 3)})
     sentences = highlights(load_run(write_demo(tmp_path, Written(absent=late, dropped=late))))
-    assert [each for each in sentences if "peer-3" in each] == [
-        "peer-3 was not waited for in round 1.",
-        "What peer-3 trained in round 1 arrived too late to be merged.",
-    ]
+    [sentence] = [each for each in sentences if "peer-3" in each]
+    assert sentence.startswith("Nothing from peer-3 arrived in time in round 1,")
 
 
 def test_an_update_that_was_merged_in_a_later_round_is_shown_as_counted(tmp_path: Path) -> None:
     run = Written(absent=frozenset({(1, 3), (3, 3)}), late=frozenset({(1, 3)}))
     run_summary = load_run(write_demo(tmp_path, run))
-    rows = attendance_rows(rounds_by_member(run_summary, round_attendance(run_summary)))
+    rows = attendance_rows(rounds_by_member(run_summary))
     assert rows[2] == ("peer-3", "2; late: 1", "3: did not arrive in time")
     sentence = "What peer-3 trained in round 1 counted in a later round, with less weight."
     assert sentence in highlights(run_summary)
@@ -91,14 +105,13 @@ def test_waiting_for_an_update_that_never_came_is_not_blamed_on_a_link(tmp_path:
     assert not [each for each in highlights(run_summary) if "slow" in each]
 
 
-def test_a_peer_is_not_named_among_those_that_did_not_wait_for_it(tmp_path: Path) -> None:
+def test_a_peer_is_not_named_among_those_that_lacked_it(tmp_path: Path) -> None:
     run_summary = load_run(
         write_demo(tmp_path, Written(rounds=1, absent=frozenset({(1, 4), (2, 3)})))
     )
     # In the mode reduce, a late peer downloads the same averages, and reports itself as missing.
-    rounds = run_summary.peers["peer-4"].rounds
-    rounds[1] = replace(rounds[1], report=run_summary.peers["peer-1"].reports[1])
-    assert "peer-4 was not waited for in round 1." in highlights(run_summary)
+    run_summary.peers["peer-4"].reports[1] = run_summary.peers["peer-1"].reports[1]
+    assert says(run_summary, "Nothing from peer-4 arrived in time in round 1,")
 
 
 def test_a_peer_that_caught_up_with_the_final_model_is_counted_as_having_it(tmp_path: Path) -> None:
@@ -145,14 +158,14 @@ def test_missing_members_are_in_the_headline_and_the_table(tmp_path: Path) -> No
         "6 of 8 counted in round 2 (without peer-4 and peer-5); "
         "7 of 8 counted in round 3 (without peer-4)."
     )
-    assert attendance_rows(rounds_by_member(run_summary, round_attendance(run_summary)))[2:5] == [
+    assert attendance_rows(rounds_by_member(run_summary))[2:5] == [
         ("peer-3", "1-4", ""),
         ("peer-4", "1 and 4", "2-3: took no part"),
         ("peer-5", "1 and 3-4", "2: took no part"),
     ]
     sentences = highlights(run_summary)
     assert "peer-4 was alone in rounds 2-3: no other update was merged." in sentences
-    assert not [each for each in sentences if "waited for" in each]
+    assert not [each for each in sentences if "waited" in each]
 
 
 def test_an_update_merged_only_by_neighbours_is_not_missing(tmp_path: Path) -> None:
@@ -192,7 +205,8 @@ def test_members_that_never_joined_are_counted(tmp_path: Path) -> None:
         log = tmp_path / peer / EVENTS
         log.write_text(log.read_text().replace('"expected":2', '"expected":4'))
     assert headline(load_run(tmp_path)) == (
-        "1 round by 2 peers: 2 of 4 counted in round 1 (without 2 that never joined)."
+        "1 round by 2 peers, 33.3% of the updates' bytes arrived in time: "
+        "2 of 4 counted in round 1 (without 2 that never joined)."
     )
 
 
@@ -201,22 +215,16 @@ def test_peers_with_the_same_problem_share_a_sentence(tmp_path: Path) -> None:
     sentences = highlights(
         load_run(write_demo(tmp_path, Written(peers=9, rounds=2, absent=absent)))
     )
-    assert [each for each in sentences if "waited for" in each] == [
-        "6 peers were not waited for in round 1.",
-        "peer-7 was not waited for in rounds 1-2.",
+    assert [each.partition(",")[0] for each in sentences if "waited" in each] == [
+        "Nothing from 6 peers arrived in time in round 1",
+        "Nothing from peer-7 arrived in time in rounds 1-2",
     ]
 
 
-def test_peers_that_did_not_wait_are_named(tmp_path: Path) -> None:
-    """As in a partition, where each side continues without the other."""
-    run = Written(rounds=1, absent=frozenset({(1, 1), (1, 2)}))
-    run_summary = load_run(write_demo(tmp_path, run))
-    for label in ("peer-1", "peer-2"):  # these two had each other's updates
-        done = run_summary.peers[label].rounds[1]
-        report = replace(done.report, owners=())
-        run_summary.peers[label].rounds[1] = replace(done, report=report)
-    sentences = highlights(run_summary)
-    assert "peer-1 and peer-2 were not waited for by peer-3 and peer-4 in round 1." in sentences
+def test_an_update_that_only_a_minority_lacks_has_counted(tmp_path: Path) -> None:
+    run = load_run(write_demo(tmp_path, Written(rounds=1, starved=frozenset({(1, 2)}))))
+    assert not says(run, "Only a part")
+    assert says(run, "After round 1 the peers hold 2 different models.")
 
 
 def test_many_problems_are_summarised(tmp_path: Path) -> None:
@@ -224,10 +232,8 @@ def test_many_problems_are_summarised(tmp_path: Path) -> None:
     sentences = highlights(
         load_run(write_demo(tmp_path, Written(peers=8, rounds=7, absent=absent)))
     )
-    [sentence] = [each for each in sentences if "waited for" in each]
-    assert sentence == (
-        "7 peers were not waited for in one round or more, most often peer-7 (2 rounds)."
-    )
+    [sentence] = [each for each in sentences if "too late" in each]
+    assert sentence == ("7 peers were too late in one round or more, most often peer-7 (2 rounds).")
 
 
 def test_a_killed_run_with_damaged_logs(tmp_path: Path) -> None:

@@ -23,7 +23,6 @@ from p2pfl_torrent.report.load_run import load_run
 from p2pfl_torrent.report.plotting import INK, RANKS, plot_style
 from p2pfl_torrent.report.round_attendance import (
     attendance_rows,
-    round_attendance,
     rounds_by_member,
 )
 from p2pfl_torrent.report.round_plots import describe_usual_round
@@ -377,7 +376,9 @@ def test_the_advised_deadline_lets_every_update_arrive(page_of):
 
 def test_a_site_that_trains_beyond_the_deadline_counts_later(page_of):
     page = page_of("late trainer")
-    assert page.says("s2 was not waited for in rounds 1-3.")
+    assert page.figures_in(
+        r"s2 arrived in time in round 3, although the others waited up to (\d)"
+    ) == [4]
     assert page.says("What s2 trained in rounds 1-2 counted in a later round")
     assert page.says("s2 was too late in rounds 1-3 and caught up")
     assert not page.says("link")
@@ -426,7 +427,7 @@ def test_the_fate_of_a_site(page_of, name, beginnings, is_marked):
     assert len(sentences) == len(beginnings)
     assert all(map(str.startswith, sentences, beginnings))
     assert page.sentences[0].endswith("2 of 3 counted in rounds 2-3 (without s2).")
-    rows = attendance_rows(rounds_by_member(page.run, round_attendance(page.run)))
+    rows = attendance_rows(rounds_by_member(page.run))
     assert [row[:2] for row in rows] == [("s0", "1-3"), ("s1", "1-3"), ("s2", "1")]
     ends = [line for line in page.draw("course")[-1].lines if line.get_marker() == "x"]
     assert [line.get_ydata()[0] for line in ends] == [2] * is_marked

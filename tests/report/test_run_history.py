@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from p2pfl_torrent.core.round_account import Outcome
 from p2pfl_torrent.core.user_events import Joined, RoundFinished
 from p2pfl_torrent.fleetlog import FleetEvent, FleetPeer
 from p2pfl_torrent.fleetlog.run_history import PeerHistory, RunHistory
@@ -35,12 +36,15 @@ def test_whose_update_counted_is_what_most_peers_merged() -> None:
     alone = owners("absent", "absent", "absent", "complete")
     for peer, seen in zip(run.peers.values(), (most, most, most, alone), strict=True):
         # A few blocks of the others' updates had reached the peer that was cut off.
-        peer.handle_event(RoundFinished(report(1, owners=seen, expected=4, completeness=0.1)))
+        peer.handle_event(
+            RoundFinished(
+                report(1, "ab" if seen is most else "cd", owners=seen, expected=4, completeness=0.1)
+            )
+        )
     assert [peer.was_alone(1) for peer in run.peers.values()] == [False, False, False, True]
-    attendance = run.attendance(1)
-    assert attendance is not None
-    assert attendance.counted == set(IDS[:3])
-    assert attendance.lacking == {IDS[3]: "absent"}
+    account = run.account(1)
+    assert account.counted == set(IDS[:3])
+    assert account.lacking == account.sites(Outcome.AWAY) == {IDS[3]}
 
 
 def test_the_attendance_of_a_swarm_with_groups_is_that_of_all_groups() -> None:
@@ -48,10 +52,9 @@ def test_the_attendance_of_a_swarm_with_groups_is_that_of_all_groups() -> None:
     for peer, group in zip(run.peers.values(), (0, 0, 0, 1), strict=True):
         seen = everybody[3:] if group else everybody[:3]
         peer.handle_event(RoundFinished(report(1, owners=seen, expected=len(seen), group=group)))
-    attendance = run.attendance(1)
-    assert attendance is not None
-    assert attendance.counted == {IDS[0], IDS[1], IDS[3]}
-    assert (attendance.lacking, attendance.expected) == ({IDS[2]: "absent"}, 4)
+    account = run.account(1)
+    assert account.counted == {IDS[0], IDS[1], IDS[3]}
+    assert (account.sites(Outcome.AWAY), account.expected) == ({IDS[2]}, 4)
 
 
 def test_a_member_that_only_one_neighbour_has_merged_is_counted_once() -> None:
@@ -66,8 +69,8 @@ def test_a_member_that_only_one_neighbour_has_merged_is_counted_once() -> None:
     )
     for peer, seen in zip(run.peers.values(), views, strict=True):
         peer.handle_event(RoundFinished(report(1, owners=seen, expected=0, members=5)))
-    attendance = run.attendance(1)
-    assert (attendance.counted, attendance.lacking, attendance.expected) == (set(IDS[:4]), {}, 4)
+    account = run.account(1)
+    assert (account.counted, account.lacking, account.expected) == (set(IDS[:4]), set(), 4)
 
 
 def test_equal_entries_of_round_reports_are_stored_once() -> None:

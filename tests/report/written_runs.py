@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import math
 import random
 from dataclasses import dataclass, field, replace
@@ -201,6 +202,7 @@ def _report(
         for trained, owner in run.late
         if round == trained + 1
     ]
+    in_model = [(own.owner, own.chunks) for own in owners if own.merged]
     merged = 1 - 0.5 * math.exp(-round / 3)
     return RoundReport(
         round=round,
@@ -215,7 +217,7 @@ def _report(
         seconds=seconds + 0.2,
         exchange_seconds=seconds,
         aggregate_seconds=0.2,
-        model_hash=f"{round:064x}",
+        model_hash=hashlib.sha256(repr((round, in_model)).encode()).hexdigest(),
         accuracy_before=merged - 0.1 * rng.random() if run.scored else None,
         accuracy_after=merged if run.scored else None,
         expected=run.peers,

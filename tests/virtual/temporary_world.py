@@ -97,15 +97,15 @@ class TemporaryWorld(World):
         )
 
     def _record_events(self, patch: pytest.MonkeyPatch) -> None:
-        emit = EventFeed.emit
+        deliver = EventFeed.deliver
 
-        def record_and_emit(feed: EventFeed, event: PeerEvent, **options: bool) -> None:
+        def record_and_deliver(feed: EventFeed, event: PeerEvent, t: float | None = None) -> None:
             if not isinstance(event, ChunkReceived):
                 peer = self._feeds.setdefault(id(feed), len(self._feeds) + 1)
                 self._events.append((self.timeline.now, peer, event))
-            emit(feed, event, **options)
+            deliver(feed, event, t)
 
-        patch.setattr(EventFeed, "emit", record_and_emit)
+        patch.setattr(EventFeed, "deliver", record_and_deliver)
 
 
 class _RunsAtJoin:

@@ -33,13 +33,7 @@ from p2pfl_torrent.report.html_page import create_plots, html_page
 from p2pfl_torrent.report.load_run import load_run
 from p2pfl_torrent.report.opening import opening
 from p2pfl_torrent.report.plotting import plot_style, to_png, to_svg_file
-from p2pfl_torrent.report.round_attendance import (
-    HEADS,
-    TITLE,
-    attendance_rows,
-    round_attendance,
-    rounds_by_member,
-)
+from p2pfl_torrent.report.round_attendance import HEADS, TITLE, attendance_rows, rounds_by_member
 from p2pfl_torrent.report.site_scores import site_findings
 from p2pfl_torrent.report.targets import parse_target
 from p2pfl_torrent.system.files import replace
@@ -126,7 +120,7 @@ def _report(arguments: Namespace, directory: Path) -> Path:
     first, more = headline(summary), highlights(summary)
     view = progress_stream(arguments.json)
     print(opening(summary), first, *(f"- {sentence}" for sentence in more), sep="\n", file=view)
-    updates = rounds_by_member(summary, round_attendance(summary))
+    updates = rounds_by_member(summary)
     if updates:
         _print_table(HEADS, attendance_rows(updates), create_console(view), TITLE)
         print(file=view)

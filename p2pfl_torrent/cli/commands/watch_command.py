@@ -9,7 +9,7 @@ from pathlib import Path
 from rich.console import Console
 
 from p2pfl_torrent.core.errors import P2PFLError
-from p2pfl_torrent.fleetlog import FLEET, find_run, launcher_pid, read_run
+from p2pfl_torrent.fleetlog import FLEET, find_named, find_run, is_run, launcher_pid, read_run
 from p2pfl_torrent.progress.display import Display, create_console
 from p2pfl_torrent.progress.fleet_state import FleetState
 from p2pfl_torrent.progress.follower import RunFollower
@@ -24,8 +24,13 @@ class WatchError(P2PFLError):
 
 def run(arguments: Namespace) -> int:
     """Show a run until it ends."""
-    directory = find_run(arguments.run).absolute()
     console = create_console(plain=arguments.plain)
+    path = Path(arguments.run)
+    if path.is_dir() and not (is_run(path) or is_run(find_named(arguments.run))):
+        console.print(f"Waiting for a site's logs in {path}", markup=False, soft_wrap=True)
+        while path.is_dir() and not is_run(path):
+            time.sleep(INTERVAL)
+    directory = find_run(arguments.run).absolute()
     display, follower = create_view(directory, console)
     try:
         _follow(follower, display, directory)
@@ -78,4 +83,6 @@ def _follow(follower: RunFollower, display: Display, directory: Path) -> None:
 def _ended(state: SwarmState) -> bool:
     if isinstance(state, FleetState):
         return state.has_ended
-    return all(peer.has_ended for peer in state.peers.values())
+    peers = state.peers.values()
+    # While all are silent, they may only be suspended or about to be started again.
+    return all(peer.has_ended for peer in peers) and any(peer.phase != "silent" for peer in peers)

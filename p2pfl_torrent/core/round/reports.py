@@ -15,12 +15,8 @@ from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.context import Context
 from p2pfl_torrent.core.round.round_merger import MergedRound, is_exact
-from p2pfl_torrent.core.round_report import (
-    TAKEN,
-    OwnerReport,
-    RoundReport,
-    report_without_merging,
-)
+from p2pfl_torrent.core.round_account import OwnerReport
+from p2pfl_torrent.core.round_report import TAKEN, RoundReport, report_without_merging
 from p2pfl_torrent.core.transfer.manifest import UpdateId
 
 
@@ -104,6 +100,7 @@ class RoundReporter:
             group=machine.route.group_number,
             late=self._has_missed_averages(close),
             is_exact=is_exact(close, self._plan.layout, machine.registry),
+            peer=self._context.local,
         )
 
     def _fetched_for(self, close: ev.CloseRound) -> list[UpdateId]:

@@ -10,12 +10,13 @@ from p2pfl_torrent.core.genesis import RoundTerms
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.record.record import Record
+from p2pfl_torrent.core.round_account import Outcome, RoundAccount, combine
 from p2pfl_torrent.core.user_events import Participation, WarningIssued
 from p2pfl_torrent.wording import named
 
 
 def participation(
-    life: Lifecycle, record: Record, named_sites: Iterable[str], overdue: Collection[PeerId]
+    life: Lifecycle, tally: RoundCounts, named_sites: Iterable[str], overdue: Collection[PeerId]
 ) -> Iterator[Participation | WarningIssued]:
     """Yield the counts, and a warning if the final model lacks a member that counts only at times.
 
@@ -24,18 +25,19 @@ def participation(
     Args:
         overdue: the members that are connected, but whose answers no longer arrive in time.
     """
-    is_shared = life.machine.route.has_common_model
+    record = tally.record
     rounds = record.rounds()
-    counts = Counter(member for round in rounds for member in _counted(record, round, is_shared))
+    counts, known = tally.totals()
     if not counts:
         return
+    terms = life.round_terms
     membership = life.membership
     joined = {PeerId(each.peer) for each in membership.member_table if each.joined_round}
     lost = (joined & membership.dead()) - membership.revoked()
     members = sorted({*counts, *life.last_members, *lost, *map(PeerId, named_sites)})
     from_other_model: Counter[PeerId] = Counter()
     cut_off: Counter[PeerId] = Counter()
-    if is_shared:
+    if life.machine.route.has_common_model:
         for round in rounds:
             cut_off.update(_cut_off(record, round))
             if round < life.round - 1:  # nobody has trained from the result of the last round
@@ -44,20 +46,22 @@ def participation(
     silent = {member: count for member in unanswered if (count := _silent_rounds(record, member))}
     affected = {*from_other_model, *cut_off, *silent}
     yield Participation(
-        len(rounds),
+        known,
         {member: counts[member] for member in members},
         dict(sorted(from_other_model.items())),
         dict(sorted(cut_off.items())),
         silent,
-        _advice(life.round_terms, are_dead=affected <= lost and not cut_off) if affected else "",
+        _advice(terms, are_dead=affected <= lost and not cut_off) if affected else "",
+        unknown=max(0, life.round - 1 - known),
+        never_joined=max(0, terms.client_num - len({*members, *joined, *membership.revoked()})),
     )
-    last_counted = _counted(record, rounds[-1], is_shared)
+    if not (last := tally.account(rounds[-1])).is_known:
+        return
     slow = [
         "this site" if member == life.machine.local else member
         for member, activity in sorted(life.pace.last_activities.items())
-        if member not in last_counted and activity.usual_seconds and member in life.last_members
+        if member not in last.counted and activity.usual_seconds and member in life.last_members
     ]
-    terms = life.round_terms
     if slow and terms.has_deadline and not terms.sample and life.round > life.total:
         message = (
             f"The last round lacks {named(slow)}, so the final model may have forgotten "
@@ -72,10 +76,12 @@ class RoundCounts:
 
     Args:
         is_shared: whether the members have a common model.
+        has_groups: whether an entry may list only the members of its signers' group.
     """
 
-    def __init__(self, record: Record, *, is_shared: bool) -> None:
-        self._record = record
+    def __init__(self, record: Record, *, is_shared: bool, has_groups: bool) -> None:
+        self.record = record
+        self._group = 0 if has_groups else None  # entries do not say which it is
         self._is_shared = is_shared
         self._known = 0  # rounds
         self._counted: Counter[PeerId] = Counter()
@@ -85,6 +91,12 @@ class RoundCounts:
             self._add(round, 1)
         record.before_change = self._leave_out
 
+    def totals(self) -> tuple[Counter[PeerId], int]:
+        """Return in how many rounds each member has counted, and how many rounds are known."""
+        while self._changed:
+            self._add(self._changed.pop(), 1)
+        return +self._counted, self._known
+
     def count(
         self, members: Iterable[PeerId], unsettled: Collection[PeerId]
     ) -> dict[PeerId, tuple[int, int]]:
@@ -93,15 +105,21 @@ class RoundCounts:
         Args:
             unsettled: the members that may have counted in entries which have yet to arrive.
         """
-        while self._changed:
-            self._add(self._changed.pop(), 1)
+        counted, known = self.totals()
         return {
-            member: (
-                self._counted[member],
-                self._present[member] if member in unsettled else self._known,
-            )
+            member: (counted[member], self._present[member] if member in unsettled else known)
             for member in members
         }
+
+    def account(self, round: int) -> RoundAccount:
+        """Return what the record says of a round. It lists only the updates that have counted."""
+        accounts = []
+        for signed in self.record.entries(round):
+            entry = signed.entry
+            outcomes: dict[str, Outcome] = dict.fromkeys(entry.counted, Outcome.COUNTED)
+            account = RoundAccount(round, outcomes, 0, self._group, is_known=bool(entry.start_hash))
+            accounts.append((entry.model_hash.hex(), len(signed.signatures), account))
+        return combine(round, accounts, is_shared=self._is_shared)
 
     def _leave_out(self, round: int) -> None:
         if round not in self._changed:
@@ -109,21 +127,13 @@ class RoundCounts:
             self._add(round, -1)
 
     def _add(self, round: int, times: int) -> None:
-        if not any(each.entry.start_hash for each in self._record.entries(round)):
-            return  # its signers have only taken the model over
-        counted = _counted(self._record, round, self._is_shared)
+        account = self.account(round)
+        if not account.is_known:
+            return
+        counted = set(map(PeerId, account.counted))
         self._known += times
         self._counted.update(dict.fromkeys(counted, times))
-        self._present.update(dict.fromkeys(counted | self._record.signers(round, None), times))
-
-
-def _counted(record: Record, round: int, is_shared: bool) -> set[PeerId]:
-    """Return whose updates are in the model that most members have signed, or else in any."""
-    entries = [each.entry for each in record.entries(round)]
-    models = (each.model_hash for each in entries)
-    common = max(models, key=lambda model: len(record.signers(round, model)), default=None)
-    chosen = (each for each in entries if each.model_hash == common or not is_shared)
-    return {member for each in chosen for member in each.counted}
+        self._present.update(dict.fromkeys(counted | self.record.signers(round, None), times))
 
 
 def _with_other_model(record: Record, round: int) -> set[PeerId]:
@@ -168,7 +178,8 @@ def _silent_rounds(record: Record, member: PeerId) -> int:
     """Count the rounds after the last one that a member has signed, or in which it has counted."""
     silent = 0
     for round in reversed(record.rounds()):
-        if member in record.signers(round, None) | _counted(record, round, is_shared=False):
+        is_listed = any(member in each.entry.counted for each in record.entries(round))
+        if is_listed or member in record.signers(round, None):
             break
         silent += 1
     return silent

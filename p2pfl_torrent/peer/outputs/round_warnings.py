@@ -8,7 +8,8 @@ from dataclasses import replace
 from p2pfl_torrent.core.exchange.former_keys import FORMER_KEY
 from p2pfl_torrent.core.genesis import Terms
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.round_report import RoundReport
+from p2pfl_torrent.core.round_account import Outcome
+from p2pfl_torrent.core.round_report import TAKEN, RoundReport, account_of
 from p2pfl_torrent.core.routes import MODES
 from p2pfl_torrent.core.secure_sums.fixed_point import Rounding
 from p2pfl_torrent.core.user_events import WarningIssued
@@ -159,6 +160,8 @@ def _missing_updates(
         yield "late return", f"{cause}. They wait for it from round {live[local]} on."
     elif report.late:
         late = "this peer's update came too late for the average."
+        if report.closed_by == TAKEN:  # it does not know whether its update has counted
+            late = "this peer came too late for the average, and took the others' model."
         if terms.secure_sums is not None and terms.rounds.has_deadline:
             late += " With secure sums, a site that is too slow counts in no round."
         yield "late update", f"{late} {_advice(terms)}"
@@ -167,17 +170,17 @@ def _missing_updates(
         if own.owner == local and own.status in ("repeated", "complete") and own.chunks < own.total:
             counted = f"this peer's update has counted in {own.chunks} of {own.total} chunks"
             yield "repeated update", f"{counted}. {FORMER_KEY}"
-    others = [each for each in report.owners if each.owner != local]
-    running = [each for each in others if each.owner in live]
-    slow = {each.owner for each in running if each.status in ("missing", "dropped")}
+    account = account_of(report)
+    running = live.keys() - {local}
+    slow = account.sites(Outcome.TOO_LATE).intersection(running)
     how = "in time" if slow else "in time, except for a part that has counted"
     if report.below_min_completion:
-        slow |= {each.owner for each in running if each.status == "partial"}
+        slow |= account.sites(Outcome.IN_PART).intersection(running)
     if slow:
         names = named(sorted(slow))
         yield "slow members", f"the updates of {names} did not arrive {how}. {_advice(terms)}"
-    gone = {each.owner for each in others if each.status in ("absent", "left", "dead", "missing")}
-    absent: list[str] = sorted(gone.difference(live))
+    gone = account.sites(Outcome.IN_PART, Outcome.TOO_LATE, Outcome.LEFT, Outcome.AWAY)
+    absent = sorted(gone.difference(live, [local]))
     if (unknown := min(report.never_joined, report.expected - report.members)) > 0:
         absent.append(f"{unknown} that never joined")
     if absent:
@@ -186,14 +189,14 @@ def _missing_updates(
             f"the average lacks members that were not running: {named(absent)}. The model does "
             "not learn from their data until they are started, or their links work again.",
         )
-    if invalid := {each.owner for each in others if each.status == "refused"}:
+    if invalid := account.sites(Outcome.UNUSABLE) - {local}:
         yield (
             "unusable updates",
             f"chunks of the updates of {named(sorted(invalid))} were left out, because their "
             "values were invalid, or belong to a model that this peer could not download. Look at "
             "the logs of those sites.",
         )
-    if rebased := {each.owner for each in others if each.is_rebased and each.merged}:
+    if rebased := {own.owner for own in report.owners if own.is_rebased and own.merged} - {local}:
         yield (
             "rebased updates",
             f"{named(sorted(rebased))} had trained from other weights, as after a missed deadline "

@@ -20,9 +20,9 @@ from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.site_table import SiteFacts, site_rows, work_left
 from p2pfl_torrent.core.user_events import PeerEvent, SitesChanged
 from p2pfl_torrent.peer.outputs.participation import RoundCounts
-from p2pfl_torrent.progress.round_lines import RECENT_ROUNDS
 from p2pfl_torrent.wording import mean
 
+RECENT_ROUNDS = 9  # from which the time left is estimated
 MAX_SCORES = 8  # of one site; their names come from that site, and no table is wider
 MAX_FOLLOWED = 10  # activities for each member that are reported between two reviews
 
@@ -62,7 +62,7 @@ class SiteTracker:
         phase: returns ``PeerStatistics.phase``.
 
     Attributes:
-        exact_seconds: as for ``work_left``.
+        counts: of the rounds in which the members have counted.
     """
 
     def __init__(
@@ -73,14 +73,18 @@ class SiteTracker:
         phase: Callable[[], str],
         emit: Callable[[PeerEvent], None],
     ) -> None:
-        self.exact_seconds = 0.0
+        self._exact_seconds = 0.0
         self._life = life
         self._state = life.machine.state
         self._route = life.machine.route
         self._phase = phase
         self._overlaps = config.federate.overlap
         self._log = TableLog(config, emit)
-        self._counts = RoundCounts(record, is_shared=self._route.has_common_model)
+        self.counts = RoundCounts(
+            record,
+            is_shared=self._route.has_common_model,
+            has_groups=bool(config.topology.group_size),
+        )
         self._scores: dict[PeerId, dict[str, float]] = {}
         self._durations: deque[float] = deque(maxlen=RECENT_ROUNDS)
         self._round_began = 0.0
@@ -93,10 +97,13 @@ class SiteTracker:
         life = self._life
         if life.is_networked and not self._has_left:
             elapsed = life.runtime.now() - self._round_began
-            rounds_left = life.total + 1 - life.round
-            seconds = work_left(self._durations, rounds_left, elapsed, self.exact_seconds)
+            seconds = self.seconds_for(life.total + 1 - life.round, elapsed)
             self._log.update(self._facts(), seconds)
         return self._log.table
+
+    def seconds_for(self, rounds_left: int, elapsed: float = 0.0) -> float | None:
+        """Return ``work_left`` for the recent rounds. Any thread may call this."""
+        return work_left(tuple(self._durations), rounds_left, elapsed, self._exact_seconds)
 
     def report(self) -> None:
         """Emit what has changed since the last call."""
@@ -141,9 +148,9 @@ class SiteTracker:
         now = self._life.runtime.now()
         seconds = (now - self._round_began) / max(1, report.next_round - report.round)
         self._round_began = now
+        self._durations.append(seconds)
         if not report.solo:
-            self._durations.append(seconds)
-            self.exact_seconds = self._extra_for_exact_round(report, seconds)
+            self._exact_seconds = self._extra_for_exact_round(report, seconds)
 
     def _extra_for_exact_round(self, report: RoundReport, seconds: float) -> float:
         """Estimate by how much a round in layers would have been longer with exact values."""
@@ -189,7 +196,7 @@ class SiteTracker:
             has_groups=self._route.group_number is not None,
             may_run_ahead=self._overlaps or not self._route.has_common_model,
             usual_seconds=usual,
-            counts=self._counts.count(sites, unsettled),
+            counts=self.counts.count(sites, unsettled),
             scores=self._scores,
             claimants=life.pace.former_keys.claimants(),
         )

@@ -22,8 +22,8 @@ async def test_a_peer_alone_reports_only_its_own_rounds() -> None:
             assert (peer.statistics().round, peer.statistics().phase) == (round, "training")
             await peer.exchange(num_samples=1)
         assert peer.statistics().phase == "seeding"
-    # The next round starts before the user's model contains the aggregate.
-    kinds = [Joined, RoundStarted, RoundStarted, RoundFinished, RoundFinished, Left]
-    events = list(subscription)
+    kinds = [Joined, RoundStarted, RoundFinished, RoundStarted, RoundFinished, Left]
+    times, events = zip(*subscription.drain_timed(), strict=True)
     assert [type(event) for event in events] == kinds
+    assert times[3] <= times[2]  # the others' round has begun while the model was loaded
     assert [event.round for event in events if isinstance(event, RoundStarted)] == [1, 2]

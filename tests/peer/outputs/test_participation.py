@@ -6,12 +6,13 @@ import pytest
 
 from p2pfl_torrent.core.record.entries import Entry, Signature, SignedEntry
 from p2pfl_torrent.core.record.record import Record
-from p2pfl_torrent.peer.outputs.participation import participation
+from p2pfl_torrent.peer.outputs.participation import RoundCounts, participation
+from p2pfl_torrent.progress.event_text import describe_event
 
 COMMON, OWN, TAKEN = "common", "own", "taken"
 
 
-def count(rounds, dead=()):
+def count(rounds, dead=(), expected=3, *, has_groups=False):
     """Each round has entries of (signers, model, counted); the sites are a, b and c."""
     record = Record(b"swarm")
     for round, entries in enumerate(rounds, 1):
@@ -29,9 +30,11 @@ def count(rounds, dead=()):
             dead=lambda: frozenset(dead),
             revoked=frozenset,
         ),
-        round_terms=SimpleNamespace(is_set=lambda key: True),
+        round_terms=SimpleNamespace(is_set=lambda key: True, client_num=expected),
     )
-    return next(participation(life, record, (), ()))
+    return next(
+        participation(life, RoundCounts(record, is_shared=True, has_groups=has_groups), (), ())
+    )
 
 
 @pytest.mark.parametrize(
@@ -58,3 +61,27 @@ def test_a_site_that_was_alone_is_not_blamed_once_another_takes_its_model():
 def test_a_lost_site_is_silent_from_the_round_after_its_last():
     event = count([[("abc", COMMON, "abc")], *[[("ab", COMMON, "ab")]] * 2], dead="c")
     assert event.silent == {"c": 2}
+
+
+def test_a_site_that_never_joined_is_in_the_last_line():
+    event = count([[("abc", COMMON, "abc")]] * 2, expected=4)
+    assert describe_event(event, str) == "of 2 rounds, a, b and c counted in 2; 1 site never joined"
+
+
+def test_rounds_that_the_record_has_lost_are_not_shown_as_missed():
+    whole = [("abc", COMMON, "abc")]
+    event = count([whole, [], [("abc", TAKEN, "")], whole])
+    assert describe_event(event, str) == (
+        "of 4 rounds, every site counted in 2; this site's record lacks the other 2 rounds"
+    )
+
+
+def test_a_model_that_most_have_only_taken_over_says_nothing_about_its_round():
+    event = count([[("abc", COMMON, "abc")], [("ab", TAKEN, ""), ("c", OWN, "c")]])
+    assert (event.rounds, event.unknown, set(event.counted.values())) == (1, 1, {1})
+
+
+@pytest.mark.parametrize(("has_groups", "of_c"), [(True, 1), (False, 0)])
+def test_the_entries_of_one_model_add_up_only_with_groups(has_groups, of_c):
+    event = count([[("ab", COMMON, "ab"), ("c", COMMON, "c")]], has_groups=has_groups)
+    assert event.counted == {"a": 1, "b": 1, "c": of_c}
