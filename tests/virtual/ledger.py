@@ -98,6 +98,10 @@ class Ledger:
         change = self._change(final)
         return [change[:, self._places(site, round)] / STEP for site in range(self._sites)]
 
+    def marks(self, model: Weights, site: int, round: int) -> np.ndarray:
+        """Return the values of a model that only this training changes."""
+        return np.concatenate([model[name][self._places(site, round)] for name in TENSORS])
+
     def _change(self, final: Weights) -> np.ndarray:
         starts = map(self.start_weights, range(self._sites))
         changes = (np.stack([final[name] - each[name] for name in TENSORS]) for each in starts)

@@ -35,10 +35,10 @@ KINDS = {kind.__name__: kind for kind in get_args(AnyCase)}
 
 
 @contextmanager
-def open_runner() -> Iterator[Callable[[AnyCase], Outcome]]:
-    """Yield a function that runs a case."""
+def open_runner(*program: str) -> Iterator[Callable[[AnyCase], Outcome]]:
+    """Yield a function that runs a case; ``program`` is a module that calls ``serve``, if any."""
     with subprocess.Popen(
-        [sys.executable, "-m", "tests.virtual.runner"],
+        [sys.executable, "-m", *(program or ["tests.virtual.runner"])],
         cwd=ROOT,
         env=ENVIRONMENT,  # and nothing else: peers read proxies and keys from variables
         stdin=subprocess.PIPE,
@@ -53,8 +53,8 @@ def open_runner() -> Iterator[Callable[[AnyCase], Outcome]]:
         yield run
 
 
-def _serve() -> None:
-    """Answer each line of the input, a case, with its outcome."""
+def serve(prepare: Callable[[], None] = lambda: None) -> None:
+    """Answer each line of the input, a case, with its outcome. Each fork calls ``prepare``."""
     from tests.virtual import world
 
     gc.disable()  # a collection would run the handlers of killed tasks, at any time
@@ -77,6 +77,7 @@ def _serve() -> None:
             _install_kernels()
         with _in_new_folder():
             if (child := os.fork()) == 0:
+                prepare()
                 _run_and_exit(case)
             if code := os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]):
                 _answer(Outcome([f"the run has ended with exit code {code}"], [], [], 0, 0, ""))
@@ -146,4 +147,4 @@ def _answer(outcome: Outcome) -> None:
 
 
 if __name__ == "__main__":
-    _serve()
+    serve()

@@ -1,0 +1,81 @@
+"""Runs drawn cases with a deadline, and compares every display with what has happened."""
+
+from __future__ import annotations
+
+import argparse
+import shutil
+import sys
+import tempfile
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+
+from tests.virtual.cases import Case, draw_case, with_drawn_mode, with_holds, with_new_key
+from tests.virtual.deadline_cases import draw_deadline_case
+from tests.virtual.displays import RecordedRun
+from tests.virtual.runner import AnyCase, open_runner
+
+CODEC_KEYS = ("chunk.delta", "chunk.topk_share", "chunk.progressive_share")
+MODES = (
+    {"federate.mode": "swarm", "topology.type": "ring", "bittorrent.fill": "renormalise"},
+    {"federate.mode": "reduce", "topology.type": "full"},
+)
+
+
+def with_exact_marks(case: AnyCase) -> AnyCase:
+    """Return a case without a codec, which would blur the ledger's marks."""
+    settings = {key: value for key, value in case.settings.items() if key not in CODEC_KEYS}
+    return replace(case, settings=settings | {"chunk.compression": "none"})
+
+
+def draw_account_case(seed: int) -> Case:
+    """Draw slow links for half of the seeds, and faults for the others. Odd seeds have leads."""
+    if seed % 4 < 2:
+        return with_drawn_mode(with_holds(draw_deadline_case(seed)))
+    case = with_new_key(with_holds(draw_case(seed)))
+    settings = case.settings | {"bittorrent.timeout": 5}
+    if not settings.keys() & {"federate.secure_sums", "topology.group_size"}:
+        settings |= MODES[seed % 2]
+    return replace(case, settings=settings, rounds=case.rounds + 2, program="rounds")
+
+
+@contextmanager
+def open_recorder(folder: Path) -> Iterator[Callable[[AnyCase], RecordedRun]]:
+    """Yield a function that runs a case, and replaces the folder's content with its logs."""
+    with open_runner("tests.virtual.truth", str(folder)) as run:
+
+        def record(case: AnyCase) -> RecordedRun:
+            shutil.rmtree(folder, ignore_errors=True)
+            run(with_exact_marks(case))
+            return RecordedRun(folder)
+
+        yield record
+
+
+def main() -> int:
+    """Check a range of seeds; return 1 if a display was wrong."""
+    parser = argparse.ArgumentParser(prog="python -m tests.virtual.accounts", description=__doc__)
+    parser.add_argument("--seed", type=int, default=0, help="the first seed (default: 0)")
+    parser.add_argument("--seeds", type=int, default=1, help="how many to run (default: 1)")
+    parser.add_argument("--keep", type=Path, help="copy the logs of each seed into this folder")
+    options = parser.parse_args()
+    seen: Counter[str] = Counter()
+    has_failed = False
+    with tempfile.TemporaryDirectory() as name, open_recorder(Path(name, "logs")) as record:
+        for seed in range(options.seed, options.seed + options.seeds):
+            run = record(draw_account_case(seed))
+            if options.keep:
+                shutil.copytree(Path(name, "logs"), options.keep / str(seed), dirs_exist_ok=True)
+            problems = run.problems()
+            seen.update({outcome.value: count for outcome, count in run.seen.items()})
+            verdict = "FAILED" if problems else "passed"
+            print(f"seed {seed}: {verdict}", *problems, sep="\n  ", flush=True)
+            has_failed |= bool(problems)
+    print("Outcomes:", ", ".join(f"{count} {name}" for name, count in seen.most_common()))
+    return int(has_failed)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

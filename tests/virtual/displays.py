@@ -1,0 +1,343 @@
+"""Renders every display from the sites' own logs, and compares it with what has happened."""
+
+from __future__ import annotations
+
+import io
+import re
+from collections import Counter
+from collections.abc import Iterator, Set
+from html import unescape
+from itertools import pairwise
+from pathlib import Path
+from statistics import median
+
+from rich.console import Console
+
+from p2pfl_torrent import metrics
+from p2pfl_torrent.cli.commands import watch_command
+from p2pfl_torrent.core.round_account import Outcome, RoundAccount
+from p2pfl_torrent.core.round_report import RoundReport, account_of
+from p2pfl_torrent.core.user_events import (
+    Left,
+    Participation,
+    RoundFinished,
+    RoundStarted,
+    WarningIssued,
+)
+from p2pfl_torrent.progress.event_text import describe_event
+from p2pfl_torrent.progress.frame import final_frame
+from p2pfl_torrent.progress.result_tables import rounds_table
+from p2pfl_torrent.report.highlights import headline, highlights
+from p2pfl_torrent.report.html_page import html_page
+from p2pfl_torrent.report.load_run import load_run
+from p2pfl_torrent.runlog import read_events
+from p2pfl_torrent.wording import MAX_NAMED, with_names
+from testnet.runs import summary
+from tests.virtual.truth import Kill, Model, Update, read_facts
+
+NAME = r"s\d+(?:'s former key)?"
+WIDTH = 200
+OUTCOMES = {
+    "Nothing from": Outcome.TOO_LATE,
+    "not waited for": Outcome.TOO_LATE,
+    "Only a part": Outcome.IN_PART,
+    "in a later round": Outcome.LATER,
+    "could not be averaged": Outcome.UNUSABLE,
+}
+
+
+def names_in(text: str) -> set[str]:
+    return set(re.findall(NAME, text))
+
+
+def rounds_in(text: str) -> set[int]:
+    """Return the numbers in a text such as ``4 and 6-8``."""
+    spans = re.findall(r"(\d+)(?:-(\d+))?", text)
+    return {number for first, last in spans for number in range(int(first), int(last or first) + 1)}
+
+
+def _after(pattern: str, text: str) -> str:
+    found = re.search(pattern, text)
+    return found[1] if found else ""
+
+
+def _lists(text: str, names: Set[str]) -> bool:
+    """Whether a text names exactly these sites; of many, it may name some or none."""
+    return names_in(text) <= names if len(names) > MAX_NAMED else names_in(text) == names
+
+
+def _drawn(renderable: object) -> str:
+    console = Console(file=io.StringIO(), width=WIDTH)
+    console.print(renderable)
+    return console.file.getvalue()
+
+
+class RecordedRun:
+    """The logs and the facts in a folder.
+
+    Attributes:
+        seen: how often each outcome has occurred in the sites' accounts.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self.seen: Counter[Outcome] = Counter()
+        self._folder = folder
+        self._run = load_run(folder)
+        self._logs = {site: list(read_events(folder / site)) for site in self._run.peers}
+        facts = read_facts(folder)
+        self._models = {(e.round, e.hash): e for e in facts if isinstance(e, Model)}
+        self._updates = {(e.peer, e.round): e.site for e in facts if isinstance(e, Update)}
+        killed_at = {each.site: each.time for each in facts if isinstance(each, Kill)}
+        self._dead = {
+            site
+            for site, time in killed_at.items()
+            if all(logged.t <= time + 0.001 for logged in self._logs[site])
+        }
+        self._accounts = {number: self._run.account(number) for number, _ in self._run.reports()}
+
+    def problems(self) -> list[str]:
+        """Describe each statement that contradicts the facts, or the account of its round."""
+        found = [*self._check_combined(), *self._check_view(), *self._check_page()]
+        for site in self._logs:
+            found += (f"{site}: {problem}" for problem in self._check_site(site))
+        return [with_names(problem, self._run.name_of) for problem in found]
+
+    def _names(self, peers) -> set[str]:
+        return set(map(self._run.name_of, peers))
+
+    def _in_model(self, round: int, model_hash: str) -> dict[str, float]:
+        """Return the share of each update of a round that a model of that round has, if any."""
+        shares = self._models[round, model_hash].shares.get(round, {})
+        return {peer: share for peer, share in shares.items() if share}
+
+    def _events(self, site: str, kind) -> list:
+        return [logged.event for logged in self._logs[site] if isinstance(logged.event, kind)]
+
+    # --- one site's account, and its own output ------------------------------------------------
+
+    def _check_site(self, site: str) -> Iterator[str]:
+        for event in self._events(site, RoundFinished):
+            report = event.report
+            if report.owners and not report.attested:
+                line = describe_event(event, self._run.name_of)
+                for problem in (*self._check_account(report), *self._check_line(report, line)):
+                    yield f"{problem}: {line}"
+        for event in self._events(site, Participation)[-1:]:
+            yield from self._check_last_line(describe_event(event, self._run.name_of), site)
+        for event in self._events(site, WarningIssued):
+            yield from self._check_warning(site, event)
+        if "federate.overlap" not in self._run.peers[site].settings:
+            yield from self._check_order(site)
+
+    def _check_account(self, report: RoundReport) -> Iterator[str]:
+        account = account_of(report)
+        self.seen.update(account.outcomes.values())
+        self.seen[Outcome.LATER] += len(account.late)
+        shares = self._in_model(report.round, report.model_hash)
+        for peer in {*account.outcomes, *shares}:
+            outcome = account.outcome(peer)
+            share = shares.get(peer, 0.0)
+            if outcome is Outcome.UNKNOWN and account.group is not None:
+                continue
+            if outcome is Outcome.COUNTED:
+                is_true = share == 1
+            elif outcome is Outcome.IN_PART:
+                is_true = 0 < share < 1
+            else:  # two keys of one site have the same marks
+                is_true = share == 0 or self._has_other_key(peer, report.round)
+            if not is_true or outcome is Outcome.UNKNOWN:
+                yield f"{peer} is '{outcome.value}', but the model has {share:.2f} of it"
+        for peer, round in account.late:
+            if not self._models[report.round, report.model_hash].shares[round][peer]:
+                yield f"the model has nothing of the late update of {peer}"
+
+    def _has_other_key(self, peer: str, round: int) -> bool:
+        keys = (key for key, number in self._updates if number == round and key != peer)
+        return any(self._updates[key, round] == self._updates.get((peer, round)) for key in keys)
+
+    def _check_line(self, report: RoundReport, line: str) -> Iterator[str]:
+        account = account_of(report)
+        if int(_after(r"(\d+)(?: of \d+)? sites?\b", line)) != len(account.counted):
+            yield "the number of sites is wrong"
+        if not _lists(_after(r"\(without (.*?)\)", line), self._names(account.lacking)):
+            yield "the missing sites are wrong"
+        late = self._names(site for site, _ in account.late)
+        if not _lists(_after(r"late update of ([^;]*)", line), late):
+            yield "the late updates are wrong"
+        [gauge] = (
+            family.samples[0].value
+            for family in metrics._report_metrics(report)
+            if family.name.endswith("completeness_ratio")
+        )
+        others = account.outcomes.keys() - {report.peer} - account.sites(Outcome.REPEATED)
+        shares = self._in_model(report.round, report.model_hash)
+        if others and not report.untouched and not account.sites(Outcome.IN_PART):
+            true = len(others & account.counted & shares.keys())
+            true /= len(others) + account.never_joined
+            if abs(gauge - true) > 1e-9 or gauge != report.arrived:
+                yield f"the gauge is {gauge:.2f}, but {true:.2f} has arrived"
+        elif others & account.sites(Outcome.IN_PART) and not report.untouched and gauge == 1:
+            yield "the gauge is 1, although a part is missing"
+
+    def _check_last_line(self, line: str, site: str) -> Iterator[str]:
+        """The line must have the numbers that the lines of the common models' holders add up to."""
+        total = int(_after(r"^of (\d+)", line))
+        if "record lacks" in line:
+            yield f"rounds are unknown: {line}"
+        if not self._events(site, Left) or total < len(self._accounts):
+            return
+        least: Counter[str] = Counter()
+        most: Counter[str] = Counter()
+        for round in self._accounts:
+            # A site may leave before it has the signatures that decide between several models.
+            options = [self._in_averages(round, model) for model in self._held_models(round)]
+            least.update(set.intersection(*options) if options else ())
+            most.update(set().union(*options))
+        for who, count in re.findall(r"([^;]*?) counted in (\d+)", line.partition(", but")[0]):
+            names = names_in(who) if "every site" not in who else most.keys()
+            for name in names:
+                if not least[name] <= int(count) <= most[name]:
+                    yield f"{name} has counted in {least[name]} to {most[name]} rounds: {line}"
+
+    def _held_models(self, round: int) -> set[str]:
+        events = (event for site in self._logs for event in self._events(site, RoundFinished))
+        reports = (event.report for event in events if event.report.round == round)
+        return {report.model_hash for report in reports if report.owners and not report.attested}
+
+    def _in_averages(self, round: int, model_hash: str) -> set[str]:
+        """Return the sites that a model's holders show as counted or late."""
+        events = (event for site in self._logs for event in self._events(site, RoundFinished))
+        reports = [each.report for each in events if each.report.model_hash == model_hash]
+        accounts = [account_of(r) for r in reports if r.round == round and not r.attested]
+        late = (site for account in accounts for site, _ in account.late)
+        return self._names(set(late).union(*(account.counted for account in accounts)))
+
+    def _check_warning(self, site: str, warning: WarningIssued) -> Iterator[str]:
+        text = with_names(warning.message, self._run.name_of)
+        late = _after(r"the updates of (.*) did not arrive in time\.", text)
+        absent = _after(r"not running: (.*?)\. ", text)
+        if late or absent:
+            round = int(_after(r"In round (\d+)", text))
+            reports = (event.report for event in self._events(site, RoundFinished))
+            report = next(each for each in reports if each.round == round and each.owners)
+            shares = self._in_model(round, report.model_hash)
+            whole = {peer for peer in account_of(report).counted if shares.get(peer) == 1}
+            if wrong := names_in(late + absent) & self._names(whole):
+                yield f"the model has all of {wrong}: {text}"
+
+    def _check_order(self, site: str) -> Iterator[str]:
+        events = self._events(site, (RoundStarted, RoundFinished))
+        for event, following in pairwise(events):
+            if isinstance(event, RoundStarted) and isinstance(following, RoundFinished):
+                report = following.report
+                if report.round < event.round and not report.attested:
+                    yield f"round {event.round} starts before round {report.round} has finished"
+
+    # --- the account of all sites, and the displays of all logs --------------------------------
+
+    def _check_combined(self) -> Iterator[str]:
+        for round, account in self._accounts.items():
+            reports = [each for each in self._run.reports_of(round) if each.next_round == round + 1]
+            if not any(report.owners for report in reports):
+                continue
+            holders = Counter(report.model_hash for report in reports)
+            common = [model for model in holders if holders[model] == max(holders.values())]
+            truths = [self._in_model(round, m) for m in common if (round, m) in self._models]
+            sites = {self._updates[peer, round] for peer in account.counted}
+            if not any(sites == {self._updates[peer, round] for peer in t} for t in truths):
+                yield f"round {round}: no common model has just {sorted(sites)}"
+            for label, peer in self._run.peers.items():
+                outcome = account.outcome(peer.peer)
+                if outcome is Outcome.UNKNOWN:
+                    yield f"round {round}: {label} is unknown"
+                has_missed = not peer.last_report or peer.last_report.next_round <= round
+                is_late = outcome is Outcome.TOO_LATE and peer.peer in self._run.declared_dead
+                if label in self._dead and has_missed and is_late:
+                    yield f"round {round}: {label} is called late, but it was dead"
+
+    def _check_count(self, display: str, account: RoundAccount, text: str) -> Iterator[str]:
+        """Check a text such as ``2 of 3 counted (without s1)``, which is empty if all have."""
+        count = _after(r"(\d+) of \d+ counted", text) or str(account.expected)
+        without = _after(r"\(without (.*?)\)", text)
+        if int(count) != len(account.counted) or not _lists(without, self._names(account.lacking)):
+            yield f"{display} contradicts the account of round {account.round}: {text}"
+
+    def _check_kind(self, display: str, round: int, kind: str) -> Iterator[str]:
+        reports = [each for each in self._run.reports_of(round) if each.is_exact is not None]
+        is_whole = True
+        for report in reports:
+            account = account_of(report)
+            owed = account.outcomes.keys() - account.sites(Outcome.REPEATED)
+            is_whole &= owed == account.sites(Outcome.COUNTED) and not account.never_joined
+        if kind in ("exact", "partial") and (kind == "exact") != is_whole:
+            yield f"{display} calls the average of round {round} {kind}"
+
+    def _check_view(self) -> Iterator[str]:
+        console = Console(file=io.StringIO(), width=WIDTH)
+        display, follower = watch_command.create_view(self._folder, console)
+        follower.poll()
+        state = display.swarm
+        for line in console.file.getvalue().splitlines():
+            round = int(_after(r"^round (\d+) is over", line) or 0)
+            if round and "no peer merged" not in line:
+                yield from self._check_count("the view", self._accounts[round], line)
+                yield from self._check_kind("the view", round, _after(r"(\w+) average", line))
+        frame = _drawn(final_frame(state, WIDTH))
+        lost = {site for site in self._dead if state.peers[site].peer in self._run.declared_dead}
+        for site in state.peers:
+            shown = _after(rf"(?m)^{site} +(\w+)", frame)
+            if (shown == "silent") != (site in lost):
+                yield f"the view shows {site} as {shown}"
+        have_ended = all(site in lost or self._run.peers[site].ending for site in self._logs)
+        if have_ended and lost != self._logs.keys() and not watch_command._ended(state):
+            yield "watch does not end"
+        table = _drawn(rounds_table(state))
+        for round, by_peer in state.reports():
+            account = self._accounts[round]
+            cell = _after(rf"(?m)^ *{round} +\S+ s +(\d+/\d+)", table) if "counted" in table else ""
+            if (cell or account.lacking) and cell != f"{len(account.counted)}/{account.expected}":
+                yield f"the table of rounds has '{cell}' for round {round}"
+            arrived = [each.arrived for each in by_peer.values() if each.arrived is not None]
+            if summary._round(state, round, by_peer)["least_completeness"] != min(arrived or [0]):
+                yield f"the testnet's summary has another share for round {round}"
+
+    def _check_page(self) -> Iterator[str]:
+        for part in headline(self._run).partition(": ")[2].split("; "):
+            if "fewest" not in part and " from " not in part:
+                for round in rounds_in(_after(r"counted in rounds? ([^(]*)", part)):
+                    yield from self._check_count("the headline", self._accounts[round], part)
+        page = html_page(self._run, [])
+        table = _after(r"(?s)Whose update was merged(.*?)</table>", page)
+        for row in re.findall(r"<tr>(<td>.*?)</tr>", table):
+            name, counted, missed = map(unescape, re.findall(r"<td>(.*?)</td>", row))
+            shown = rounds_in(re.split(r"late|unknown", counted)[0])
+            true = {n for n, each in self._accounts.items() if name in self._names(each.counted)}
+            if shown != true or shown & rounds_in(missed) or "unknown" in counted:
+                yield f"the page's table has {name}: {counted} | {missed}"
+        for sentence in highlights(self._run):
+            for problem in self._check_sentence(sentence):
+                yield f"{problem}: {sentence}"
+
+    def _check_sentence(self, sentence: str) -> Iterator[str]:
+        if sentence.startswith("The average was"):
+            for kind, rounds in re.findall(
+                r"(exact|partial) in (every|rounds? [^a-z,]*)", sentence
+            ):
+                for round in rounds_in(rounds) or self._accounts:
+                    yield from self._check_kind("the page", round, kind)
+        rounds = rounds_in(_after(r"in rounds? ([\d, -]+(?:and [\d-]+)?)", sentence))
+        outcome = next((OUTCOMES[words] for words in OUTCOMES if words in sentence), None)
+        for round in rounds & self._accounts.keys():
+            account = self._accounts[round]
+            if outcome and not names_in(sentence) <= self._names(account.sites(outcome)):
+                yield f"round {round} has other outcomes"
+            if "caught up" in sentence and names_in(sentence) & self._names(account.counted):
+                yield f"it has counted in round {round}"
+            if "not waited for" in sentence and self._has_waited(round, names_in(sentence)):
+                yield f"round {round} has waited"
+
+    def _has_waited(self, round: int, names: Set[str]) -> bool:
+        """Whether most of the other sites have spent over a second in the exchange of a round."""
+        others = [peer for site, peer in self._run.peers.items() if site not in names]
+        seconds = [peer.reports[round].seconds for peer in others if round in peer.reports]
+        return median(seconds or [0]) > 1

@@ -1,0 +1,77 @@
+"""No display contradicts what has happened; ``displays.py`` lists what is compared."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from p2pfl_torrent import RoundReport
+from p2pfl_torrent.core import round_report
+from p2pfl_torrent.core.round_account import Outcome, RoundAccount
+from p2pfl_torrent.fleetlog.run_history import RunHistory
+from p2pfl_torrent.report import highlights
+from tests.virtual.accounts import MODES, draw_account_case, open_recorder
+from tests.virtual.cases import Case, Fault
+
+pytestmark = pytest.mark.slow
+
+
+def late_and_killed(mode):
+    """Return four sites, of which s2 trains beyond the deadline, and s3 is killed in round 3."""
+    return Case(
+        trainings=(4, 4, 11, 4),
+        rounds=6,
+        faults=(Fault("gone", 3, 3, "training", 1, 0),),
+        uses_init=False,
+        settings=mode | {"bittorrent.timeout": 5},
+    )
+
+
+@pytest.fixture(scope="module")
+def recorder(tmp_path_factory):
+    with open_recorder(tmp_path_factory.mktemp("accounts") / "logs") as record:
+        yield record
+
+
+@pytest.fixture
+def record(recorder, _seed):
+    """A function that runs a case, and returns its logs. ``TEST_SEEDS`` shifts its seed."""
+    return lambda case: recorder(replace(case, seed=case.seed + 1000 * _seed))
+
+
+@pytest.mark.first_level
+@pytest.mark.parametrize("mode", MODES, ids=["ring", "reduce"])
+def test_a_late_and_a_killed_site(record, mode):
+    run = record(late_and_killed(mode))
+    assert run.problems() == []
+    assert run.seen[Outcome.TOO_LATE]
+    assert run.seen[Outcome.AWAY]
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_drawn_case(record, seed):
+    assert record(draw_account_case(seed)).problems() == []
+
+
+def _without_late_updates(report, account, name_of, describe=round_report._shortcomings):
+    return describe(report, replace(account, late=()), name_of)
+
+
+FAULTS = {
+    "the view shows s3 as training": (RunHistory, "is_lost", lambda run, peer: False),
+    "has waited: s2 was not waited for": (highlights, "LEAST_WAIT", 1000),
+    "the page calls the average of round": (RoundAccount, "is_partial", False),
+    "the gauge is 1.00": (RoundReport, "arrived", property(lambda report: report.completeness)),
+    "the late updates are wrong": (round_report, "_shortcomings", _without_late_updates),
+}
+
+
+@pytest.mark.first_level
+def test_the_comparison_finds_wrong_displays(record):
+    run = record(late_and_killed(MODES[0]))
+    for words, fault in FAULTS.items():
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(*fault)
+            problems = run.problems()
+        assert any(words in problem for problem in problems), (words, problems)
