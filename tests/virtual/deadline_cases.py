@@ -11,6 +11,7 @@ from tests.virtual.ledger import TENSORS
 VALUES = 4096
 MODEL_BYTES = 4 * VALUES * len(TENSORS)
 ROUNDS_TO_REUNITE = 3
+SHARE_OF_TWO = 0.25  # of the seeds, which draw two sites
 ONE_MODEL = "one model again"
 NOBODY_LOST = "no site is lost"
 TIMELY_COUNT = "timely chunks count"
@@ -58,6 +59,8 @@ def draw_deadline_case(seed: int) -> Case:
     rng = random.Random(f"deadline {seed}")
     sizes = range(3, 13)
     [sites] = rng.choices(sizes, [size**-3 for size in sizes])  # large swarms take long
+    if random.Random(f"two sites {seed}").random() < SHARE_OF_TWO:
+        sites = 2
     settings = {
         "topology.type": rng.choice(("mesh", "ring", "tree")),
         "bittorrent.timeout": rng.choice((4, 6, 10)),
@@ -66,7 +69,7 @@ def draw_deadline_case(seed: int) -> Case:
     }
     first = rng.randint(1, 2)
     last = rng.choice((first, first, None))
-    slow = rng.sample(range(sites), rng.randint(1, sites // 3))
+    slow = rng.sample(range(sites), rng.randint(1, max(1, sites // 3)))
     links = tuple(
         SlowLink(site, rng.choice((1000, 2000, 4000, 8000)), first, last) for site in slow
     )

@@ -113,6 +113,9 @@ class DeadlineSwarm:
         """In the mode reduce, no chunk has rival averages, since all leads are honest."""
         if not any(site.led for site in self._sites):
             return
+        if len(self._sites) == 2:
+            self._exemptions[ONE_AUTHOR] = "two sites act in place of each other"
+            return
         events = (event for site in self._sites for _, event in site.history)
         if any(isinstance(event, MemberChanged) and event.change == "dead" for event in events):
             self._exemptions[ONE_AUTHOR] = "a site was taken for dead"

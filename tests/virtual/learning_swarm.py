@@ -178,7 +178,7 @@ class LearningSwarm:
 
     def _log(self) -> list[str]:
         text = "\n".join(
-            f"{when:8.3f} {site.name} {_describe(event)}"
+            f"{when:8.3f} {site.name} {describe_event(event)}"
             for site in self._sites
             for when, event in site.history
         )
@@ -195,7 +195,7 @@ def _claim_downlink(peer: ArrayPeer, rate: int) -> None:
         machine.state.seen.downlink = rate
 
 
-def _describe(event: object) -> str:
+def describe_event(event: object) -> str:
     if isinstance(event, ChoiceMade):
         return f"chose in round {event.round}: {event.subject}, {event.choice}: {event.reason}"
     if not isinstance(event, RoundFinished):

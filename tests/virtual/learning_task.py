@@ -83,8 +83,12 @@ class Task:
         is_rare = labels >= FIRST_RARE
         return Scores(100 * float(is_right[is_rare].mean()), 100 * float(is_right[~is_rare].mean()))
 
-    def reference(self, counts: Callable[[int, int], bool]) -> Scores:
-        """Return the scores of FedAvg over the updates whose site and round ``counts`` accepts."""
+    def reference(self, counts: Callable[[int, int], bool], judged: int = JUDGED_ROUNDS) -> Scores:
+        """Return the scores of FedAvg over the updates whose site and round ``counts`` accepts.
+
+        Args:
+            judged: the scores are the means over so many of the last rounds.
+        """
         case = self._case
         weights = self.start_weights()
         scores = []
@@ -94,7 +98,7 @@ class Task:
             updates = [(len(self.samples[n]) / total, self.train(weights, n, round)) for n in sites]
             if updates:
                 weights = {name: sum(w * each[name] for w, each in updates) for name in weights}
-            if round > case.rounds - JUDGED_ROUNDS:
+            if round > case.rounds - judged:
                 scores.append(self.score(weights))
         return mean_scores(scores)
 

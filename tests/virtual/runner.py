@@ -24,13 +24,14 @@ import msgspec
 from tests.virtual.cases import Case, Outcome
 from tests.virtual.healthy_cases import HealthyCase
 from tests.virtual.learning_cases import LearningCase
+from tests.virtual.scene_cases import Scene
 
 ROOT = Path(__file__).resolve().parents[2]
 ENVIRONMENT = {"PYTHONHASHSEED": "0", "P2PFL_TORRENT_KERNELS": "off", "OPENBLAS_NUM_THREADS": "1"}
 MEMORY_DISK = "/dev/shm"  # where SQLite need not wait for a disk
 CPU_LIMIT = 100  # seconds for a case; a peer may be in an endless loop
 LONG_CPU_LIMIT = 400
-AnyCase = Case | HealthyCase | LearningCase
+AnyCase = Case | HealthyCase | LearningCase | Scene
 KINDS = {kind.__name__: kind for kind in get_args(AnyCase)}
 
 
@@ -110,6 +111,7 @@ def _run_and_exit(case: AnyCase) -> NoReturn:
     from tests.virtual.deadline_swarm import DeadlineSwarm
     from tests.virtual.healthy_swarm import HealthySwarm
     from tests.virtual.learning_swarm import LearningSwarm
+    from tests.virtual.scene_swarm import SceneSwarm
     from tests.virtual.swarm import Swarm
 
     async def run() -> None:
@@ -118,7 +120,9 @@ def _run_and_exit(case: AnyCase) -> NoReturn:
             world.timeline.held_share = case.held_share
         async with trio.open_nursery() as nursery:
             try:
-                if isinstance(case, LearningCase):
+                if isinstance(case, Scene):
+                    swarm = SceneSwarm(case, nursery)
+                elif isinstance(case, LearningCase):
                     swarm = LearningSwarm(case)
                 elif isinstance(case, HealthyCase):
                     swarm = HealthySwarm(case, nursery)

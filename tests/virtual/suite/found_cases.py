@@ -1,6 +1,7 @@
 """Cases that seeds have drawn, and that have found a fault. They stay when the drawing changes."""
 
-from tests.virtual.cases import PATIENCE, SHORT_PATIENCE, Case, Fault
+from tests.virtual.cases import PATIENCE, SHORT_PATIENCE, Case, Fault, SlowLink
+from tests.virtual.deadline_cases import DELTA, TOPK, deadline_case
 
 SWARM = {"federate.mode": "swarm", PATIENCE: 600}
 
@@ -73,3 +74,31 @@ FOUND = {
         for program in ("attach", "trainer")
     },
 }  # fmt: skip
+
+INT8 = {"chunk.compression": "int8"}
+EXACT = {"chunk.compression": "none"}
+
+
+def _drawn(seed, sites, topology, timeout, fill, codec, spare, *slow_links):
+    settings = {"topology.type": topology, "bittorrent.timeout": timeout, "bittorrent.fill": fill}
+    return seed, deadline_case(sites, slow_links, settings | codec, spare=spare, seed=seed)
+
+
+# By seed, and as ``draw_deadline_case`` returns them: without holds, the mode and slow machines.
+FOUND_AT_DEADLINES = dict([
+    _drawn(16, 4, "ring", 10, "last", EXACT, 3, SlowLink(2, 1000, 1, 1)),
+    _drawn(134, 3, "tree", 4, "renormalise", TOPK, 3, SlowLink(0, 1000, 1, None)),
+    _drawn(7009, 3, "ring", 10, "last", INT8, 3, SlowLink(1, 1000, 2, 2)),
+    _drawn(7013, 5, "tree", 10, "recycle", {}, 3, SlowLink(4, 8000, 2, None)),
+    _drawn(7150, 3, "ring", 4, "recycle", EXACT, 3, SlowLink(0, 2000, 2, 2)),
+    _drawn(92079, 4, "tree", 4, "round_start", INT8, 30, SlowLink(0, 1000, 2, None)),
+    _drawn(141005, 3, "ring", 6, "round_start", {}, 30, SlowLink(1, 8000, 1, None)),
+    _drawn(141031, 3, "mesh", 10, "renormalise", DELTA, 3, SlowLink(1, 2000, 1, None)),
+    _drawn(141071, 3, "ring", 4, "recycle", INT8, 30, SlowLink(0, 1000, 1, None)),
+    _drawn(150025, 3, "mesh", 4, "recycle", INT8, 3, SlowLink(0, 8000, 1, 1)),
+    _drawn(160009, 8, "ring", 6, "round_start", {}, 3,
+           SlowLink(3, 2000, 1, None), SlowLink(2, 4000, 1, None)),
+    _drawn(171004, 3, "mesh", 4, "recycle", DELTA, 3, SlowLink(2, 8000, 1, 1)),
+    _drawn(171008, 6, "tree", 10, "recycle", INT8, 30,
+           SlowLink(1, 1000, 1, 1), SlowLink(5, 4000, 1, 1)),
+])  # fmt: skip
