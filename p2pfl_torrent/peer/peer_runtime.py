@@ -80,6 +80,9 @@ class PeerRuntime:
     def start_soon(self, function: Callable[[], Awaitable[None]]) -> None:
         self._nursery.start_soon(function)
 
+    def shielded(self) -> trio.CancelScope:
+        return trio.CancelScope(shield=True)
+
     def emit(self, event: PeerEvent) -> None:
         self._emit(event)
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from random import Random
 
 from msgspec.structs import replace
@@ -137,6 +138,10 @@ class TrainingPeer(ABC):
     def start_soon(self, function: Callable[[], Awaitable[None]]) -> None:
         """See ``Runtime.start_soon``."""
         start_task(function)
+
+    def shielded(self) -> AbstractContextManager[object]:
+        """See ``Runtime.shielded``. Only the end of a process cancels a simulated wait."""
+        return nullcontext()
 
     def emit(self, event: PeerEvent) -> None:
         """See ``Runtime.emit``."""

@@ -483,7 +483,12 @@ def can_all_take_exact(chunk: ChunkArrivals, seen: Observations, late: Iterable[
 
 
 def choose_exact_files(
-    chunk: ChunkArrivals, seen: Observations, seconds_left: float, *, has_layers: bool
+    chunk: ChunkArrivals,
+    seen: Observations,
+    seconds_left: float,
+    *,
+    has_layers: bool,
+    timeout: float = math.inf,
 ) -> Choice[ExactFiles] | None:
     """Decide whether an average should be exact; None if the layers have to arrive first.
 
@@ -492,6 +497,7 @@ def choose_exact_files(
 
     Args:
         seconds_left: the length of the exchange to plan for.
+        timeout: the exchange timeout, if it is set. Slower files would only fill the link.
     """
     layout, loss = chunk.layout, _lasting_loss(chunk)
     full = [e for e in chunk.others if e.last_layer >= layout.num_layers and EXACT in e.offered]
@@ -499,7 +505,8 @@ def choose_exact_files(
         return Choice(ExactFiles(full, math.inf), choose_exact_files, ASKED)
     sending = layout.spec.nbytes / fmean(seen.uplinks.values() or [math.inf])
     spreading = max(sending, _download_seconds(chunk))
-    is_possible = 2 * len(full) >= len(chunk.others) and spreading < SPREAD_SHARE * seconds_left
+    is_in_time = spreading < min(SPREAD_SHARE * seconds_left, timeout)
+    is_possible = 2 * len(full) >= len(chunk.others) and is_in_time
     if loss and is_possible:
         files = ExactFiles(full, EXACT_SHARE * seconds_left, are_needed=True)
         return Choice(files, choose_exact_files, loss)

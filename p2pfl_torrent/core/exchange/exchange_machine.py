@@ -212,6 +212,7 @@ class ExchangeMachine:
         self.merges_missed_round = False
         state.clock = RoundClock(self.round_terms, state.round, now, state.terms.least_updates())
         state.overtime = Overtime()
+        state.pong_overdue_at.clear()
         state.pace.begin_round(state.round, now, is_caught_up=event.caught_up)
         self.announcer.start_round(now)
         self.picker.start_round(state.round)

@@ -87,6 +87,7 @@ class ExchangeState:
         restored_blocks: verified blocks from before a restart, of updates that are not wanted yet.
         may_close: whether something has changed since it was last decided to keep the round open.
         settling_since: when a missing chunk may last have become available.
+        pong_overdue_at: when each member has last owed the answer to a Ping for a whole interval.
         piece_arrived_at: when the last new block of this round or an earlier one arrived.
     """
 
@@ -143,6 +144,7 @@ class ExchangeState:
         self.may_close = True
         self.is_disk_full = False
         self.settling_since = self.piece_arrived_at = 0.0
+        self.pong_overdue_at: dict[PeerId, float] = {}
         self._largest_chunk = max(layout.file_bounds(chunk.index)[1] for chunk in layout.chunks)
 
     @property
@@ -171,6 +173,17 @@ class ExchangeState:
         """Whether such a deadline is running, so that messages which can wait should do so."""
         is_running = self.clock is not None and self.clock.opened_at < math.inf
         return is_running and self.phase == "exchanging" and self.has_tight_links
+
+    @property
+    def link_full_at(self) -> float:
+        """When this peer's link has last seemed full in this round; -inf if it has not.
+
+        It seems so if all other members are slow to answer Pings. If only some are, their links are
+        the likelier cause.
+        """
+        others = self.live.keys() - {self.local}
+        times = (self.pong_overdue_at.get(member, -math.inf) for member in others)
+        return min(times, default=-math.inf)
 
     def poll_overtime(self, now: float, due_at: float = math.inf) -> bool:
         """As ``Overtime.poll``. By default, the result is due at the extended deadline."""

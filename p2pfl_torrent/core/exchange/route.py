@@ -41,10 +41,12 @@ class Receipt(NamedTuple):
     Attributes:
         counted: the chunks that are in this peer's result, or that may be, or will count later.
         elsewhere: further chunks that the results of other members may have.
+        is_outvoted: whether other members are known to have agreed on another result.
     """
 
     counted: Set[int]
     elsewhere: Set[int] = frozenset()
+    is_outvoted: bool = False
 
 
 class Route(ABC):

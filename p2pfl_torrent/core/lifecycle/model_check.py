@@ -27,6 +27,8 @@ from p2pfl_torrent.core.poll import Poll
 from p2pfl_torrent.core.user_events import WarningIssued
 
 PATIENCE = 2.0  # seconds for an answer; the round waits meanwhile
+CLOSING_SHARE = 0.4  # of the exchange timeout, by which members may differ in ending a round
+ASKING_PAUSE = 0.25  # seconds until such members are asked again
 LOOKS = 10  # at the members' votes during an exchange that lasts until its deadline
 MAX_FAULTS, RECENT_ROUNDS = 3, 10  # so many faults in so many rounds are an error
 OTHER_RESULT = "other result"  # the topic of the warning about a fault
@@ -125,6 +127,32 @@ class ModelCheck:
             self._report_fault(share, is_outvoted=is_outvoted)
         verdict = vote_on_repair(theirs, max(len(votes), len(asked) + 1), votes)
         return CommonStart(theirs, holders) if verdict is Verdict.WON else None
+
+    async def is_common(self, members: int) -> bool:
+        """Ask whether most of so many members have begun this round with this peer's weights.
+
+        Those weights will then be the start of the round's averages. Members that are still in the
+        last round get a moment to end it. The call cannot be cancelled.
+        """
+        life = self._life
+        runtime = self._runtime
+        asked = runtime.others()[:MAX_ASKED]
+        voters = min(max(members, len(asked) + 1), MAX_ASKED + 1)
+        votes = {self._local: life.base_hash}
+        spread = CLOSING_SHARE * life.round_terms.exchange_timeout
+        until = runtime.now() + min(max(PATIENCE, spread), ASK_PATIENCE)
+        with runtime.shielded():
+            while (seconds := until - runtime.now()) > 0:
+                undecided = [member for member in asked if member not in votes]
+                claims = await runtime.ask_claims(undecided, min(PATIENCE, seconds))
+                for member, (round, base_hash) in claims.items():
+                    if round >= life.round:
+                        votes[member] = base_hash
+                verdict = vote_on_majority(life.base_hash, voters, votes)
+                if verdict is not Verdict.PENDING or len(votes) > len(asked):
+                    return verdict is Verdict.WON
+                await runtime.sleep(ASKING_PAUSE)
+        return False
 
     def _disputed_votes(self) -> dict[PeerId, bytes]:
         """Return the members' votes; none if this peer's start weights have a majority."""

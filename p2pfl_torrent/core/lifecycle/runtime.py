@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence, Set
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -68,6 +69,10 @@ class Runtime(Protocol):
 
     def start_soon(self, function: Callable[[], Awaitable[None]]) -> None:
         """Run a coroutine function in the background, until it returns or this peer stops."""
+        ...
+
+    def shielded(self) -> AbstractContextManager[object]:
+        """Return a context in which waits cannot be cancelled."""
         ...
 
     def emit(self, event: PeerEvent) -> None:

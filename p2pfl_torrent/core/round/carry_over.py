@@ -22,13 +22,7 @@ from p2pfl_torrent.core.transfer.manifest import Manifest
 
 
 async def carry_over(
-    context: Context,
-    update: Manifest,
-    receipt: Receipt,
-    start: Arrays,
-    aggregate: Arrays,
-    *,
-    is_last: bool = False,
+    context: Context, update: Manifest, receipt: Receipt, start: Arrays, aggregate: Arrays
 ) -> dict[str, Array] | None:
     """Return the aggregate plus this peer's change of the chunks in which it has not counted.
 
@@ -40,14 +34,11 @@ async def carry_over(
 
     Args:
         start: the weights that the round started from.
-        is_last: whether no update follows, in which the change could count.
 
     Returns:
         None if there is no such change.
     """
-    missed = set(range(len(context.plan.layout.chunks))) - receipt.counted
-    if not is_last:
-        missed -= receipt.elsewhere
+    missed = set(range(len(context.plan.layout.chunks))) - receipt.counted - receipt.elsewhere
     if not missed or context.plan.hides_updates:
         return None
     add = partial(_add_missed, context, update, missed, start, aggregate)

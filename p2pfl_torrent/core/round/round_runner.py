@@ -13,6 +13,7 @@ from functools import partial
 from p2pfl_torrent.core.errors import UpdateError
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.former_keys import FORMER_KEY
+from p2pfl_torrent.core.exchange.route import Receipt
 from p2pfl_torrent.core.exchange.state_votes import Derivation
 from p2pfl_torrent.core.exchange.update_retention import passed_averages, superseded
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
@@ -208,7 +209,9 @@ class RoundRunner:
         """
         life, reporter, start = self.life, self._reporter, self._storage.checkpoint(self.round - 1)
         assert reporter is not None
-        round, began = self.round, self.now()
+        round = self.round
+        began = self.now()
+        members = len(life.last_members)
         self._model_check.begin()
         outcome = await life.wait_for_close()
         if life.has_run_ended and not isinstance(outcome, TakenState):  # no other loop has gone on
@@ -223,7 +226,7 @@ class RoundRunner:
             await self._record_round(report, close, merged)
             self._warn_of_lost_base(close, merged)
             life.finish(Derivation(merged.sources_hash, merged.start_hash, merged.model_hash))
-        result = await self._carry_over(start, close, report)
+        result = await self._carry_over(start, close, report, members)
         self._reporter = None
         self._spare_calls += self.round - round - (not self._is_skipping)
         if not self._is_skipping:
@@ -337,24 +340,34 @@ class RoundRunner:
                 await self.updates.kept.keep_as_received(contribution, start)
 
     async def _carry_over(
-        self, start: Arrays, close: ev.CloseRound | None, report: RoundReport
+        self, start: Arrays, close: ev.CloseRound | None, report: RoundReport, members: int
     ) -> ExchangeResult:
-        """Return a round's result, with what this peer learned in chunks that were not counted."""
+        """Return a round's result, with what this peer learned in chunks that were not counted.
+
+        Args:
+            members: how many there were when the round began.
+        """
         aggregate, carried = self.start_weights(), None
         has_average = report.untouched < len(self._plan.layout.chunks)
         own, is_last = self._stored_update(report.round), self.round > self.life.total
         if own is not None and not (is_last and has_average):  # the final average stays common
             receipt = self._machine.route.receipt(own, close)
             # A scaled change must not reach the user's model, nor be scaled a second time.
-            if not self.updates.kept.may_have_scaled(report.round):
-                carried = await carry_over(
-                    self.context, own, receipt, start, aggregate, is_last=is_last
-                )
+            if not (self._plan.hides_updates or self.updates.kept.may_have_scaled(report.round)):
+                if is_last or await self._outvotes_others(receipt, members):
+                    receipt = Receipt(receipt.counted)
+                carried = await carry_over(self.context, own, receipt, start, aggregate)
         if close is not None:
             self._delete_superseded(close, own.update if own and carried else None)
         if carried is None:
             return ExchangeResult(aggregate, report)
         return ExchangeResult(carried, report, aggregate if has_average else None)
+
+    async def _outvotes_others(self, receipt: Receipt, members: int) -> bool:
+        """Whether other results may have a change that this one lacks, but will be given up."""
+        if receipt.is_outvoted or receipt.elsewhere <= receipt.counted:
+            return False
+        return await self._model_check.is_common(members)
 
     def _delete_superseded(self, close: ev.CloseRound, carried: UpdateId | None) -> None:
         num_chunks, members = len(self._plan.layout.chunks), self._machine.route.group

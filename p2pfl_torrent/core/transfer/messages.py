@@ -20,7 +20,8 @@ from p2pfl_torrent.core.transfer.update_aliases import ALIAS_BYTES, UpdateAliase
 
 PROTOCOL_ID = "/p2pfl-torrent/chunk/2.0.0"
 # Sent in a Hello; 1 adds StandingRequest and Delivery, 2 UplinkReport, 4 Received, 5 stances,
-# 8 the marks of signatures in the record, 10 Complaints and the flags for lost files.
+# 8 the marks of signatures in the record, 10 Complaints and the flags for lost files. With 11, two
+# members act in place of each other.
 REVISION = 11
 BRIEF_CLAIM_REVISION = 10  # the first in which a claim to a former key costs only in its own round
 FINAL_TIE_REVISION = 8  # the first that prefers the final model with more updates

@@ -12,6 +12,7 @@ from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.routes.reduce.duties import Duties
 from p2pfl_torrent.core.routes.reduce.lead_watch import LeadWatch
 from p2pfl_torrent.core.routes.reduce.round_state import RoundState
+from p2pfl_torrent.core.routes.reduce.uplinks import Uplinks
 from p2pfl_torrent.core.transfer.messages import Request
 from tests.peer.swarms import NUM_CHUNKS, swarm
 
@@ -168,7 +169,25 @@ async def test_one_member_cannot_unseat_a_lead(fault, cause, count, monkeypatch,
     assert {each.member for each in others[0].events_of(AverageRejected)} <= {liar.id}
 
 
-async def test_of_two_sites_neither_is_suspended(monkeypatch):
-    lead, others = await run_with(hang, 2, monkeypatch)
-    assert [report.untouched for report in others[0].reports[1:]] == [NUM_CHUNKS // 2] * 5
-    assert not idle_rounds(lead)
+async def test_two_members_act_in_place_of_each_other(monkeypatch):
+    lead, [other] = await run_with(hang, 2, monkeypatch)
+    assert whole_rounds([other], [lead, other]) == list(range(1, ROUNDS + 1))
+    assert not any("suspended" in each.topic for each in other.events_of(WarningIssued))
+
+
+async def test_two_members_leave_chunks_to_their_leads_if_one_has_revision_10(monkeypatch):
+    monkeypatch.setattr("p2pfl_torrent.peer.network.swarm_connection.REVISION", 10)
+    _, [other] = await run_with(hang, 2, monkeypatch)
+    assert other.reports[FIRST_FAULT - 1].untouched > 0
+
+
+async def test_a_lead_of_all_chunks_is_suspended_if_it_hangs(monkeypatch):
+    def lead_all_and_hang(member, others, monkeypatch):
+        rates = {member.id: 1 << 30} | {each.id: 1 << 20 for each in others}
+        monkeypatch.setattr(Uplinks, "rates", lambda *_: rates)
+        hang(member, others, monkeypatch)
+
+    lead, others = await run_with(lead_all_and_hang, 3, monkeypatch)
+    assert NUM_CHUNKS in [report.untouched for report in others[0].reports]
+    assert others[0].reports[-1].untouched == 0
+    assert f"{lead.id} is suspended" in {each.topic for each in others[0].events_of(WarningIssued)}

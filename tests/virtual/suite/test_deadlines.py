@@ -19,6 +19,7 @@ from tests.virtual.deadline_cases import (
     draw_deadline_case,
 )
 from tests.virtual.stepwise import with_min_work
+from tests.virtual.suite.found_cases import FOUND_AT_DEADLINES
 
 pytestmark = pytest.mark.slow
 
@@ -72,13 +73,20 @@ def test_a_fast_site_that_is_a_round_behind_gets_in_step_at_once(provoke):
 
 @pytest.mark.parametrize(("seed", "min_work"), [(7013, 0.1), (141005, 1), (141031, 1)])
 def test_a_late_lead_has_no_rival_in_the_mode_reduce(seed, min_work, provoke):
-    case = with_min_work(with_slow_machines(with_holds(draw_deadline_case(seed))), min_work)
+    case = with_min_work(with_slow_machines(with_holds(FOUND_AT_DEADLINES[seed])), min_work)
     assert not provoke(case, lambda log: re.search(r"ROUND \d: deadline", log)).problems
 
 
 @pytest.mark.first_level
+def test_sites_wait_for_a_lead_that_first_downloads_start_weights(provoke):
+    case = with_slow_machines(with_holds(FOUND_AT_DEADLINES[150025]))
+    outcome = provoke(case, lambda log: re.search(r"ROUND [3-5]: deadline.* s2:missing", log))
+    assert not outcome.problems
+
+
+@pytest.mark.first_level
 def test_sites_wait_for_a_slow_site_that_has_answered_and_is_no_neighbour(passes):
-    passes(with_holds(draw_deadline_case(92079)))
+    passes(with_holds(FOUND_AT_DEADLINES[92079]))
 
 
 def test_a_very_slow_site_that_is_declared_dead_at_times_gets_the_final_model(passes):
@@ -124,12 +132,12 @@ def test_a_ring_has_one_model_again_after_a_cut_round(codec, run):
 
 @pytest.mark.first_level
 def test_a_site_that_has_fallen_behind_has_the_common_model_within_three_rounds(passes):
-    passes(draw_deadline_case(16))
+    passes(FOUND_AT_DEADLINES[16])
 
 
 @pytest.mark.first_level
 def test_a_site_with_a_full_link_keeps_its_deadline(passes):
-    passes(draw_deadline_case(134))
+    passes(FOUND_AT_DEADLINES[134])
 
 
 @pytest.mark.first_level
@@ -150,9 +158,9 @@ def test_a_slow_site_that_trains_beyond_the_deadline_keeps_the_common_model(pass
 
 @pytest.mark.first_level
 def test_a_site_that_has_lost_all_members_keeps_its_deadline(run):
-    assert not run(draw_deadline_case(7009)).problems
+    assert not run(FOUND_AT_DEADLINES[7009]).problems
 
 
 @pytest.mark.first_level
 def test_a_site_that_lags_by_a_round_catches_up(run):
-    assert not run(draw_deadline_case(7150)).problems
+    assert not run(FOUND_AT_DEADLINES[7150]).problems

@@ -15,7 +15,11 @@ from p2pfl_torrent.core.adaptation.choice_log import describe_depth
 from p2pfl_torrent.core.adaptation.observations import Arrival, ChunkArrivals
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.depths import EXACT, shallowest_depth
-from p2pfl_torrent.core.routes.reduce.planner import affordable_depth, slowest_downlink
+from p2pfl_torrent.core.routes.reduce.planner import (
+    affordable_depth,
+    slowest_downlink,
+    timeout_if_set,
+)
 from p2pfl_torrent.core.routes.reduce.round_state import RoundState
 from p2pfl_torrent.core.transfer.manifest import Level, UpdateId
 
@@ -86,7 +90,13 @@ class LayerCollector(Collector):
         has_layers = not is_interrupted and state.poll_timer(rules.layers_end(observed, seen), now)
         if self._exact is None:
             seconds = state.clock.seconds_to_plan_for(now)
-            self._exact = rules.choose_exact_files(observed, seen, seconds, has_layers=has_layers)
+            self._exact = rules.choose_exact_files(
+                observed,
+                seen,
+                seconds,
+                has_layers=has_layers,
+                timeout=timeout_if_set(state.exchange),
+            )
             self._chosen_at = now
         files = self._exact.value if self._exact else rules.ExactFiles()
         chosen = (each.manifest.update for each in files.of)

@@ -20,7 +20,7 @@ from p2pfl_torrent.core.exchange.route import OfferedFiles, Receipt, Route
 from p2pfl_torrent.core.membership.failure_detector import ping_interval
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.routes.reduce.committees import Committees
-from p2pfl_torrent.core.routes.reduce.complaints import ComplaintBook
+from p2pfl_torrent.core.routes.reduce.complaints import LEAST_COMPLAINTS, ComplaintBook
 from p2pfl_torrent.core.routes.reduce.downloads import Downloads, Files
 from p2pfl_torrent.core.routes.reduce.duties import Duties, is_linear, is_mean
 from p2pfl_torrent.core.routes.reduce.forwarding import NUM_FOLLOWERS, Forwarding, followers
@@ -31,7 +31,11 @@ from p2pfl_torrent.core.routes.reduce.receipts import make_receipt
 from p2pfl_torrent.core.routes.reduce.round_result import RoundResult
 from p2pfl_torrent.core.routes.reduce.round_state import GRACE_PERIODS_AFTER_COLLECTING, RoundState
 from p2pfl_torrent.core.routes.reduce.tally import SIGNATURES_NEEDED
-from p2pfl_torrent.core.routes.reduce.uplinks import COMPLAINT_REVISION, RECEIVED_REVISION
+from p2pfl_torrent.core.routes.reduce.uplinks import (
+    COMPLAINT_REVISION,
+    PAIR_REVISION,
+    RECEIVED_REVISION,
+)
 from p2pfl_torrent.core.transfer.average_manifest import decode_update_or_average
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import Level, Manifest, UpdateId
@@ -149,8 +153,14 @@ class CommitteeRoute(Route):
         return weight
 
     def _has_one_author(self) -> bool:
-        """Whether chunks are left to their leads. Members of earlier versions would not do that."""
-        return self._wants_one_author and self._uplinks.all_have(COMPLAINT_REVISION, self.group)
+        """Whether chunks are left to their leads. All members must come to the same answer.
+
+        Two members are too few to suspend a lead, so each must be able to act for the other.
+        """
+        group = self.group
+        if len(group) <= LEAST_COMPLAINTS and self._uplinks.all_have(PAIR_REVISION, group):
+            return False
+        return self._wants_one_author and self._uplinks.all_have(COMPLAINT_REVISION, group)
 
     def _choose_committees(self, round: int) -> Committees:
         group = self.group
@@ -591,8 +601,9 @@ class CommitteeRoute(Route):
         may_be_queued = self._has_backlog() or (is_underway and not self._wants_one_author)
         if exchange.allows_overtime and may_be_queued:
             return exchange.poll_overtime(now, due_at=now)
-        # Its own averages may wait for start weights, and nobody else will make them.
-        if not (self._wants_one_author and (is_underway or self.is_averaging)):
+        # A lead's averages may wait for start weights, and nobody else will make them.
+        is_in_work = self.is_averaging or self.state.has_lead_without_start()
+        if not (self._wants_one_author and (is_underway or is_in_work)):
             return False
         most_seconds = math.inf
         if len(exchange.live) > SIGNATURES_NEEDED and not result.lacks_confirmed:
@@ -600,7 +611,7 @@ class CommitteeRoute(Route):
             # same time, and early enough to lead in the next round.
             most_seconds = 0.0 if clock.extended else clock.extension()
         # A job that hangs gets a single pause, or this peer would miss the next round.
-        worked_at = clock.deadline if clock.deadline and self.is_averaging else -math.inf
+        worked_at = clock.deadline if clock.deadline and is_in_work else -math.inf
         return exchange.overtime.poll_flow(
             clock,
             now,

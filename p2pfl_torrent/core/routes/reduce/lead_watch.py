@@ -13,6 +13,7 @@ from collections.abc import Iterator, Sequence
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.routes.reduce.complaints import ComplaintBook
 from p2pfl_torrent.core.routes.reduce.round_state import RoundState
+from p2pfl_torrent.core.routes.reduce.tally import Average
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
 
 TIMELY_SHARE = 0.5  # of the time for collecting; the rest allows for unequal clocks and links
@@ -80,9 +81,12 @@ class LeadWatch:
     def failures(self) -> dict[PeerId, str]:
         """Return the leads that have failed this peer, with a reason. Call it as the round closes.
 
-        If most leads have failed, this peer's own link is the likelier cause, and none is returned.
+        None is returned if this peer's own link is the likelier cause: if it was full when the
+        leads should have had the update or later, or if most leads have failed.
         """
         state = self._state
+        if state.exchange.link_full_at >= self._offers_due():
+            return {}
         leads = set()
         failed = {}
         for chunk in range(state.exchange.num_chunks):
@@ -101,16 +105,31 @@ class LeadWatch:
         average = state.best_average(chunk)
         if average is None:
             return f"chunk {chunk} has no average"
-        if lead not in average.signatures:
+        if lead not in average.signatures and not self._has_other_start(lead, average, chunk):
             return f"chunk {chunk} has another member's average"
         if not average.is_confirmed and not state.holds(state.copy_of(average, chunk), chunk):
             return f"its average of chunk {chunk} has not arrived"
-        opened_at = state.clock.opened_at
-        due = opened_at + TIMELY_SHARE * (state.collect_end - opened_at)
+        due = self._offers_due()
         timely = {update for update, time in self._offered_at[chunk].items() if time <= due}
         if timely.difference(average.sources):
             return f"its average of chunk {chunk} lacks an update that it was offered in time"
         return ""
+
+    def _has_other_start(self, lead: PeerId, average: Average, chunk: int) -> bool:
+        """Whether a lead has averaged the same updates, but from other start weights.
+
+        Then the others' slow uplinks may have kept it from getting theirs.
+        """
+        state = self._state
+        taken = state.registry[state.copy_of(average, chunk)].manifest
+        own = (each.signatures.get(lead) for each in state.rivals(average, chunk))
+        starts = (state.registry[each].manifest.header.base_hash for each in own if each)
+        return any(start != taken.header.base_hash for start in starts)
+
+    def _offers_due(self) -> float:
+        """Return until when an offer is timely."""
+        opened_at = self._state.clock.opened_at
+        return opened_at + TIMELY_SHARE * (self._state.collect_end - opened_at)
 
 
 def _first_files(update: Manifest, chunk: int) -> Sequence[int]:

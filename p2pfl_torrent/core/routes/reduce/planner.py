@@ -33,10 +33,11 @@ def slowest_downlink(exchange: ExchangeState) -> float:
 
 def affordable_depth(exchange: ExchangeState) -> int:
     """Return the most layers that updates and averages should have."""
-    return rules.affordable_depth(exchange.seen, exchange.layout, _timeout(exchange))
+    return rules.affordable_depth(exchange.seen, exchange.layout, timeout_if_set(exchange))
 
 
-def _timeout(exchange: ExchangeState) -> float:
+def timeout_if_set(exchange: ExchangeState) -> float:
+    """Return the exchange timeout if the user has set it, and otherwise infinity."""
     terms = exchange.round_terms
     return terms.exchange_timeout if terms.is_set("exchange_timeout") else math.inf
 
@@ -107,7 +108,7 @@ class Planner:
             uplink = self.uplinks.reported(exchange.round).get(exchange.local, math.inf)
             most = min(
                 most,
-                rules.sendable_depth(exchange.layout, uplink, _timeout(exchange)),
+                rules.sendable_depth(exchange.layout, uplink, timeout_if_set(exchange)),
                 rules.depth_worth_offering(seen, exchange.layout, uplink, now - exchange.opened_at),
             )
         layers = rules.choose_layers(seen, exchange.layout, exchange.round, last, most)

@@ -29,7 +29,8 @@ def make_receipt(
     keys = {exchange.local, *exchange.pace.former_keys.of(exchange.local, round)}
     depths = counted_depths(exchange.registry, round)
     named = {k for u in depths if exchange.registry.owner_of(u) in keys for k in depths[u]}
-    possible = named | (chunks - confirmed_chunks(exchange.registry, round))
+    confirmed = confirmed_chunks(exchange.registry, round)
+    possible = named | (chunks - confirmed)
     if close is None:
         return Receipt(possible)
     own = (each for each in close.contributions if each.manifest.owner in keys)
@@ -39,7 +40,7 @@ def make_receipt(
     )
     if exchange.layout.compression.needs_base:
         elsewhere |= possible - taken  # a lead adds the next change to the average that it has
-    return Receipt(counted | close.undecided, elsewhere)
+    return Receipt(counted | close.undecided, elsewhere, is_outvoted=not confirmed <= taken)
 
 
 def counted_depths(registry: UpdateRegistry, round: int) -> dict[UpdateId, dict[int, int]]:

@@ -27,6 +27,7 @@ from collections.abc import Iterator, Mapping, Sequence, Set
 
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
 from p2pfl_torrent.core.exchange.round_clock import RoundClock
+from p2pfl_torrent.core.exchange.round_closing import common_start
 from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.routes.reduce.committees import Signers
@@ -226,6 +227,16 @@ class RoundState:
             return not any(self._is_void(each, chunk, now) for each in by_leads)
         # A lead signs only once, also if a power cut has taken the file.
         return self.tally.signers(chunk).isdisjoint(self.committees.of(chunk)[:1])
+
+    def has_lead_without_start(self) -> bool:
+        """Whether a lead that has yet to sign must first download the others' start weights."""
+        if not (self.has_one_author and self.exchange.layout.averages.compression.needs_base):
+            return False
+        headers = [self.registry[update].manifest.header for update in self.inputs(0).values()]
+        start = common_start(headers)
+        lacking = {header.owner for header in headers if header.base_hash != start}
+        unsigned = (k for k in range(self.exchange.num_chunks) if not self.tally.averages(k))
+        return any(not lacking.isdisjoint(self.committees.of(chunk)[:1]) for chunk in unsigned)
 
     def _is_void(self, average: Average, chunk: int, now: float) -> bool:
         """Whether signed manifests alone show that no member will take an average."""

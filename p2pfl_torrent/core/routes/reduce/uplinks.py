@@ -18,6 +18,7 @@ from p2pfl_torrent.core.transfer.transfer_effects import TransferEffect
 REPORT_REVISION = 2  # of the protocol; the first that has UplinkReport
 RECEIVED_REVISION = 4  # the first that has Received, and that balances the roles in committees
 COMPLAINT_REVISION = 10  # the first that has Complaints, and leaves a chunk to its lead
+PAIR_REVISION = 11  # the first in which two members act in place of each other again
 MAX_REPORTS = 4  # by one member in a round; a correct member sends one with each connection
 
 

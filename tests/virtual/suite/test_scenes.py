@@ -1,0 +1,81 @@
+"""Ordinary swarms with a deadline keep their training; ``scene_swarm.py`` explains the figures."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import NamedTuple
+
+import pytest
+
+from tests.virtual.deadline_cases import DELTA, LAYERS
+from tests.virtual.scene_cases import ATTACH, SCENES, Mishap, fast, scene
+
+pytestmark = pytest.mark.slow
+
+
+class Limits(NamedTuple):
+    """``points_lost`` are below the undisturbed score. They are many if the rare digits suffer."""
+
+    seconds: float
+    kept: float = 0.97
+    kept_of_others: float = 0.97
+    points_lost: float = 3
+    split_rounds: int = 0
+
+
+LIMITS = {
+    "two": Limits(115),
+    # Either site's model may become the final one, and it lacks a round of the other site.
+    "two, a link drops": Limits(175, kept=0.8, kept_of_others=0.8, points_lost=40),
+    "two, a slow lead": Limits(245),
+    "two, a laptop sleeps": Limits(180),
+    "three, a late lead": Limits(130),
+    "three, a link drops": Limits(145, kept_of_others=0.8, points_lost=15),
+    # The jam splits the model, and the slow uplinks cannot carry one. That is a stated limit.
+    "three, most links drop": Limits(330, kept=0.25, kept_of_others=0.4, points_lost=35),
+    "three, a slow machine": Limits(175, points_lost=30),
+    "five, a lead hangs": Limits(145),
+    "five, a kill": Limits(130, kept_of_others=0.8, points_lost=25),
+    "ring, a slow link": Limits(230, kept=0.9, kept_of_others=0.45, points_lost=15, split_rounds=6),
+    "ring, a slow machine": Limits(225, kept=0.9, kept_of_others=0.45, points_lost=15),
+}
+FIRST_LEVEL = (
+    "two, a link drops",
+    "two, a slow lead",
+    "three, a late lead",
+    "three, most links drop",
+)
+
+
+@pytest.mark.parametrize(
+    "name", [pytest.param(n, marks=[pytest.mark.first_level] * (n in FIRST_LEVEL)) for n in SCENES]
+)
+def test_a_scene_keeps_its_limits(name, run):
+    outcome = run(SCENES[name])
+    print(*outcome.log, sep="\n")
+    figures = outcome.figures
+    limits = LIMITS[name]
+    assert not outcome.problems
+    assert figures["kept"] >= limits.kept
+    assert figures["kept of others"] >= limits.kept_of_others
+    assert figures["score"] >= figures["undisturbed score"] - limits.points_lost
+    assert figures["seconds"] <= limits.seconds
+    assert figures["split rounds"] <= limits.split_rounds
+
+
+@pytest.mark.parametrize("codec", [LAYERS, DELTA], ids=["layers", "delta"])
+@pytest.mark.parametrize(
+    "mishap",
+    [
+        # The others have averages of its update, of which this site knows nothing.
+        pytest.param(Mishap("jammed downlink", 12, 2), id="jam", marks=pytest.mark.first_level),
+        # The lead signs after the others have ended the round, and takes that average itself.
+        pytest.param(Mishap("slow averages", 11, 2, 2), id="just too late"),
+        pytest.param(Mishap("slow averages", 15, 2, 2), id="far too late"),
+    ],
+)
+def test_a_change_that_is_carried_over_does_not_count_twice(mishap, codec, run):
+    outcome = run(replace(scene(fast(3), ATTACH | codec, mishap=mishap), rounds=4, width=56))
+    print(*outcome.log, sep="\n")
+    assert any("takes no average" in line for line in outcome.log)
+    assert not outcome.problems
