@@ -1,18 +1,19 @@
 """Lets the peers of the mode ``swarm`` merge the same chunks when a deadline cuts a round.
 
-A peer on a slow link cannot download a model to mend a difference; ``overtime`` says what that
-costs. So each peer announces what it has merged, and two kinds of peers *follow* a neighbour, which
-is to merge exactly what that neighbour has merged.
+Each peer announces what it has merged, and three kinds of peers *follow* a neighbour, which is to
+merge exactly what that neighbour has merged.
 
-- A peer with a slow downlink follows a far faster neighbour, or one that has merged everything, in
-  overtime if need be. Its own update matters as much as the others'. If it counted chunks of it
-  that have not reached them in time, its model would run ahead of theirs on its own data.
-- The other peers follow the first of them that closes the round. Otherwise a chunk that arrives
-  around the deadline would count at only some of them, and their next merge would mix models that
-  the slow peer does not have.
+- Peers that lack only a few slow or late updates follow the first of them that closes the round.
+  Otherwise a chunk that arrives around the deadline would count at only some of them.
+- A peer whose own update is ready only around the deadline follows those that had to do without
+  it, or without a part of it.
+- With layers, a peer with a slow downlink follows a far faster neighbour, or one that has merged
+  everything, in overtime if need be. It cannot download a model to mend a difference; ``overtime``
+  says what that costs. If it counted chunks of its own update that have not reached the others in
+  time, its model would run ahead of theirs on its own data.
 
-Where all links are equally slow, nobody follows, and each peer merges what has arrived. Of its own
-update, it then counts only what has reached its neighbours, again so that it does not run ahead.
+Where all links are equally slow, nobody follows, and each peer merges what has arrived. With
+layers, it then counts only those of its own chunks that have reached its neighbours.
 """
 
 from __future__ import annotations
@@ -27,13 +28,14 @@ from p2pfl_torrent.core.exchange.round_closing import common_start
 from p2pfl_torrent.core.model_votes import CutMerge, Verdict, vote_on_merge
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.manifest import UpdateId
-from p2pfl_torrent.core.transfer.messages import SLOW_LINK_REVISION
+from p2pfl_torrent.core.transfer.messages import ALL_MERGES_REVISION, SLOW_LINK_REVISION
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate, UpdateRegistry
 
 FAR_FASTER = 2.0  # times another downlink; the estimates of equal links differ by less
 LEAST_MERGED = 2  # updates; of two sites, neither has a better model than the other
 WAIT_SECONDS = 2.0  # after the deadline, for the announcement of the first peer to pass some hops
 FIRST_SHARE = 0.5  # of that time, in which the first peer gets what has reached others in time
+MANIFEST_SHARE = 0.125  # the same if no update is underway, so that only a manifest must arrive
 
 
 class NeighbourMerge:
@@ -120,17 +122,21 @@ class NeighbourMerge:
 class MergeAgreement:
     """Decides whether this peer follows a neighbour in one round.
 
+    Args:
+        deliveries: None without layers, where no downlink is estimated.
+
     Attributes:
         followed: the merge with which the round is about to close; None for this peer's own.
         waits_until: for a neighbour that is not faster; infinite until that wait has begun.
     """
 
-    def __init__(self, exchange: ExchangeState, deliveries: DeliveryTimes, now: float) -> None:
+    def __init__(self, exchange: ExchangeState, deliveries: DeliveryTimes | None, now: float) -> None:
         self.followed: NeighbourMerge | None = None
         self.waits_until = math.inf
         self._exchange = exchange
         self._deliveries = deliveries
         self._is_first = False
+        self._waits_since = math.inf
         self._timely: Mapping[UpdateId, Set[int]] = {}  # the chunks that were here at the deadline
         # The last estimate of this round that has let this peer follow. A worse one must not end
         # the following halfway, since what has arrived would then be in vain.
@@ -155,9 +161,12 @@ class MergeAgreement:
             return self._follow_faster(self._merges(faster), alone, now)
         if alone != "complete" and (uncut := self._uncut_merges()):
             return self._follow_faster(uncut, alone, now)
-        if self.waits_until < math.inf or (alone == "deadline" and self._begin_waiting(now)):
-            return self._follow_first(alone, now)
-        return alone
+        if self.waits_until == math.inf:
+            if alone in ("complete", "deadline") and self._is_late():
+                self._begin_waiting_as_late()
+            elif alone == "deadline":
+                self._begin_waiting(now)
+        return alone if self.waits_until == math.inf else self._follow_first(alone, now)
 
     def updates_to_merge(self) -> UpdateRegistry:
         """Return the updates from which to select the round's contributions."""
@@ -216,7 +225,8 @@ class MergeAgreement:
     def _neighbours(self) -> list[PeerId]:
         """Return the neighbours that announce their merges."""
         revision_of = self._exchange.downloader.revision_of
-        return [p for p in sorted(self._exchange.live) if revision_of(p) >= SLOW_LINK_REVISION]
+        least = SLOW_LINK_REVISION if self._deliveries else ALL_MERGES_REVISION
+        return [peer for peer in sorted(self._exchange.live) if revision_of(peer) >= least]
 
     def _merges(self, neighbours: Iterable[PeerId]) -> list[NeighbourMerge]:
         return [NeighbourMerge(self._exchange, neighbour) for neighbour in neighbours]
@@ -236,6 +246,8 @@ class MergeAgreement:
     # --- with a slow downlink ----------------------------------------------------------------
 
     def _review_downlink(self, now: float) -> None:
+        if self._deliveries is None:
+            return
         downlink = self._deliveries.review_downlink(now) or math.inf
         if downlink >= self._deliveries.least_downlink():
             self._usable_downlink = downlink
@@ -336,13 +348,37 @@ class MergeAgreement:
                 self.followed = merge
                 is_complete = alone == "complete" and self._has_everything(merge)
                 return "complete" if is_complete else "deadline"
+        self.waits_until = self._waits_since + self._seconds_to_wait()
         # Others wait even if they have all updates by now: the first peer may close without some.
-        if alone == "complete" and (self._is_first or now >= self.waits_until):
+        is_free = self._is_first or (self._is_late() and self._has_delivered())
+        if alone == "complete" and (is_free or now >= self.waits_until):
             return "complete"
         return "deadline" if now >= self.waits_until else None
 
-    def _begin_waiting(self, now: float) -> bool:
-        """Return whether a few slow owners are all that has cut the round, and if so set the wait.
+    def _is_late(self) -> bool:
+        """Whether this peer's update was ready only in the second half of the others' window."""
+        exchange = self._exchange
+        own = exchange.registry.find(exchange.local, exchange.round)
+        if own is None or exchange.has_neighbour_before(ALL_MERGES_REVISION):
+            return False
+        return own.seen_at > self._others_deadline() - exchange.round_terms.exchange_timeout / 2
+
+    def _has_delivered(self) -> bool:
+        """Whether all neighbours have this peer's update, and none has closed without it."""
+        exchange = self._exchange
+        own = exchange.registry.find(exchange.local, exchange.round)
+        assert own is not None
+        return all(_has_all(merge, [own]) for merge in self._merges(self._neighbours()))
+
+    def _begin_waiting_as_late(self) -> None:
+        """Wait for the others' merge, which decides how much of this peer's update counts."""
+        local = self._exchange.local
+        deadline = self._others_deadline()
+        timely = (each for each in self._mergeable() if each.seen_at < deadline)
+        self._wait(deadline, [each for each in timely if each.manifest.owner != local])
+
+    def _begin_waiting(self, now: float) -> None:
+        """Begin to wait for the first peer, if only a few slow or late owners have cut the round.
 
         The first peer closes the round while all others still wait. All must take the same one for
         it: the owner with the least id among those with a complete update and a fast downlink.
@@ -352,24 +388,36 @@ class MergeAgreement:
         updates = self._mergeable()
         current = [each for each in updates if each.manifest.round == exchange.round]
         complete = [each.manifest.owner for each in current if each.is_complete]
-        is_underway = any(not each.is_complete for each in updates)
-        if not is_underway or len(complete) < max(LEAST_MERGED, len(current) / 2):
-            return False
-        if not self._neighbours():
-            return False
+        if len(complete) < max(LEAST_MERGED, len(current) / 2) or not self._neighbours():
+            return
+        do_all_versions_wait = self._deliveries is not None and self._is_underway()
+        if exchange.has_neighbour_before(ALL_MERGES_REVISION) and not do_all_versions_wait:
+            return
         fastest = max(map(self._downlink, complete))
         first = min(owner for owner in complete if FAR_FASTER * self._downlink(owner) >= fastest)
-        seconds = min(WAIT_SECONDS, exchange.round_terms.exchange_timeout / 2)
         self._is_first = first == exchange.local
-        if self._is_first:
-            seconds *= FIRST_SHARE
-        self.waits_until = max(now, exchange.clock.deadline or now) + seconds
+        self._wait(max(now, exchange.clock.deadline or now), updates)
+
+    def _wait(self, since: float, timely: Iterable[KnownUpdate]) -> None:
+        """Begin to wait for a merge that has what is here of some updates."""
+        self._waits_since = since
+        self.waits_until = since + self._seconds_to_wait()
         # An incomplete update of an earlier round is merged later.
-        counting = (each for each in updates if each in current or each.is_complete)
+        round = self._exchange.round
+        counting = (each for each in timely if each.manifest.round == round or each.is_complete)
         self._timely = {
             each.manifest.update: set(each.held) for each in counting if each.held.count
         }
-        return True
+
+    def _seconds_to_wait(self) -> float:
+        seconds = min(WAIT_SECONDS, self._exchange.round_terms.exchange_timeout / 2)
+        if not self._is_first:
+            return seconds
+        return seconds * (FIRST_SHARE if self._is_underway() else MANIFEST_SHARE)
+
+    def _is_underway(self) -> bool:
+        """Whether an update that could count in this round is known, but incomplete."""
+        return any(not each.is_complete for each in self._mergeable())
 
 
 def copy_registry(

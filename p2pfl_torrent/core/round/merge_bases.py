@@ -6,6 +6,7 @@ earlier counts too. Otherwise it is *rebased*: added to the start.
 
 Peers that lack different bases get different models again. So an owner's base has one chance. If
 the models still differ in the next round, all peers rebase its change, even those with the base.
+So they do with a late update, unless they have all begun its round from its base.
 """
 
 from __future__ import annotations
@@ -111,11 +112,13 @@ class BaseChooser:
             passed_over = {m.owner for m in needing if m.round == close.round} | passed_over
             if downloads.was_slow or (wanted is not None and wanted.base_hash != base_hash):
                 self._unreachable.add(close.round)
+        disputed = set() if downloads.has_earlier_members else self._late_with_rare_bases(close)
         # A base that counts for one update counts for all that were trained from it.
         counting = {
             m.header.base_hash
             for m in needing
-            if m.owner not in passed_over and not self._is_unreachable(m)
+            if m.owner not in passed_over and m.update not in disputed
+            if not self._is_unreachable(m)
         }
         sought = [m for m in needing if m.header.base_hash in counting]
         others = await self._find_bases(close, sought, last_start, downloads)
@@ -177,6 +180,17 @@ class BaseChooser:
     def _is_unreachable(self, manifest: Manifest) -> bool:
         """Whether the others rebase an update of this peer, also if it counts in a later round."""
         return manifest.owner == self._local and manifest.round in self._unreachable
+
+    def _late_with_rare_bases(self, close: ev.CloseRound) -> set[UpdateId]:
+        """Return the late updates whose bases only some of this round's owners have stored."""
+        owners = [manifest.owner for manifest in _current_updates(close)]
+
+        def is_rare(late: Manifest) -> bool:
+            earlier = filter(None, (self._registry.find(owner, late.round) for owner in owners))
+            return any(each.manifest.header.base_hash != late.header.base_hash for each in earlier)
+
+        late = (each.manifest for each in close.contributions if each.status == "late")
+        return {manifest.update for manifest in late if is_rare(manifest)}
 
     def _record_chances(self, close: ev.CloseRound) -> Set[PeerId]:
         """Record whose bases have a chance in this round; return whose had one in vain before."""

@@ -163,7 +163,7 @@ class EverybodyRoute(Route):
 
     def round_opened(self, event: ev.RoundOpened, seen: int, now: float) -> list[TransferEffect]:
         self._gone_ahead.clear()
-        if self._deliveries and self.has_common_model and self.exchange.allows_overtime:
+        if self.has_common_model and self.exchange.round_terms.has_deadline:
             self._agreement = MergeAgreement(self.exchange, self._deliveries, now)
         if event.caught_up:
             self._caught_up_round = event.round
@@ -190,7 +190,8 @@ class EverybodyRoute(Route):
         return effects
 
     def announced(self, message: Have | Availability) -> list[TransferEffect]:
-        if self._agreement is not None and self.exchange.seen.downlink:
+        agreement = self._agreement
+        if agreement and (self.exchange.seen.downlink or agreement.waits_until < math.inf):
             self.exchange.may_close = True  # it may be the one that this peer follows
         if isinstance(message, Have) or not self._caught_up_round:
             return []

@@ -27,6 +27,7 @@ BRIEF_CLAIM_REVISION = 10  # the first in which a claim to a former key costs on
 FINAL_TIE_REVISION = 8  # the first that prefers the final model with more updates
 # The first whose members announce their downlinks and their merges, and accept a second probe.
 SLOW_LINK_REVISION = 7
+ALL_MERGES_REVISION = 11  # the first whose members announce their merges with every codec
 PACE_REVISION = 3  # the first whose members announce their activity
 
 FRAME_HEADER = struct.Struct("!IB")  # length of the body, type of the frame
