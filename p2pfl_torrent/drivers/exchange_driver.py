@@ -51,6 +51,7 @@ SMALL_PIECE = 4 << 10  # bytes; pieces up to this size share a write
 MAX_THROTTLED = 5.0  # seconds in total, after which the stream is closed; by then, a new member is
 # known as one
 MAX_OPEN_PINGS = 16  # to one neighbour
+RECEIPT = 0  # the number of a Ping that shows when a piece has arrived
 MAX_EDGES = 2048  # enough for all members that a swarm can have, and as many others
 
 
@@ -294,7 +295,9 @@ class ExchangeDriver:
                 if edge.download is not stream:
                     return  # a new stream has replaced this one
                 self._record_message(edge, message, size)
-                if isinstance(message, Pong):
+                if message == Pong(RECEIPT):
+                    edge.receipt.set()
+                elif isinstance(message, Pong):
                     sent = pings.pop(message.number, None)
                     if sent is not None:
                         self._record_round_trip(edge, trio.current_time() - sent)
@@ -460,6 +463,8 @@ class ExchangeDriver:
                     break
                 self.machine.uploader.set_writing(edge.peer, True)
                 await self._send(edge, stream, messages)
+                if large is not None and self.machine.uploader.narrow_seconds:
+                    await self._wait_for_receipt(edge)
                 self.machine.uploader.set_writing(edge.peer, False)
                 if large is not None:
                     self.machine.uploader.finish_upload(edge.peer, large.size, trio.current_time())
@@ -468,6 +473,15 @@ class ExchangeDriver:
                     assert isinstance(piece.data, memoryview)
                     self._buffers.release(piece.data)
                 self._wake_writers()
+
+    async def _wait_for_receipt(self, edge: Edge) -> None:
+        """Wait until what was written has arrived. Sockets take seconds' worth of a slow link."""
+        if edge.download is None:
+            return
+        edge.receipt = trio.Event()
+        self._queue_message(edge.peer, Ping(RECEIPT), downloading=True)
+        with trio.move_on_after(self.machine.uploader.narrow_seconds):
+            await edge.receipt.wait()
 
     def _add_pieces(self, peer: PeerId, messages: list[Message]) -> Upload | None:
         """Add pieces to the messages: several small ones, or at most one large one at the end.
@@ -485,7 +499,7 @@ class ExchangeDriver:
                 upload = Reject(upload.number, REJECT_BUSY)
             messages.append(upload if isinstance(upload, Reject) else self._read_piece(upload))
             if isinstance(upload, Upload):
-                if upload.size > SMALL_PIECE:
+                if upload.size > SMALL_PIECE or self.machine.uploader.narrow_seconds:
                     return upload
                 self.machine.uploader.finish_upload(peer, upload.size, now)
         return None

@@ -157,7 +157,7 @@ class MergeAgreement:
         """Return the decision of ``close_decision``, given that of this peer alone."""
         self.followed = None
         self._review_downlink(now)
-        if faster := self._faster_neighbours():
+        if faster := [peer for peer in self._faster_neighbours() if not self._is_training(peer)]:
             return self._follow_faster(self._merges(faster), alone, now)
         if alone != "complete" and (uncut := self._uncut_merges()):
             return self._follow_faster(uncut, alone, now)
@@ -259,6 +259,17 @@ class MergeAgreement:
         enough = FAR_FASTER * self._usable_downlink
         return [peer for peer in self._neighbours() if self._downlink(peer) >= enough]
 
+    def _is_training(self, neighbour: PeerId) -> bool:
+        """Whether a neighbour has yet to begin this round's exchange, so that no merge is due."""
+        exchange = self._exchange
+        activity = exchange.pace.activities.get(neighbour)
+        if activity is None or (activity.round, activity.has_published) >= (exchange.round, True):
+            return False
+        # On a slow link, the activity may be outdated, and the manifest may wait behind pieces.
+        has_published = neighbour in exchange.registry.publishers(exchange.round)
+        has_closed = bool(exchange.downloader.merged_at(neighbour, exchange.round))
+        return not (has_published or has_closed or neighbour in exchange.picker.owing_holders())
+
     def _uncut_merges(self) -> list[NeighbourMerge]:
         """Return the merges that have everything, if this peer's downlink is slow.
 
@@ -356,12 +367,17 @@ class MergeAgreement:
         return "deadline" if now >= self.waits_until else None
 
     def _is_late(self) -> bool:
-        """Whether this peer's update was ready only in the second half of the others' window."""
+        """Whether this peer's update may have been ready only in the second half of the window.
+
+        A peer that has skipped rounds cannot know when the others' window has opened.
+        """
         exchange = self._exchange
         own = exchange.registry.find(exchange.local, exchange.round)
         if own is None or exchange.has_neighbour_before(ALL_MERGES_REVISION):
             return False
-        return own.seen_at > self._others_deadline() - exchange.round_terms.exchange_timeout / 2
+        half_time = self._others_deadline() - exchange.round_terms.exchange_timeout / 2
+        has_skipped = exchange.local in exchange.pace.late_owners
+        return half_time < (math.inf if has_skipped else own.seen_at)
 
     def _has_delivered(self) -> bool:
         """Whether all neighbours have this peer's update, and none has closed without it."""

@@ -18,6 +18,7 @@ from p2pfl_torrent.core.exchange.round_closing import (
     select_contributions,
 )
 from p2pfl_torrent.core.exchange.route import OfferedFiles, Route
+from p2pfl_torrent.core.exchange.slow_uplinks import SlowUplinks
 from p2pfl_torrent.core.membership.overlay_topology import (
     Neighbours,
     connected_neighbours,
@@ -72,6 +73,10 @@ class EverybodyRoute(Route):
         if exchange.layout.compression.is_layered:
             self._deliveries = DeliveryTimes(exchange, is_for_all=self.has_common_model)
         self._agreement: MergeAgreement | None = None  # of the current round, if there can be one
+        self._slow_uplinks: SlowUplinks | None = None
+        # With layers, a slow owner offers fewer of them instead.
+        if exchange.policy.picker.deadline_seconds and self._deliveries is None:
+            self._slow_uplinks = SlowUplinks(exchange)
         self._overlay: Neighbours = {}
         self._overlay_key: object = None  # the round and the members that it was computed for
 
@@ -118,7 +123,7 @@ class EverybodyRoute(Route):
     def advance(self, now: float) -> list[ev.ExchangeEffect]:
         if self._deliveries is not None:
             self._deliveries.measure(now)
-        return []
+        return [] if self._slow_uplinks is None else self._slow_uplinks.advance(now)
 
     def update_published(self, manifest: Manifest, now: float) -> None:
         if self.exchange.terms.topology.type in MESHED_TOPOLOGIES:

@@ -16,7 +16,7 @@ its next use. So the choice is exact, and no event scans all chunks.
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from heapq import heapify, heappop, heappush, heapreplace
@@ -56,13 +56,13 @@ class ChunkHeaps:
     """The missing chunks that one holder has.
 
     Attributes:
-        current, early: those of current and of later rounds.
+        current, postponed: by ``UpdateDownload.is_postponed``.
         epoch: the epoch in which the heaps were built.
     """
 
     epoch: int
     current: _Heap = field(default_factory=list)
-    early: _Heap = field(default_factory=list)
+    postponed: _Heap = field(default_factory=list)
 
 
 @dataclass(slots=True)
@@ -162,6 +162,10 @@ class ChunkOrder:
         }
         self.rebuild_all()
 
+    def has_slow_owner(self, chunks: Iterable[ChunkKey]) -> bool:
+        """Whether the risk of any of these chunks' updates is ``SLOW_OWNER``."""
+        return any(self._scores[update].risk is Risk.SLOW_OWNER for update, _ in chunks)
+
     def rebuild_all(self) -> None:
         """Rebuild every heap before its next use, because scores may have risen."""
         self._epoch += 1
@@ -176,7 +180,7 @@ class ChunkOrder:
             heappush(self._heap_of(heaps, key[0]), (-self._score(key), *key))
 
     def _heap_of(self, heaps: ChunkHeaps, update: UpdateId) -> _Heap:
-        return heaps.early if self._missing.updates[update].is_early else heaps.current
+        return heaps.postponed if self._missing.updates[update].is_postponed else heaps.current
 
     def best(
         self,
@@ -184,7 +188,7 @@ class ChunkOrder:
         announced: Mapping[UpdateId, Bitfield],
         can_begin: CanBegin,
         *,
-        early: bool,
+        postponed: bool,
     ) -> Iterator[ChunkKey]:
         """Yield the chunks to begin next with a holder, the best first.
 
@@ -195,7 +199,7 @@ class ChunkOrder:
         """
         if heaps.epoch != self._epoch:
             self._rebuild(heaps, announced, can_begin)
-        heap = heaps.early if early else heaps.current
+        heap = heaps.postponed if postponed else heaps.current
         if heap and self._missing.num_begun < self._policy.random_first:
             drawn = self._rng.choice(heap)[1:]
             if can_begin(drawn) and self._scores[drawn[0]].stripes is None:
@@ -219,7 +223,7 @@ class ChunkOrder:
     def _rebuild(
         self, heaps: ChunkHeaps, announced: Mapping[UpdateId, Bitfield], can_begin: CanBegin
     ) -> None:
-        heaps.current, heaps.early = [], []
+        heaps.current, heaps.postponed = [], []
         for update, chunks in announced.items():
             self._heap_of(heaps, update).extend(
                 (-self._score((update, chunk)), update, chunk)
@@ -227,7 +231,7 @@ class ChunkOrder:
                 if can_begin((update, chunk))
             )
         heapify(heaps.current)
-        heapify(heaps.early)
+        heapify(heaps.postponed)
         heaps.epoch = self._epoch
 
     def _score(self, key: ChunkKey) -> float:
@@ -257,11 +261,11 @@ class ChunkOrder:
         if heaps.epoch != self._epoch:
             return
         stored: dict[ChunkKey, float] = {}
-        for is_early, heap in enumerate((heaps.current, heaps.early)):
+        for is_postponed, heap in enumerate((heaps.current, heaps.postponed)):
             for negative, update, chunk in heap:
                 stored[update, chunk] = max(-negative, stored.get((update, chunk), -negative))
                 known = self._missing.updates.get(update)
-                assert known is None or known.is_early == is_early
+                assert known is None or known.is_postponed == is_postponed
         for update, chunks in announced.items():
             for chunk in chunks:
                 if can_begin((update, chunk)):

@@ -280,6 +280,11 @@ class Downloader:
         cancels = self._picker.remove_update(update)
         return [ToHolder(request.peer, Cancel(request.number)) for request in cancels]
 
+    def set_superseded(self, update: UpdateId, is_superseded: bool) -> list[TransferEffect]:
+        """Set whether to download an update only when there is nothing else to request."""
+        cancels = self._picker.set_superseded(update, is_superseded)
+        return [ToHolder(request.peer, Cancel(request.number)) for request in cancels]
+
     def set_paused(self, on: bool) -> None:
         """Set whether to send no requests for blocks. Open requests may still be answered."""
         self._paused, self._is_standing_stale = on, True

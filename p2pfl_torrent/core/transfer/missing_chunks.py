@@ -22,7 +22,8 @@ class UpdateDownload:
         done_or_unwanted: the chunks that are here or not wanted, and so not requested.
         holders: number of holders that announced the chunk; sparse for a manifest of averages.
         bytes_available: bytes that are missing here and that some holder has.
-        is_early: the update belongs to a later round than the current one.
+        is_superseded: its owner's next update is more urgent.
+        is_postponed: the update is superseded, or belongs to a later round than the current one.
     """
 
     manifest: Manifest
@@ -32,7 +33,8 @@ class UpdateDownload:
     holders: list[int] | Counter[int]
     bytes_verified: int = 0
     bytes_available: int = 0
-    is_early: bool = False
+    is_superseded: bool = False
+    is_postponed: bool = False
 
 
 @dataclass(slots=True)
@@ -42,14 +44,14 @@ class PartialChunk:
     Attributes:
         bytes_missing: size of the blocks that are not here.
         unrequested: number of blocks that are neither here nor requested.
-        is_early: as in the chunk's update.
+        is_postponed: as in the chunk's update.
         requested: for each requested block, the holder and number of every open request for it.
     """
 
     blocks_here: Bitfield
     bytes_missing: int
     unrequested: int
-    is_early: bool
+    is_postponed: bool
     requested: dict[int, list[tuple[PeerId, int]]] = field(default_factory=dict)
 
     def first_unrequested(self, limit: int) -> tuple[int, int]:
@@ -104,7 +106,7 @@ class MissingChunks:
         partial: the chunks of which some blocks are here or requested.
         total_bytes: size of everything that is missing.
         available_bytes: the part of it that some holder has.
-        num_early: number of updates of later rounds.
+        num_postponed: number of postponed updates.
         num_begun: number of chunks that were ever begun.
     """
 
@@ -113,7 +115,7 @@ class MissingChunks:
         self.partial: dict[ChunkKey, PartialChunk] = {}
         self.total_bytes = 0
         self.available_bytes = 0
-        self.num_early = 0
+        self.num_postponed = 0
         self.num_begun = 0
         self._block_size = block_size
         self._round = math.inf  # the current round; infinite before the first
@@ -139,9 +141,9 @@ class MissingChunks:
             bytes_wanted=bytes_here + missing,
             holders=Counter() if manifest.has_averages else [0] * len(entries),
             bytes_verified=bytes_here,
-            is_early=manifest.round > self._round,
+            is_postponed=manifest.round > self._round,
         )
-        self.num_early += update.is_early
+        self.num_postponed += update.is_postponed
         for chunk, blocks in verified.items():
             if chunk not in done_or_unwanted and blocks.count:
                 bytes_here = sum(self.range_size(manifest, chunk, block, 1) for block in blocks)
@@ -149,7 +151,7 @@ class MissingChunks:
                     blocks,
                     bytes_missing=entries[chunk].size - bytes_here,
                     unrequested=len(blocks) - blocks.count,
-                    is_early=update.is_early,
+                    is_postponed=update.is_postponed,
                 )
                 update.bytes_verified += bytes_here
         self.total_bytes += update.bytes_wanted - update.bytes_verified
@@ -171,7 +173,7 @@ class MissingChunks:
         known = self.updates.pop(update, None)
         if known is None:
             return None
-        self.num_early -= known.is_early
+        self.num_postponed -= known.is_postponed
         self.total_bytes -= known.bytes_wanted - known.bytes_verified
         self.available_bytes -= known.bytes_available
         for key in [key for key in self.partial if key[0] == update]:
@@ -180,12 +182,21 @@ class MissingChunks:
 
     def start_round(self, round: int) -> None:
         """Set the current round."""
-        self._round, self.num_early = round, 0
+        self._round = round
+        self._review_postponed()
+
+    def set_superseded(self, update: UpdateId, is_superseded: bool) -> None:
+        """Set ``UpdateDownload.is_superseded``."""
+        self.updates[update].is_superseded = is_superseded
+        self._review_postponed()
+
+    def _review_postponed(self) -> None:
+        self.num_postponed = 0
         for known in self.updates.values():
-            known.is_early = known.manifest.round > round
-            self.num_early += known.is_early
+            known.is_postponed = known.is_superseded or known.manifest.round > self._round
+            self.num_postponed += known.is_postponed
         for key, partial in self.partial.items():
-            partial.is_early = self.updates[key[0]].is_early
+            partial.is_postponed = self.updates[key[0]].is_postponed
 
     def needs(self, key: ChunkKey) -> bool:
         """Whether a chunk is wanted and not complete."""
@@ -229,7 +240,7 @@ class MissingChunks:
         known = self.updates[key[0]]
         entry = known.manifest.entries[key[1]]
         partial = self.partial[key] = PartialChunk(
-            Bitfield(entry.num_blocks), entry.size, entry.num_blocks, known.is_early
+            Bitfield(entry.num_blocks), entry.size, entry.num_blocks, known.is_postponed
         )
         self.num_begun += 1
         return partial
@@ -270,12 +281,12 @@ class MissingChunks:
         partial = (
             max(0, chunk.unrequested - 1) * self._block_size  # the last block may be short
             for chunk in self.partial.values()
-            if not chunk.is_early
+            if not chunk.is_postponed
         )
         untouched = (
             known.manifest.entries[chunk].size
             for update, known in self.updates.items()
-            if not known.is_early
+            if not known.is_postponed
             for chunk in known.manifest.listed_files
             if chunk not in known.done_or_unwanted and (update, chunk) not in self.partial
         )
@@ -299,10 +310,10 @@ class MissingChunks:
 
     def validate(self, max_requests: int) -> None:
         """Check the invariants. Used by tests."""
-        assert self.num_early == sum(known.is_early for known in self.updates.values())
+        assert self.num_postponed == sum(known.is_postponed for known in self.updates.values())
         for key, partial in self.partial.items():
             known = self.updates[key[0]]
-            assert partial.is_early == known.is_early
+            assert partial.is_postponed == known.is_postponed
             blocks = range(known.manifest.entries[key[1]].num_blocks)
             sizes = [self.range_size(known.manifest, key[1], block, 1) for block in blocks]
             partial.validate(sizes, max_requests)

@@ -9,12 +9,12 @@ What decides, and where it is kept:
    to request ahead, and when the holder will deliver. A slow holder gets no request for a chunk
    that another will deliver much sooner, and a holder whose requests timed out gets none until it
    answers them.
-4. ``Endgame``, once everything available is requested or when a holder is late. The first answer
-   cancels the other request.
+4. ``Endgame``, once everything available is requested, or when a holder is late or an owner slow.
+   The first answer cancels the other request.
 5. Deferred chunks: those that a holder rejected because other peers will soon have them
    (``super_seeding``). They are requested from it again after a while.
 6. The current round. Other peers wait until this peer has its updates, so those of later rounds are
-   requested only from holders that have nothing else to offer.
+   requested only from holders that have nothing else to offer. So are superseded updates.
 """
 
 from __future__ import annotations
@@ -160,6 +160,19 @@ class Picker:
         """Set the current round. Updates of later rounds are requested last."""
         self._missing.start_round(round)
         self._order.rebuild_all()
+
+    def set_superseded(self, update: UpdateId, is_superseded: bool) -> list[BlockRequest]:
+        """Set whether to request an earlier update last, and return the requests to cancel."""
+        known = self._missing.updates.get(update)
+        if known is None or known.is_superseded == is_superseded:
+            return []
+        self._missing.set_superseded(update, is_superseded)
+        self._order.rebuild_all()
+        owner = self._holders.get(known.manifest.owner)
+        cancels = owner.pipeline.abandon_update(update) if owner and is_superseded else []
+        for request in cancels:
+            self._release_blocks(request)
+        return cancels
 
     def add_holder(self, peer: PeerId) -> None:
         """Add a holder that connected. It has not announced anything yet."""
@@ -327,18 +340,18 @@ class Picker:
 
     def _choose(self, holder: _Holder, limit: int, now: float) -> tuple[ChunkKey, int, int] | None:
         """Choose what to request, as (chunk, first block, number of blocks)."""
-        found = self._choose_unrequested(holder, limit, now, early=False)
-        if found is None and self._missing.num_early:
-            found = self._choose_unrequested(holder, limit, now, early=True)
+        found = self._choose_unrequested(holder, limit, now, postponed=False)
+        if found is None and self._missing.num_postponed:
+            found = self._choose_unrequested(holder, limit, now, postponed=True)
         return self._endgame(holder, limit, now) if found is None else found
 
     def _choose_unrequested(
-        self, holder: _Holder, limit: int, now: float, *, early: bool
+        self, holder: _Holder, limit: int, now: float, *, postponed: bool
     ) -> tuple[ChunkKey, int, int] | None:
         """Choose blocks that are not requested yet, of partial chunks first."""
         pending = 0
         for key, partial in self._missing.partial.items():
-            if partial.is_early > early:
+            if partial.is_postponed > postponed:
                 continue
             if partial.requested:
                 pending += 1
@@ -350,7 +363,7 @@ class Picker:
                 return key, *partial.first_unrequested(limit)
         if pending < self._policy.pending_chunks or holder.pipeline.is_starved:
             can_begin = bind(self._can_begin, holder)
-            for key in self._order.best(holder.heaps, holder.has, can_begin, early=early):
+            for key in self._order.best(holder.heaps, holder.has, can_begin, postponed=postponed):
                 if self._is_worth_requesting(holder, key, limit, now):
                     return key, *self._missing.begin(key).first_unrequested(limit)
         return None
@@ -385,16 +398,20 @@ class Picker:
         """Choose blocks that another holder is late with, or will deliver much later."""
         if not self._missing.has_shared_partial(holder.has):
             return None
-        much_later = (
-            2.0 * holder.pipeline.expected_delay(limit * self._layout.block_size, now) + JITTER
-        )
-        all_asked = self._all_requested()
-        if not all_asked and now - self._summarize_rates().late_after <= much_later:
+        nbytes = limit * self._layout.block_size
+        # What a slow owner has sent must spread at once, or only some peers have it in time. It
+        # also need not send that again.
+        has_slow_owner = self._order.has_slow_owner(self._missing.partial)
+        if has_slow_owner:
+            nbytes = min(nbytes, self._largest_chunk)
+        much_later = 2.0 * holder.pipeline.expected_delay(nbytes, now) + JITTER
+        is_eager = has_slow_owner or self._all_requested()
+        if not is_eager and now - self._summarize_rates().late_after <= much_later:
             return None  # no holder is that late
         pipelines = {peer: each.pipeline for peer, each in self._holders.items()}
         can_request, most = bind(self._can_request, holder), self._policy.endgame_holders
         endgame = Endgame(holder.pipeline.peer, pipelines, self._missing, can_request, most)
-        return endgame.choose(limit, much_later, now, only_overdue=not all_asked)
+        return endgame.choose(limit, much_later, now, only_overdue=not is_eager)
 
     def _all_requested(self) -> bool:
         """Whether all missing bytes that some holder has are requested.

@@ -11,7 +11,9 @@ A fetcher holds a slot while one piece is sent to it.
 - The optimistic slot goes to the fetcher that has waited longest. So everybody is served sometimes,
   however little it uploads.
 
-On a slow uplink, some requests are deferred to other peers (``super_seeding``).
+On a slow uplink, some requests are deferred to other peers (``super_seeding``). If the uplink
+cannot deliver an update by the deadline, the queue is *narrow*: it sends one chunk after the other.
+Of many chunks side by side, none would arrive in time.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ from typing import NamedTuple
 
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.messages import REJECT_TRY_OTHERS, Reject, Request
-from p2pfl_torrent.core.transfer.super_seeding import SuperSeeding, SuperSeedingPolicy
+from p2pfl_torrent.core.transfer.super_seeding import Chunk, SuperSeeding, SuperSeedingPolicy
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +53,8 @@ class UploadPolicy:
 
 
 SLOT_KINDS = ("regular", "optimistic")
+QUICK_PIECE = 0.5  # seconds; after quicker pieces, a narrow queue needs a second slot, or the link
+# would be idle for long while it waits for receipts
 SENDS_MORE_FACTOR = 1.5  # a fetcher must send this many times more than it gets; with equal links,
 # one is ahead by less
 DECAY_BYTES = 64 << 20  # after so many bytes sent in total, all byte counts are halved
@@ -71,6 +75,7 @@ class _Fetcher:
         received_before: bytes received from the fetcher that no longer count.
         charged: ``bytes_sent``, and the bytes that the fetcher was charged for its pauses.
         idle_since: when the last piece was sent.
+        last_chunk: the update and the chunk of that piece.
     """
 
     tie_break: float
@@ -83,6 +88,13 @@ class _Fetcher:
     received_before: float = 0.0
     charged: float = 0.0
     idle_since: float = 0.0
+    last_chunk: Chunk | None = None
+
+    @property
+    def continues_chunk(self) -> bool:
+        """Whether the first waiting request is for a chunk that was begun."""
+        request = next(iter(self.requests.values()))
+        return (request.update, request.chunk) == self.last_chunk
 
     @property
     def is_waiting(self) -> bool:
@@ -93,7 +105,7 @@ class Candidate(NamedTuple):
     """A fetcher that waits for a slot; see ``_Fetcher``."""
 
     peer: PeerId
-    sends_more: bool
+    is_preferred: bool
     charged: float
     tie_break: float
     waiting_order: int
@@ -104,10 +116,10 @@ def choose_fetchers(
 ) -> dict[PeerId, str]:
     """Choose who gets the free slots, and of which kind each is.
 
-    Regular slots go to fetchers that upload more than they get, then to those that were charged the
-    fewest bytes. Optimistic slots go to those of the others that have waited longest.
+    Regular slots go to preferred fetchers, then to those that were charged the fewest bytes.
+    Optimistic slots go to those of the others that have waited longest.
     """
-    by_priority = sorted(candidates, key=lambda c: (not c.sends_more, c.charged, c.tie_break))
+    by_priority = sorted(candidates, key=lambda c: (not c.is_preferred, c.charged, c.tie_break))
     others = sorted(by_priority[regular:], key=lambda c: c.waiting_order)
     slots = {candidate.peer: "regular" for candidate in by_priority[:regular]}
     slots.update((candidate.peer, "optimistic") for candidate in others[:optimistic])
@@ -130,6 +142,8 @@ class UploadQueue:
         owner_of: Callable[[bytes], PeerId | None] = lambda update: None,
     ) -> None:
         self._policy = policy
+        self._narrow_seconds = 0.0
+        self._was_piece_quick = False
         self._received_from = received_from
         self._rng = rng
         self._fetchers: dict[PeerId, _Fetcher] = {}
@@ -142,6 +156,25 @@ class UploadQueue:
         # Cached result of `_assign_slots`, cleared on every change.
         self._assigned: dict[PeerId, str] | None = None
         self._assigned_until = math.inf
+
+    @property
+    def narrow_seconds(self) -> float:
+        """For how long a piece may hold its slot while the queue is narrow; 0 if it is not."""
+        return self._narrow_seconds
+
+    def set_narrow(self, seconds: float) -> None:
+        """Set ``narrow_seconds``."""
+        self._narrow_seconds = seconds
+        self._assigned = None
+
+    @property
+    def _slot_seconds(self) -> float:
+        return self._narrow_seconds or self._policy.slot_seconds
+
+    def _num_slots(self) -> dict[str, int]:
+        if self._narrow_seconds:
+            return {"regular": 1, "optimistic": int(self._was_piece_quick)}
+        return {"regular": self._policy.upload_slots, "optimistic": self._policy.optimistic_slots}
 
     def add(self, peer: PeerId, request: Request, now: float) -> bool:
         """Queue a request; returns False if too many of this fetcher are waiting."""
@@ -211,7 +244,8 @@ class UploadQueue:
             return Reject(request.number, REJECT_TRY_OTHERS)
         fetcher.slot = slot
         fetcher.sending_since = now
-        self._super_seeding.record_upload(peer, (request.update, request.chunk), now)
+        fetcher.last_chunk = request.update, request.chunk
+        self._super_seeding.record_upload(peer, fetcher.last_chunk, now)
         self._super_seeding.uplink_rate.piece_started(now)
         return request
 
@@ -254,6 +288,7 @@ class UploadQueue:
         fetcher.bytes_sent += nbytes
         fetcher.charged += nbytes
         fetcher.idle_since = now
+        self._was_piece_quick = now - fetcher.sending_since < QUICK_PIECE
         if fetcher.requests:
             self._start_waiting(fetcher)
         self._sent_since_decay += nbytes
@@ -279,7 +314,7 @@ class UploadQueue:
                 since = min(since, fetcher.sending_since)
             elif fetcher.is_waiting:
                 somebody_waits = True
-        return since + self._policy.slot_seconds if somebody_waits else math.inf
+        return since + self._slot_seconds if somebody_waits else math.inf
 
     def _start_waiting(self, fetcher: _Fetcher) -> None:
         self._num_waits += 1
@@ -290,19 +325,19 @@ class UploadQueue:
         if self._assigned is not None and now < self._assigned_until:
             return self._assigned
         since = math.inf
-        free = {"regular": self._policy.upload_slots, "optimistic": self._policy.optimistic_slots}
+        free = self._num_slots()
         waiting: list[tuple[PeerId, _Fetcher]] = []
         for peer, fetcher in self._fetchers.items():
             if fetcher.is_waiting:
                 waiting.append((peer, fetcher))
             elif fetcher.slot in SLOT_KINDS:
-                if now >= fetcher.sending_since + self._policy.slot_seconds:
+                if now >= fetcher.sending_since + self._slot_seconds:
                     fetcher.slot = "expired"
                 else:
-                    free[fetcher.slot] -= 1
+                    free[fetcher.slot] = max(0, free[fetcher.slot] - 1)
                     since = min(since, fetcher.sending_since)
         slots = self._assigned = {}
-        self._assigned_until = since + self._policy.slot_seconds if waiting else math.inf
+        self._assigned_until = since + self._slot_seconds if waiting else math.inf
         if not waiting:
             return slots
         self._virtual_time = min([fetcher.charged for _, fetcher in waiting])
@@ -312,11 +347,14 @@ class UploadQueue:
                 slots[waiting[0][0]] = kind
             return slots
         candidates = [
-            Candidate(peer, self._sends_more(peer, f), f.charged, f.tie_break, f.waiting_order)
+            Candidate(peer, self._is_preferred(peer, f), f.charged, f.tie_break, f.waiting_order)
             for peer, f in waiting
         ]
         slots.update(choose_fetchers(candidates, free["regular"], free["optimistic"]))
         return slots
+
+    def _is_preferred(self, peer: PeerId, fetcher: _Fetcher) -> bool:
+        return fetcher.continues_chunk if self.narrow_seconds else self._sends_more(peer, fetcher)
 
     def _sends_more(self, peer: PeerId, fetcher: _Fetcher) -> bool:
         """Whether a fetcher uploads clearly more to this peer than it gets."""

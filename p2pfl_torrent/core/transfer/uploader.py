@@ -71,6 +71,15 @@ class Uploader:
         size = manifest.header.payload_bytes
         self._uploads.start_super_seeding(manifest.update, chunks, size, now)
 
+    @property
+    def narrow_seconds(self) -> float:
+        """As ``UploadQueue.narrow_seconds``."""
+        return self._uploads.narrow_seconds
+
+    def set_narrow(self, seconds: float) -> None:
+        """As ``UploadQueue.set_narrow``."""
+        self._uploads.set_narrow(seconds)
+
     def add_fetcher(self, peer: PeerId) -> None:
         """Add a fetcher that connected."""
         self.remove_fetcher(peer)  # requests on the stream that this one replaces are void
