@@ -542,6 +542,7 @@ class TopologySection:
     )
 
 
+@loads_older_pickles
 @dataclass(frozen=True, slots=True)
 class BittorrentSection:
     """The exchange of chunks."""
@@ -625,6 +626,12 @@ class BittorrentSection:
         "members on slow links get it, too",
         Bounds(0, WEEK),
         unit=TIME,
+    )
+    announcements: Literal["streams", "pubsub"] = local_key(
+        "streams",
+        "how a peer in the mode `swarm` announces its new chunks: on the stream to each "
+        "neighbour, or over GossipSub",
+        "streams cost less; docs/reference/modes.md has the figures",
     )
 
 

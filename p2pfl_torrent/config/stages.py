@@ -71,6 +71,7 @@ READ_BY = {
     "federate.fragment_share": "federate.mode: fragment",
     **dict.fromkeys(("federate.collect_share", "network.uplink"), "federate.mode: reduce"),
     **dict.fromkeys((*_LATE_UPDATES.split(), "chunk.architecture"), "a mode other than reduce"),
+    "bittorrent.announcements": "federate.mode: swarm",
     "topology.connections": "topology.type: mesh, in a mode other than reduce",
     "topology.arity": "topology.type: tree",
     "topology.group_size": "topology.type: groups",
@@ -252,6 +253,8 @@ def _route(config: Sections) -> Iterator[Stage]:
     reads: tuple[str, ...] = ("federate.collect_share", "network.uplink")
     if not shares:
         reads = (*_LATE_UPDATES.split(), "chunk.architecture")
+    if mode.can_use_pubsub:
+        reads += ("bittorrent.announcements",)
     yield Stage(
         f"federate.mode: {name}",
         needs={Need.DIRECT_LINKS: mode.needs_direct_links},

@@ -35,7 +35,8 @@ __all__ = [
     "HolderOpened", "HolderClosed", "FetcherOpened", "FetcherClosed", "FromHolder", "FromFetcher",
     "ManifestGossip", "AvailabilityGossip", "RosterUpdated", "RoundOpened", "Restored",
     "UpdateReady", "NoUpdate", "DiskSpaceChanged", "FetchingState", "CloseMissedRound", "Tick",
-    "ChunksAveraged", "ChunksSummed", "ActivityChanged", "DownlinkChanged", "ExchangeEvent",
+    "ChunksAveraged", "ChunksSummed", "ActivityChanged", "DownlinkChanged", "SubscribersChanged",
+    "ExchangeEvent",
     # effects of the chunk transfer
     "ToHolder", "ToFetcher", "PublishManifest", "PublishAvailability", "StoreManifest",
     "StoreBlocks", "StoreComplete", "Drop", "ReportEvent", "LogDecision",
@@ -113,6 +114,12 @@ class AvailabilityGossip(msgspec.Struct, frozen=True):
 
     peer: PeerId
     data: bytes
+
+
+class SubscribersChanged(msgspec.Struct, frozen=True):
+    """From now on, new chunks are announced to these peers over pubsub."""
+
+    peers: frozenset[PeerId]
 
 
 class RosterUpdated(msgspec.Struct, frozen=True):
@@ -260,6 +267,7 @@ ExchangeEvent = (
     | FromFetcher
     | ManifestGossip
     | AvailabilityGossip
+    | SubscribersChanged
     | RosterUpdated
     | ActivityChanged
     | DownlinkChanged

@@ -26,8 +26,8 @@ from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.peers import PeerId, Verify
 from p2pfl_torrent.core.round_report import ClosedBy
 from p2pfl_torrent.core.transfer import messages as m
-from p2pfl_torrent.core.transfer.announcer import Announcer
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
+from p2pfl_torrent.core.transfer.pubsub_announcer import PubsubAnnouncer
 from p2pfl_torrent.core.transfer.transfer_effects import TransferEffect
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
 from p2pfl_torrent.core.transfer.uploader import Upload
@@ -93,7 +93,7 @@ class ExchangeMachine:
         policy = dataclasses.replace(policy, picker=picker)
         self.state = state = ExchangeState(local, terms, layout, policy, rng)
         self.route = route(state)
-        self.announcer = state.announcer = Announcer(
+        self.announcer = state.announcer = PubsubAnnouncer(
             state.registry, state.num_files, self.route.fetcher_view, self.route.is_for
         )
         self.local, self.round_terms, self.layout = local, state.round_terms, layout

@@ -22,13 +22,13 @@ from p2pfl_torrent.core.membership.activity import LostFiles
 from p2pfl_torrent.core.membership.credentials import OPEN_ADMISSION
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.transfer.announcer import Announcer
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.downloader import Downloader
 from p2pfl_torrent.core.transfer.gossip_scheduler import GossipScheduler
 from p2pfl_torrent.core.transfer.manifest import UpdateId
 from p2pfl_torrent.core.transfer.manifest_requests import MAX_OFFERS, OFFERS_PER_CHUNK
 from p2pfl_torrent.core.transfer.picker import Picker, PickerPolicy
+from p2pfl_torrent.core.transfer.pubsub_announcer import PubsubAnnouncer
 from p2pfl_torrent.core.transfer.reputation import Reputation
 from p2pfl_torrent.core.transfer.transfer_effects import TransferEffect
 from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry
@@ -91,7 +91,7 @@ class ExchangeState:
         piece_arrived_at: when the last new block of this round or an earlier one arrived.
     """
 
-    announcer: Announcer  # set by the machine, since it asks the route
+    announcer: PubsubAnnouncer  # set by the machine, since it asks the route
 
     def __init__(
         self,

@@ -55,6 +55,7 @@ class Inbox:
             ev.FromFetcher: self._from_fetcher,
             ev.ManifestGossip: self._manifest_gossip,
             ev.AvailabilityGossip: self._availability_gossip,
+            ev.SubscribersChanged: self._subscribers_changed,
         }
 
     # --- edges -------------------------------------------------------------------------------
@@ -101,6 +102,12 @@ class Inbox:
         self.announcer.remove_fetcher(event.peer)
         return []
 
+    def _subscribers_changed(
+        self, event: ev.SubscribersChanged, now: float
+    ) -> list[TransferEffect]:
+        self.announcer.set_subscribers(event.peers)
+        return []
+
     def ban_for_violation(
         self, error: RemoteProtocolError, fallback: PeerId | None, now: float
     ) -> list[TransferEffect]:
@@ -123,6 +130,8 @@ class Inbox:
         if (effects := self.route.take_request(peer, message, now)) is not None:
             return effects
         self.announcer.mark_active(peer, now)
+        if isinstance(message, m.Request):
+            self.announcer.record_request(peer, now)
         if isinstance(message, m.GetManifest) and not message.is_known:
             known = self.registry.get(UpdateId(message.update))
             if known is not None:

@@ -130,7 +130,9 @@ class MergeAgreement:
         waits_until: for a neighbour that is not faster; infinite until that wait has begun.
     """
 
-    def __init__(self, exchange: ExchangeState, deliveries: DeliveryTimes | None, now: float) -> None:
+    def __init__(
+        self, exchange: ExchangeState, deliveries: DeliveryTimes | None, now: float
+    ) -> None:
         self.followed: NeighbourMerge | None = None
         self.waits_until = math.inf
         self._exchange = exchange
@@ -394,7 +396,7 @@ class MergeAgreement:
         self._wait(deadline, [each for each in timely if each.manifest.owner != local])
 
     def _begin_waiting(self, now: float) -> None:
-        """Begin to wait for the first peer, if only a few slow or late owners have cut the round.
+        """Begin to wait for the first peer, if only a few slow or late owners cut the round.
 
         The first peer closes the round while all others still wait. All must take the same one for
         it: the owner with the least id among those with a complete update and a fast downlink.

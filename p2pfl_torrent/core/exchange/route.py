@@ -58,6 +58,7 @@ class Route(ABC):
         uses_num_samples: whether an update counts by its number of samples.
         has_committees: whether members average chunks for each other; late updates never count.
         needs_direct_links: whether a peer fetches from members that no neighbour fetches from.
+        can_use_pubsub: whether all neighbours want to learn of all of a peer's new chunks.
         picker_settings: the fields of ``PickerPolicy`` that this route sets.
         handlers: of the events that only this route has.
         group_number: of this peer's group; None if the swarm has no groups.
@@ -68,6 +69,7 @@ class Route(ABC):
     uses_num_samples = True
     has_committees = False
     needs_direct_links = False
+    can_use_pubsub = False
     picker_settings: ClassVar[Mapping[str, Any]] = {}
     decode_manifest: ClassVar[Callable[..., Manifest]] = staticmethod(decode_manifest)
     group_number: int | None = None

@@ -62,6 +62,8 @@ class EverybodyRoute(Route):
     itself override ``chunks_fetched_by``, ``updates_per_round``, ``waits_for`` or ``weight``.
     """
 
+    can_use_pubsub = True
+
     def __init__(self, exchange: ExchangeState) -> None:
         super().__init__(exchange)
         self._all = Bitfield.full(exchange.num_chunks)  # returned to callers, so never changed
@@ -74,8 +76,8 @@ class EverybodyRoute(Route):
             self._deliveries = DeliveryTimes(exchange, is_for_all=self.has_common_model)
         self._agreement: MergeAgreement | None = None  # of the current round, if there can be one
         self._slow_uplinks: SlowUplinks | None = None
-        # With layers, a slow owner offers fewer of them instead.
-        if exchange.policy.picker.deadline_seconds and self._deliveries is None:
+        has_deadline = self.has_common_model and exchange.policy.picker.deadline_seconds
+        if has_deadline and self._deliveries is None:  # a slow owner offers fewer layers instead
             self._slow_uplinks = SlowUplinks(exchange)
         self._overlay: Neighbours = {}
         self._overlay_key: object = None  # the round and the members that it was computed for

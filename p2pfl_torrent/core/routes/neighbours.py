@@ -22,6 +22,7 @@ class PartialRoute(EverybodyRoute):
     """A peer fetches only from its neighbours in the overlay, and so has a model of its own."""
 
     has_common_model = False
+    can_use_pubsub = False
 
     def __init__(self, exchange: ExchangeState) -> None:
         super().__init__(exchange)

@@ -174,7 +174,7 @@ class Announcer:
             if announced is not None:  # so it has the manifest
                 continue
             if peer not in recipients or owner in fetcher.lazy_owners:
-                fetcher.pending.setdefault(known.manifest.update, Bitfield(self._num_chunks))
+                self._queue_news(peer, known.manifest.update)
             else:
                 effects.append(ToFetcher(peer, message))
         return effects
@@ -244,11 +244,16 @@ class Announcer:
 
         This includes the peer that sent it, which keeps track of what this peer has.
         """
-        for fetcher in self._fetchers.values():
-            chunks = fetcher.pending.get(update)
-            if chunks is None:
-                chunks = fetcher.pending[update] = Bitfield(self._num_chunks)
-            chunks.add(chunk)
+        for peer in self._fetchers:
+            self._queue_news(peer, update, chunk)
+
+    def _queue_news(self, peer: PeerId, update: UpdateId, *chunks: int) -> None:
+        """Queue an update, or chunks of it, that this peer has just received."""
+        pending = self._fetchers[peer].pending
+        if update not in pending:
+            pending[update] = Bitfield(self._num_chunks)
+        for chunk in chunks:
+            pending[update].add(chunk)
 
     def add_chunks_for(self, peers: Iterable[PeerId], update: UpdateId, *chunks: int) -> None:
         """Queue an update, and any new chunks of it, to be announced to some fetchers only."""
@@ -282,6 +287,9 @@ class Announcer:
             self._busy_since = now
         self._announced_at = now
         self._next_check = now + max(BY_FETCHERS.of(len(self._fetchers)), self.max_delay(now))
+        return self._send_pending(now)
+
+    def _send_pending(self, now: float) -> list[TransferEffect]:
         effects: list[TransferEffect] = []
         for peer, fetcher in sorted(self._fetchers.items()):
             if fetcher.pending and not self._has_enough(peer, fetcher, now):

@@ -135,6 +135,13 @@ class Gossip:
         """The connected peers that announced a subscription to ``topic``."""
         return {str(peer) for peer in self._pubsub.peer_topics.get(topic, ())}
 
+    def watch_neighbours(self, topic: str, on_change: Callable[[], None] | None) -> None:
+        """Call a function whenever ``neighbours(topic)`` may have changed; None ends that."""
+        if on_change is None:
+            self._pubsub.watchers.pop(topic, None)
+        else:
+            self._pubsub.watchers[topic] = on_change
+
     def set_peer_filters(
         self,
         is_member: Callable[[str], bool],
@@ -236,6 +243,7 @@ class _BoundedPubsub(Pubsub):
         self.counter = time.time_ns()
         self.callbacks: dict[str, MessageCallback] = {}
         self.publishers: dict[str, ID] = {}  # of topics that have a single publisher
+        self.watchers: dict[str, Callable[[], None]] = {}  # of a topic's subscribers
         self._counters = counters
         self._inbound: Counter[ID] = Counter()  # number of streams from each peer
         self._opening: set[ID] = set()  # peers to which a stream is being opened
@@ -291,6 +299,11 @@ class _BoundedPubsub(Pubsub):
                 self._announce_to(peer_id, rpc_pb2.RPC.SubOpts(subscribe=True, topicid=topic))
 
     # Subscriptions
+
+    def handle_subscription(self, origin_id: ID, sub_message: rpc_pb2.RPC.SubOpts) -> None:
+        super().handle_subscription(origin_id, sub_message)
+        if on_change := self.watchers.get(sub_message.topicid):
+            on_change()
 
     def get_hello_packet(self) -> rpc_pb2.RPC:
         """The subscriptions announced to every neighbour, without those for a single publisher."""
@@ -372,6 +385,8 @@ class _BoundedPubsub(Pubsub):
             return
         del self._inbound[peer_id]
         super()._forget_all_subscriptions(peer_id)
+        for on_change in self.watchers.values():
+            on_change()
 
     async def handle_dead_peer_queue(self) -> None:
         """Repair the gossip streams after a connection closed, even if the peer has another one.

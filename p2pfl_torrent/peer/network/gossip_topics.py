@@ -27,7 +27,7 @@ class GossipTopics:
         self.members = f"{prefix}/members"
         self._manifests = f"{prefix}/manifests"
         self._have = f"{prefix}/have"
-        self._local = local
+        self._own_topic = f"{self._have}/{local}"
         self._gossip = gossip
         self._subscribed: set[str] = set()
         self._neighbour_topics: dict[str, PeerId] = {}  # topic -> who publishes on it
@@ -81,6 +81,18 @@ class GossipTopics:
 
     # --- publishing --------------------------------------------------------------------------
 
+    async def report_subscribers(self, exchange: ExchangeDriver) -> None:
+        """Keep ``exchange`` informed of the subscribers of this peer's topic, until cancelled."""
+        try:
+            while True:
+                changed = trio.Event()
+                self._gossip.watch_neighbours(self._own_topic, changed.set)
+                peers = frozenset(map(PeerId, self._gossip.neighbours(self._own_topic)))
+                exchange.feed(ev.SubscribersChanged(peers))
+                await changed.wait()
+        finally:
+            self._gossip.watch_neighbours(self._own_topic, None)
+
     async def run_publisher(self) -> None:
         """Publish the queued messages, until cancelled."""
         async for topic, data, to_all in self._queue:
@@ -92,7 +104,7 @@ class GossipTopics:
 
     def queue_availability(self, data: bytes) -> None:
         """Queue a message for this peer's availability topic."""
-        self._enqueue(f"{self._have}/{self._local}", data, to_all=True)
+        self._enqueue(self._own_topic, data, to_all=True)
 
     def _enqueue(self, topic: str, data: bytes, *, to_all: bool = False) -> None:
         try:

@@ -1,0 +1,125 @@
+"""Announces new chunks over pubsub, for ``bittorrent.announcements: pubsub``.
+
+One message on this peer's topic reaches all subscribers. It lists all chunks held of each update
+that has changed. Everything else stays on the streams, where its order is certain: manifests, what
+was merged, and the announcements to fetchers that have not subscribed.
+
+Gossip can drop a message in silence. A later one about the same update makes up for that, but not
+for the last. So a subscriber that lacks chunks, and requests nothing, gets them announced on its
+stream.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Set
+
+from msgspec.structs import replace
+
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.transfer.announcer import Announcer, FetcherView, IsFor, held_chunks
+from p2pfl_torrent.core.transfer.gossip_scheduler import MAX_GOSSIP_BYTES
+from p2pfl_torrent.core.transfer.manifest import UpdateId
+from p2pfl_torrent.core.transfer.messages import Availability, encode_availability_gossip
+from p2pfl_torrent.core.transfer.transfer_effects import PublishAvailability, TransferEffect
+from p2pfl_torrent.core.transfer.update_registry import KnownUpdate, UpdateRegistry
+
+REPAIR_SECONDS = 1.0  # without a request, after which an announcement counts as lost
+
+
+class PubsubAnnouncer(Announcer):
+    """An announcer that uses pubsub for its subscribers. Without any, it uses only the streams."""
+
+    def __init__(
+        self, registry: UpdateRegistry, num_chunks: int, view: FetcherView, is_for: IsFor
+    ) -> None:
+        super().__init__(registry, num_chunks, view, is_for)
+        self._subscribers: Set[PeerId] = frozenset()
+        self._unpublished: set[UpdateId] = set()
+        self._requested_at: dict[PeerId, float] = {}
+        # For each subscriber and update, when to check whether the last announcement has arrived.
+        self._checks: dict[tuple[PeerId, UpdateId], float] = {}
+        self._first_check = math.inf
+
+    def set_subscribers(self, peers: Set[PeerId]) -> None:
+        """Set the peers that have subscribed to this peer's topic."""
+        self._repeat_on_streams(self._subscribers - peers, self._unpublished)
+        self._subscribers = peers
+        self._requested_at = {peer: self._requested_at.get(peer, -math.inf) for peer in peers}
+
+    def record_request(self, peer: PeerId, now: float) -> None:
+        """Record that a fetcher has requested blocks."""
+        if peer in self._subscribers:
+            self._requested_at[peer] = now
+
+    def _queue_news(self, peer: PeerId, update: UpdateId, *chunks: int) -> None:
+        if peer in self._subscribers:
+            self._unpublished.add(update)
+        else:
+            super()._queue_news(peer, update, *chunks)
+
+    def announce_to(
+        self, peers: Iterable[PeerId], known: KnownUpdate, *, with_manifest: bool
+    ) -> list[TransferEffect]:
+        if not with_manifest:  # the update is not new
+            return super().announce_to(peers, known, with_manifest=False)
+        effects: list[TransferEffect] = []
+        for peer in peers:
+            if peer in self._subscribers:
+                effects += self.send_to((peer,), known.manifest)
+                self._unpublished.add(known.manifest.update)
+                self.hurry()
+            else:
+                effects += super().announce_to((peer,), known, with_manifest=True)
+        return effects
+
+    def announce(self, now: float) -> list[TransferEffect]:
+        if now >= self._first_check:
+            self._repair(now)
+        return super().announce(now)
+
+    def _send_pending(self, now: float) -> list[TransferEffect]:
+        return self._publish(now) + super()._send_pending(now)
+
+    def _publish(self, now: float) -> list[TransferEffect]:
+        updates = [update for update in sorted(self._unpublished) if update in self._registry]
+        self._unpublished.clear()
+        subscribers = sorted(self._subscribers & self._fetchers.keys())
+        if not updates or not subscribers:
+            return []
+        # A merge must not overtake the list of merged chunks, which is on the stream.
+        entries = (replace(held_chunks(self._registry[each]), counted_in=0) for each in updates)
+        data = encode_availability_gossip(Availability(tuple(entries)))
+        if len(data) > MAX_GOSSIP_BYTES:
+            self._repeat_on_streams(subscribers, updates)
+            return []
+        check_at = now + REPAIR_SECONDS + self.max_delay(now)
+        self._checks.update({(peer, each): check_at for peer in subscribers for each in updates})
+        self._first_check = min(self._first_check, check_at)
+        return [PublishAvailability(data)]
+
+    def _repair(self, now: float) -> None:
+        """Queue updates for the streams of subscribers that seem to have missed them."""
+        for (peer, update), check_at in list(self._checks.items()):
+            if now < check_at:
+                continue
+            del self._checks[peer, update]
+            known = self._registry.get(update)
+            if known is None or not self._missing_at(peer, known, known.held.to_int()):
+                continue
+            idle_at = self._requested_at.get(peer, -math.inf) + REPAIR_SECONDS
+            if now < idle_at:
+                self._checks[peer, update] = idle_at
+            else:
+                self._repeat_on_streams([peer], [update])
+        self._first_check = min(self._checks.values(), default=math.inf)
+
+    def _repeat_on_streams(self, peers: Iterable[PeerId], updates: Iterable[UpdateId]) -> None:
+        for known in filter(None, map(self._registry.get, updates)):
+            self.add_chunks_for(peers, known.manifest.update, *known.held)
+
+    def _has_pending(self) -> bool:
+        return bool(self._unpublished) or super()._has_pending()
+
+    def next_wakeup(self) -> float:
+        return min(self._first_check, super().next_wakeup())
