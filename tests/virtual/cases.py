@@ -77,6 +77,7 @@ class SlowLink:
     rate: float
     first: int
     last: int | None
+    is_uplink_only: bool = False
 
 
 @dataclass(frozen=True)

@@ -156,6 +156,8 @@ class DeadlineSite:
         for link in self._case.slow_links:
             if link.site == self.number and link.first <= round <= (link.last or round):
                 machine.rate = link.rate
+                if link.is_uplink_only:
+                    machine.host.down.rate = self._case.rate
                 self.slow_since = min(self.slow_since, timeline.now)
                 self.fast_since = math.inf
                 return

@@ -581,4 +581,7 @@ class ExchangeMachine:
 
     def next_upload(self, peer: PeerId, now: float) -> Upload | m.Reject | None:
         """The next answer to send to a fetcher; None if it has to wait."""
-        return self.uploader.next_upload(peer, now)
+        upload = self.uploader.next_upload(peer, now)
+        if upload is not None:
+            self.announcer.record_upload(peer, now)
+        return upload

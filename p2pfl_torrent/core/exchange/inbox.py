@@ -130,8 +130,6 @@ class Inbox:
         if (effects := self.route.take_request(peer, message, now)) is not None:
             return effects
         self.announcer.mark_active(peer, now)
-        if isinstance(message, m.Request):
-            self.announcer.record_request(peer, now)
         if isinstance(message, m.GetManifest) and not message.is_known:
             known = self.registry.get(UpdateId(message.update))
             if known is not None:

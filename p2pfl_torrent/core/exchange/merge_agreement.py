@@ -355,7 +355,10 @@ class MergeAgreement:
     # --- otherwise ---------------------------------------------------------------------------
 
     def _follow_first(self, alone: str | None, now: float) -> str | None:
-        for merge in self._merges(self._neighbours()):
+        merges = self._merges(self._neighbours())
+        if alone in ("complete", "deadline") and not _may_follow(merges):
+            return alone
+        for merge in merges:
             has_timely = all(merge.includes(*each) for each in self._timely.items())
             if merge.is_common and merge.is_here and has_timely:
                 self.followed = merge
@@ -363,8 +366,8 @@ class MergeAgreement:
                 return "complete" if is_complete else "deadline"
         self.waits_until = self._waits_since + self._seconds_to_wait()
         # Others wait even if they have all updates by now: the first peer may close without some.
-        is_free = self._is_first or (self._is_late() and self._has_delivered())
-        if alone == "complete" and (is_free or now >= self.waits_until):
+        is_in_time = now < self._waits_since and self._is_late() and self._has_delivered()
+        if alone == "complete" and (self._is_first or is_in_time or now >= self.waits_until):
             return "complete"
         return "deadline" if now >= self.waits_until else None
 

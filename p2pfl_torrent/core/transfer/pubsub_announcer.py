@@ -5,7 +5,7 @@ that has changed. Everything else stays on the streams, where its order is certa
 was merged, and the announcements to fetchers that have not subscribed.
 
 Gossip can drop a message in silence. A later one about the same update makes up for that, but not
-for the last. So a subscriber that lacks chunks, and requests nothing, gets them announced on its
+for the last. So a subscriber that lacks chunks, and downloads nothing, gets them announced on its
 stream.
 """
 
@@ -24,7 +24,7 @@ from p2pfl_torrent.core.transfer.messages import Availability, encode_availabili
 from p2pfl_torrent.core.transfer.transfer_effects import PublishAvailability, TransferEffect
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate, UpdateRegistry
 
-REPAIR_SECONDS = 1.0  # without a request, after which an announcement counts as lost
+REPAIR_SECONDS = 1.0  # without an upload, after which an announcement counts as lost
 
 
 class PubsubAnnouncer(Announcer):
@@ -36,7 +36,7 @@ class PubsubAnnouncer(Announcer):
         super().__init__(registry, num_chunks, view, is_for)
         self._subscribers: Set[PeerId] = frozenset()
         self._unpublished: set[UpdateId] = set()
-        self._requested_at: dict[PeerId, float] = {}
+        self._uploaded_at: dict[PeerId, float] = {}
         # For each subscriber and update, when to check whether the last announcement has arrived.
         self._checks: dict[tuple[PeerId, UpdateId], float] = {}
         self._first_check = math.inf
@@ -45,12 +45,12 @@ class PubsubAnnouncer(Announcer):
         """Set the peers that have subscribed to this peer's topic."""
         self._repeat_on_streams(self._subscribers - peers, self._unpublished)
         self._subscribers = peers
-        self._requested_at = {peer: self._requested_at.get(peer, -math.inf) for peer in peers}
+        self._uploaded_at = {peer: self._uploaded_at.get(peer, -math.inf) for peer in peers}
 
-    def record_request(self, peer: PeerId, now: float) -> None:
-        """Record that a fetcher has requested blocks."""
+    def record_upload(self, peer: PeerId, now: float) -> None:
+        """Record that a request of a fetcher is being answered."""
         if peer in self._subscribers:
-            self._requested_at[peer] = now
+            self._uploaded_at[peer] = now
 
     def _queue_news(self, peer: PeerId, update: UpdateId, *chunks: int) -> None:
         if peer in self._subscribers:
@@ -107,7 +107,7 @@ class PubsubAnnouncer(Announcer):
             known = self._registry.get(update)
             if known is None or not self._missing_at(peer, known, known.held.to_int()):
                 continue
-            idle_at = self._requested_at.get(peer, -math.inf) + REPAIR_SECONDS
+            idle_at = self._uploaded_at.get(peer, -math.inf) + REPAIR_SECONDS
             if now < idle_at:
                 self._checks[peer, update] = idle_at
             else:

@@ -36,14 +36,14 @@ def test_a_missed_round_is_reported_and_announced_like_any_other() -> None:
     ]
     assert RoundClosed(3, "deadline", 1.0) in world["a"].told(RoundClosed)
     late = world["c"].updates[2]
-    counted = [
-        item.counted_in
+    counted = {
+        (effect.peer, item.counted_in)
         for effect in effects
         if isinstance(effect, ev.ToFetcher) and isinstance(effect.message, Availability)
         for item in effect.message.updates
         if item.update == late
-    ]
-    assert counted == [3, 3]  # to b and to c
+    }
+    assert counted == {("b", 3), ("c", 3)}
 
 
 def test_only_a_missed_round_can_be_closed_late() -> None:

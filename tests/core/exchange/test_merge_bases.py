@@ -15,13 +15,31 @@ def update(owner, round, base_hash):
     return SimpleNamespace(owner=owner, round=round, header=header, update=f"{owner} {round}")
 
 
+class Registry(dict):
+    def find(self, owner, round):
+        return self.get(f"{owner} {round}")
+
+
+def make_chooser():
+    """Return the chooser of the peer c, which has all bases, and its registry."""
+    compression = SimpleNamespace(is_layered=False, needs_base=True)
+    context = Mock(local="c", registry=Registry())
+    context.plan = Mock(needs_majority=False, layout=SimpleNamespace(compression=compression))
+    context.storage.bases = AsyncMock(side_effect=lambda ms, fetch: {m.update: {} for m in ms})
+    return BaseChooser(context), context.registry
+
+
 async def rebased_in(chooser, registry, round, base_hash, updates, **links):
     """Merge complete updates, and return those that are rebased. All bases are stored."""
     registry.update({each.update: SimpleNamespace(manifest=each) for each in updates})
-    contributions = [SimpleNamespace(manifest=each, status="complete") for each in updates]
+    contributions = [
+        SimpleNamespace(manifest=each, status="complete" if each.round == round else "late")
+        for each in updates
+    ]
     close = SimpleNamespace(round=round, contributions=contributions, missing=())
     plan = SimpleNamespace(sources={0: [(m.owner, m.update, 1.0) for m in updates]}, recycled=())
-    downloads = SimpleNamespace(**{"was_slow": False, "can_all_fetch_bases": True, **links})
+    usual = {"was_slow": False, "can_all_fetch_bases": True, "has_earlier_members": False}
+    downloads = SimpleNamespace(**usual | links)
     bases = await chooser.choose(close, plan, base_hash, None, downloads, lambda start: set())
     return bases.rebased
 
@@ -32,14 +50,27 @@ async def rebased_in(chooser, registry, round, base_hash, updates, **links):
     ids=["fast links", "a slow download", "a slow member"],
 )
 async def test_a_slow_peer_rebases_its_own_late_update_as_the_others_do(links, rebased):
-    compression = SimpleNamespace(is_layered=False, needs_base=True)
-    context = Mock(local="c", registry={})
-    context.plan = Mock(needs_majority=False, layout=SimpleNamespace(compression=compression))
-    context.storage.bases = AsyncMock(side_effect=lambda ms, fetch: {m.update: {} for m in ms})
-    chooser = BaseChooser(context)
-
+    """Those of an earlier version use every base that they can get."""
+    chooser, registry = make_chooser()
     in_time = [update("a", 2, COMMON), update("b", 2, COMMON)]
-    await rebased_in(chooser, context.registry, 2, OWN, in_time, **links)
+    await rebased_in(chooser, registry, 2, OWN, in_time, **links)
     later = [update("a", 3, b"next"), update("b", 3, b"next"), update("c", 2, OWN)]
 
-    assert await rebased_in(chooser, context.registry, 3, b"next", later) == rebased
+    assert (
+        await rebased_in(chooser, registry, 3, b"next", later, has_earlier_members=True) == rebased
+    )
+
+
+@pytest.mark.parametrize(
+    ("base_of_b", "late_base", "rebased"),
+    [(COMMON, COMMON, set()), (OWN, COMMON, {"d 2"}), (COMMON, OWN, {"d 2"})],
+    ids=["all have the base", "b lacks it", "only its owner has it"],
+)
+async def test_a_late_update_keeps_its_base_only_if_all_have_that(base_of_b, late_base, rebased):
+    chooser, registry = make_chooser()
+    await rebased_in(
+        chooser, registry, 2, COMMON, [update("a", 2, COMMON), update("b", 2, base_of_b)]
+    )
+    later = [update("a", 3, b"next"), update("b", 3, b"next"), update("d", 2, late_base)]
+
+    assert await rebased_in(chooser, registry, 3, b"next", later) == rebased

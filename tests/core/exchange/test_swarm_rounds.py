@@ -498,6 +498,7 @@ def test_several_slow_holders_together_can_deliver_a_chunk_in_time() -> None:
     assert clock.deadline is not None
     world.run(clock.deadline - 4.0 - world.now)
     manifest = world.update("b", 2)
+    world["b"].killed = True  # its machine does not know the update
     for name in "cdefghi":
         machine = world[name].machine
         machine.registry.record_header(manifest.signed)

@@ -331,3 +331,30 @@ class UploadMachine(RuleBasedStateMachine):
 
 
 TestUploadMachine = UploadMachine.TestCase
+
+
+def test_a_narrow_queue_finishes_one_chunk_before_it_begins_another() -> None:
+    uploads = queue()
+    uploads.set_narrow(10.0)
+    for chunk, peer in enumerate(PEERS):
+        for number in range(3):
+            uploads.add(peer, request(number, chunk), 0.0)
+    order = []
+    for second in range(3 * len(PEERS)):
+        [peer] = uploads.ready_fetchers(second)
+        uploads.next(peer, second)
+        assert not uploads.ready_fetchers(second)
+        uploads.finish_upload(peer, 1000, second + 1)
+        order.append(peer)
+    assert order[0::3] == order[1::3] == order[2::3]
+
+
+def test_a_fetcher_that_hangs_loses_the_slot_of_a_narrow_queue() -> None:
+    uploads = queue()
+    uploads.set_narrow(10.0)
+    for peer in PEERS:
+        uploads.add(peer, request(0), 0.0)
+    uploads.next(uploads.ready_fetchers(0.0)[0], 0.0)
+    assert not uploads.ready_fetchers(9.9)
+    assert uploads.next_wakeup() == 10.0
+    assert len(uploads.ready_fetchers(10.0)) == 1
