@@ -30,7 +30,9 @@ default, and an unknown key is an error.
 
 Eight keys also have a *plain name*, such as `deadline` for `bittorrent.timeout`. It works at the
 top of a file or dictionary, in `with_values` and `--set`, and as an argument of `attach`, `join`,
-`agree` and the callbacks. A file or dictionary may not give the two spellings different values.
+`agree` and the callbacks. `config.peers` and the like return the values, except for `topology`,
+which is a section. A file or dictionary may not give the two spellings different values, but
+`listen` replaces an address on 127.0.0.1, as `init` writes it.
 
 A key with the scope *genesis* must be the same at all peers; a peer with another value is refused,
 with the key's name. With the scope *local*, each peer may have its own value.
@@ -40,14 +42,16 @@ NOTATION = f"""\
 ## How to write values
 
 By default, rounds have no deadline. Some time-outs are `automatic`: they follow the pace of the
-run, and a number in their place [can set a deadline](failures.md#deadlines). To remove the value of
-an earlier file, write `none` or `automatic`, or pass `None`.
+run, and a number in their place [can set a deadline](failures.md#deadlines). To unset a deadline or
+such a time-out of an earlier file, write `none` or `automatic`, or pass `None`. For other keys,
+these words have no such meaning. To unset a path, write `""`.
 
 Values may be written as people type them: `1e-3` and `"7"` are numbers, `MESH` is `mesh`, and a
-single value is a list of one. Times, rates, sizes and shares may have units: `10 min`, `30 Mbit`,
-`64 KiB`, `80 %`. Relative paths count from the directory in which the configuration
+single value is a list of one. Times, rates, sizes and shares may have units: `1 min 30 s`,
+`30 Mbit`, `64 KiB`, `80 %`. Relative paths count from the directory in which the configuration
 was read, and `~` is the home directory. Files are UTF-8 or UTF-16 text of at most 1 MiB. YAML's
-merge keys (`<<: *base`) work. If you load two files, a key in the later one replaces the
+merge keys (`<<: *base`) work, and so does a section that is continued further down in the file.
+If you load two files, a key in the later one replaces the
 same key of the earlier one. Integers without an upper bound go up to {MAX_COUNT:,}.
 """
 

@@ -283,6 +283,7 @@ def test_genesis_keys_change_the_terms_and_local_keys_do_not() -> None:
         "bittorrent.chunk_selection": "random", "bittorrent.min_completion_ratio": 0.5,
         "bittorrent.active_requests": 3, "bittorrent.pending_requests": 3,
         "bittorrent.endgame_holders": 1, "bittorrent.upload_slots": 2,
+        "bittorrent.announcements": "pubsub",
         "bittorrent.fill_max_age": 1, "bittorrent.linger": 1.0, "chunk.num_chunks": 3,
         "chunk.architecture": "cnn",
         "chunk.block_size": 4096, "chunk.importance_method": "random",
@@ -473,7 +474,7 @@ def test_a_unit_of_another_kind_is_refused() -> None:
     ("data", "hint"),
     [
         ({"federate": {"num_rounds": 3}}, "did you mean federate.total_round_num?"),
-        ({"num-server-rounds": 3}, "did you mean federate.total_round_num?"),
+        ({"num-server-rounds": 3}, "did you mean rounds?"),
         ({"federate": {"num_clients": 3}}, "did you mean federate.client_num?"),
         ({"federate": {"colour": 3}}, "see docs/reference/configuration.md."),
     ],

@@ -13,11 +13,11 @@ from p2pfl_torrent import __version__
 from p2pfl_torrent.cli.argument_parser import CommandParser
 from p2pfl_torrent.core.errors import quoted
 from p2pfl_torrent.core.quantities import RATE, SIZE, TIME, parse_quantity
+from p2pfl_torrent.core.topology_names import BUILT_IN
 from p2pfl_torrent.core.user_input import parse_float, parse_int, restore_address
 from p2pfl_torrent.learning.demo.recipes import RECIPES
 
 MODES = ("auto", "swarm", "reduce", "neighbour", "fragment")
-TOPOLOGIES = ("star", "ring", "mesh", "tree", "full", "groups", "custom")
 MAX_MEMBERS = 1024  # of a swarm; as in core.membership, whose imports would slow down --help
 MAX_SIMULATED = 1000
 MAX_DEMO_PEERS = 500  # processes of a demo; `simulate` handles more
@@ -173,7 +173,8 @@ def _init(commands: Any) -> None:
     add("--uplink", type=_megabits, metavar="MBIT",
         help="Mbit/s that this peer can send, as network.uplink")  # fmt: skip
     add("--mode", choices=MODES, help="who receives what, as federate.mode (auto)")
-    add("--topology", choices=TOPOLOGIES[:-1], help="how the peers are connected")
+    add("--topology", choices=[name for name in BUILT_IN if name != "custom"],
+        help="how the peers are connected")  # fmt: skip
     add("--recipe", metavar="NAME", choices=tuple(RECIPES),
         help=f"what `join` trains: {', '.join(RECIPES)}")  # fmt: skip
     add("--listen", metavar="MULTIADDR", help="address to listen on")
@@ -257,7 +258,7 @@ def _demo(commands: Any) -> None:
     add("--rounds", type=_whole_number(1), metavar="R",
         help="number of rounds (the recipe's; 8 for digits)")  # fmt: skip
     add("--mode", choices=MODES, help="who receives what, as federate.mode (auto)")
-    add("--topology", choices=TOPOLOGIES, help="how the peers are connected (as the mode needs)")
+    add("--topology", choices=BUILT_IN, help="how the peers are connected (as the mode needs)")
     add("--graph", metavar="FILE",
         help="YAML with each peer's neighbours, such as 1: [2, 3]; "
         "sets --topology custom and the number of peers")  # fmt: skip

@@ -4,22 +4,24 @@ from __future__ import annotations
 
 import os
 import re
+import warnings
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import Field, dataclass, field, fields, is_dataclass
 from functools import cache, partial
 from typing import Any, Literal, cast, get_type_hints
 
-from p2pfl_torrent.core.errors import quoted
+from p2pfl_torrent.core.errors import P2PFLWarning, quoted
 from p2pfl_torrent.core.genesis import CRITICAL_SHARE
 from p2pfl_torrent.core.membership.credentials import MAX_AUTHORITIES, TEXT_PREFIX, Policy
 from p2pfl_torrent.core.membership.member_table import MAX_MEMBERS
-from p2pfl_torrent.core.membership.registered_topologies import BUILT_IN, topology_names
+from p2pfl_torrent.core.membership.registered_topologies import topology_names
 from p2pfl_torrent.core.model.aggregators import aggregator_names
 from p2pfl_torrent.core.model.compression import MAX_ZSTD_LEVEL
 from p2pfl_torrent.core.model.importance import MAX_METHOD_NAME, importance_methods
 from p2pfl_torrent.core.older_pickles import loads_older_pickles
 from p2pfl_torrent.core.quantities import MEGABITS, SHARE, SIZE, TIME, QuantityKind
 from p2pfl_torrent.core.shared_metrics import MAX_METRICS
+from p2pfl_torrent.core.topology_names import BUILT_IN
 from p2pfl_torrent.core.user_input import match_word, normalize_name, restore_address
 
 GENESIS, LOCAL = "genesis", "local"
@@ -101,6 +103,12 @@ def absolute_path(text: str) -> str:
 
     A name that the locale cannot encode means the same file as in a UTF-8 locale.
     """
+    if text.lower() == "none":
+        message = (
+            f"{text!r} is taken for the name of a directory or file. To unset a path, write "
+            f'"" instead. If you mean that name, write ./{text}.'
+        )
+        warnings.warn(message, P2PFLWarning, stacklevel=2)
     try:
         os.fsencode(text)
     except UnicodeEncodeError:

@@ -14,7 +14,7 @@ from p2pfl_torrent.config.site_settings import name_arguments
 from p2pfl_torrent.config.unknown_keys import refuse_unknown_keys
 from p2pfl_torrent.config.value_conversion import coerce
 from p2pfl_torrent.core.errors import ConfigError, quoted
-from p2pfl_torrent.core.quantities import QuantityKind, parse_quantity
+from p2pfl_torrent.core.quantities import QuantityKind, parse_quantity, parts_of_time
 from p2pfl_torrent.core.user_input import parse_int
 
 _WITH_UNIT = re.compile(r"\s*[0-9.]+\s*[A-Za-zµμ%/]+\s*")
@@ -51,9 +51,17 @@ def _with_plain_entry(
     except ConfigError as error:
         raise ConfigError(name_arguments(str(error), [(key, name)])) from None
     converted = flatten(root, entry)[key]
-    if flatten(root, checked).get(key, converted) != converted:
+    other = flatten(root, checked).get(key, converted)
+    if other != converted and not _is_placeholder(key, other):
         raise ConfigError(f"{name} and {key} are one setting, but have two values: remove one.")
     return merge_keys(root, checked, entry)
+
+
+def _is_placeholder(key: str, value: object) -> bool:
+    """Whether a value is the address that ``init`` writes, which a site may add its own beside."""
+    if key != "network.listen" or not isinstance(value, list) or len(value) != 1:
+        return False
+    return str(value[0]).startswith("/ip4/127.0.0.1/")
 
 
 def _check_section(kind: type[Any], data: object, prefix: str) -> dict[str, Any]:
@@ -121,7 +129,7 @@ def _without_unit(path: str, value: object, kind: QuantityKind | None) -> object
     """Convert a value such as ``10 min`` to a number, and return any other value unchanged."""
     if kind is None or not isinstance(value, str) or parse_int(value) is not None:
         return value
-    if not _WITH_UNIT.fullmatch(value):
+    if not (_WITH_UNIT.fullmatch(value) or parts_of_time(value)):
         return value
     try:
         return parse_quantity(value, kind)

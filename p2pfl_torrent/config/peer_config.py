@@ -115,6 +115,36 @@ class PeerConfig(Sections):
         return Sections.__eq__(self, other) is True and _left_open(self) == _left_open(other)
 
     @property
+    def address(self) -> list[str]:
+        """The addresses of peers that know the swarm: ``network.bootstrap``."""
+        return self.network.bootstrap
+
+    @property
+    def listen(self) -> list[str]:
+        """The addresses to listen on: ``network.listen``."""
+        return self.network.listen
+
+    @property
+    def peers(self) -> int:
+        """The number of members that round 1 waits for: ``federate.client_num``."""
+        return self.federate.client_num
+
+    @property
+    def rounds(self) -> int:
+        """The number of rounds: ``federate.total_round_num``."""
+        return self.federate.total_round_num
+
+    @property
+    def importance(self) -> str:
+        """How chunks are ranked: ``chunk.importance_method``."""
+        return self.chunk.importance_method
+
+    @property
+    def state_dir(self) -> str:
+        """The state directory, or "" for a temporary one: ``storage.state_dir``."""
+        return self.storage.state_dir
+
+    @property
     def deadline(self) -> float | None:
         """The seconds that a round's exchange may take; None if rounds have no such deadline."""
         return self.bittorrent.timeout if is_given(self, DEADLINE) else None

@@ -8,7 +8,7 @@ from dataclasses import is_dataclass
 from typing import Any, cast
 
 from p2pfl_torrent.config.config_schema import iterate_keys, key_types
-from p2pfl_torrent.config.plain_names import PLAIN_NAMES
+from p2pfl_torrent.config.plain_names import PLAIN_NAME_OF, PLAIN_NAMES
 from p2pfl_torrent.core.errors import ConfigError, shorten
 
 MAX_LISTED = 100  # unknown keys in a message; a file that is no configuration can have far more
@@ -83,7 +83,7 @@ def _describe_one(root: type[Any], path: str) -> str:
     if close := similar_key(root, path):
         section, _, name = path.rpartition(".")
         is_typo = close.rpartition(".")[0] == section and _similar(name, [close], CLOSE_IN_SECTION)
-        hint = f"did you mean {close}{'' if is_typo else _EXPLAINED.get(close, '')}?"
+        hint = f"did you mean {_name(close, path)}{'' if is_typo else _EXPLAINED.get(close, '')}?"
     return f"{shorten(path)} is not a key; {hint}"
 
 
@@ -99,7 +99,16 @@ def _short_hint(root: type[Any], path: str) -> str:
     if owner := _key_with_whole_value(root, path):
         return f" (give {owner} its whole value)"
     close = similar_key(root, path)
-    return f" (did you mean {close}?)" if close else ""
+    return f" (did you mean {_name(close, path)}?)" if close else ""
+
+
+def _name(key: str, path: str) -> str:
+    """Return what to write in place of an unknown key: at the top, its plain name if it has one."""
+    if "." in path:
+        return key
+    if key == "swarm.sites":
+        return "peers, their number, or swarm.sites, their names"
+    return PLAIN_NAME_OF.get(key, key)
 
 
 def _key_with_whole_value(root: type[Any], path: str) -> str:

@@ -125,11 +125,26 @@ class _DocumentBuilder:
                     merged = {**base, **merged}  # the first section takes precedence
             elif not isinstance(name, str):
                 raise _error("not a key", event)
-            elif name not in own or (name, own[name]) == _YIELDING:
-                own[name] = value
-            elif (name, value) != _YIELDING:
-                raise _error(f"{shorten(name)} is there twice", event)
+            elif depth == 0 and name in own and _are_sections(own[name], value):
+                own[name] = dict(own[name] or {})  # an alias may refer to the first part
+                for key, each in (value or {}).items():
+                    if own[name].get(key) != each:
+                        _add_entry(own[name], key, each, event)
+            else:
+                _add_entry(own, name, value, event)
         return {**merged, **own}
+
+
+def _are_sections(first: object, second: object) -> bool:
+    """Whether two values are parts of a section, as when lines were appended to a file."""
+    return isinstance(first, dict | None) and isinstance(second, dict | None)
+
+
+def _add_entry(entries: dict[str, Any], name: str, value: object, event: _Event) -> None:
+    if name not in entries or (name, entries[name]) == _YIELDING:
+        entries[name] = value
+    elif (name, value) != _YIELDING:
+        raise _error(f"{shorten(name)} is there twice", event)
 
 
 def _scalar(event: _Event) -> str | None:

@@ -10,7 +10,10 @@ from dataclasses import dataclass, field
 from p2pfl_torrent.core.errors import quoted
 from p2pfl_torrent.core.user_input import match_word
 
+MAX_TIME_LENGTH = 100  # characters; searching a far longer text would take long
+
 _FORM = re.compile(r"\s*([0-9]*\.?[0-9]+(?:[eE][+-]?[0-9]+)?)\s*([A-Za-zµμ%/]*)\s*")
+_TIME_PART = re.compile(r"\s*[0-9]*\.?[0-9]+\s*[A-Za-zµμ]+\s*")
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,12 +68,22 @@ SHARE = QuantityKind("a share", {"%": 0.01}, "2 %", {"percent": "%"})
 NUMBER = QuantityKind("a number", {}, "0.5")
 
 
+def parts_of_time(text: str) -> list[str]:
+    """Return the parts of a time with several units, such as "1 min 30 s"; else none."""
+    if len(text) > MAX_TIME_LENGTH or _FORM.fullmatch(text):
+        return []
+    parts = _TIME_PART.findall(text)
+    return parts if "".join(parts) == text else []
+
+
 def parse_quantity(value: object, kind: QuantityKind) -> float:
     """Return a quantity in bit/s, bytes or seconds, or a share from 0 to 1.
 
     Raises:
         ValueError: the value is not such a quantity; the text says what it must be.
     """
+    if kind is TIME and isinstance(value, str) and (parts := parts_of_time(value)):
+        return sum(parse_quantity(part, kind) for part in parts)
     if isinstance(value, int | float) and not isinstance(value, bool):
         if math.isfinite(value):
             return float(value)

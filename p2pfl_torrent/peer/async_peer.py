@@ -21,7 +21,7 @@ from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.learning.subnormals import keeping_subnormals
 from p2pfl_torrent.peer.call_origins import CallOrigins
 from p2pfl_torrent.peer.event_feed import DEFAULT_BACKLOG, Subscription
-from p2pfl_torrent.peer.inputs import metric_values, sample_count, training_steps
+from p2pfl_torrent.peer.inputs import explains_settings, metric_values, sample_count, training_steps
 from p2pfl_torrent.peer.local.local_model import Evaluate
 from p2pfl_torrent.peer.peer_parts import PeerParts
 from p2pfl_torrent.peer.peer_runner import run_peer
@@ -55,6 +55,7 @@ class AsyncPeer:
         ConfigError, GenesisMismatchError, JoinError or another P2PFLError.
     """
 
+    @explains_settings
     def __init__(
         self,
         config: ConfigSources,

@@ -28,7 +28,7 @@ from p2pfl_torrent.learning.optimizers import Optimizers
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer.call_origins import CallOrigins
 from p2pfl_torrent.peer.event_feed import DEFAULT_BACKLOG, Subscription
-from p2pfl_torrent.peer.inputs import metric_values, sample_count, training_steps
+from p2pfl_torrent.peer.inputs import explains_settings, metric_values, sample_count, training_steps
 from p2pfl_torrent.peer.local.local_model import Evaluate, LocalModel
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 from p2pfl_torrent.peer.peer_parts import PeerParts
@@ -99,6 +99,7 @@ class Peer:
         ConfigError: the configuration does not fit the arguments.
     """
 
+    @explains_settings
     def __init__(
         self,
         config: ConfigSources,

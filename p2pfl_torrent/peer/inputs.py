@@ -4,15 +4,35 @@ from __future__ import annotations
 
 import inspect
 import math
-from collections.abc import Mapping
-from typing import cast
+from collections.abc import Callable, Mapping
+from functools import wraps
+from typing import ParamSpec, cast
 
 from p2pfl_torrent.config import ConfigSource, ConfigSources, PeerConfig, combine_sources
+from p2pfl_torrent.config.plain_names import PLAIN_NAMES
 from p2pfl_torrent.core.errors import ConfigError, UpdateError, quoted
 from p2pfl_torrent.core.number_conversion import as_float, as_int
 from p2pfl_torrent.core.user_input import is_sequence
 from p2pfl_torrent.peer.outputs.error_output import print_errors_briefly
 from p2pfl_torrent.peer.outputs.event_logging import log
+
+_P = ParamSpec("_P")
+
+
+def explains_settings(init: Callable[_P, None]) -> Callable[_P, None]:
+    """Let a peer's constructor say where settings go, if it gets one as an argument."""
+
+    @wraps(init)
+    def checked(*args: _P.args, **kwargs: _P.kwargs) -> None:
+        for name in filter(kwargs.__contains__, PLAIN_NAMES):
+            peer = type(args[0]).__name__
+            raise TypeError(
+                f"{peer} takes its settings in its first argument, and not as {name}=. Write "
+                f"{peer}({{{name!r}: ...}}, model), or {peer}([config, {{{name!r}: ...}}], model)."
+            )
+        init(*args, **kwargs)
+
+    return checked
 
 
 def read_config(config: ConfigSources, *, show_progress: bool) -> PeerConfig:

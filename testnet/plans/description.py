@@ -17,6 +17,7 @@ from p2pfl_torrent.config.open_keys import means_unset
 from p2pfl_torrent.config.plain_names import PLAIN_NAMES
 from p2pfl_torrent.core import quantities
 from p2pfl_torrent.core.errors import ConfigError, quoted
+from p2pfl_torrent.core.topology_names import BUILT_IN
 from p2pfl_torrent.core.user_input import match_word
 from testnet import profiles, units
 from testnet.plans.fleet_schema import FleetTable, read_toml
@@ -31,10 +32,9 @@ from testnet.virtual.node.callers import PEER_PACKAGES, is_within
 KEYS = (
     "name", "seed", "backend", "peers", "devices", "profiles", "topology", "connections", "rounds",
     "deadline", "network_simulation", "tolerance", "congestion", "swarm", "task", "faults",
-    "packages", "start_timeout", "step_time", "round_time", "real_clock",
+    "packages", "start_timeout", "step_time", "round_time", "real_clock", "importance",
 )  # fmt: skip
 BACKENDS = ("netns", "docker", "process", "ray", VIRTUAL)
-TOPOLOGIES = ("mesh", "star", "ring", "tree", "full", "groups", "custom")
 SECTIONS = (
     "federate",
     "topology",
@@ -55,7 +55,11 @@ CONFIGURED_BY = {
 """Keys at the top of a fleet's file, with the configuration key that each sets if it is written."""
 
 KEYS_SET_ELSEWHERE: Mapping[str, str] = {
-    **{f"swarm.{key}": name for name, key in PLAIN_NAMES.items() if name in KEYS},
+    **{
+        f"swarm.{key}": name
+        for name, key in PLAIN_NAMES.items()
+        if name in KEYS and name != "importance"  # which may also stand in its section
+    },
     "swarm.topology.use": "topology",
     "swarm.topology.connections": "connections",
     "swarm.storage.state_dir": "",
@@ -99,6 +103,7 @@ class Fleet:
         round_time: likewise of a round's other training. Both are left out of ``repr``, by which
             sweeps on the other back ends find their finished runs.
         real_clock: further modules that get the real clock in a virtual fleet; not in ``repr``.
+        importance: how chunks are ranked, if the file's top says so; not in ``repr``.
         wants_rehearsal_keys: whether even a virtual fleet gets the user's secret keys.
     """
 
@@ -125,6 +130,7 @@ class Fleet:
     round_time: float = field(default=0.0, repr=False)
     real_clock: tuple[str, ...] = field(default=(), repr=False)
     wants_rehearsal_keys: bool = field(default=False, repr=False)
+    importance: str = field(default="", repr=False)
 
     @property
     def has_virtual_keys(self) -> bool:
@@ -219,6 +225,7 @@ def from_mapping(
         step_time=table.quantity("step_time", quantities.TIME, 0.0, MOST_WORK, STEP_TIME),
         round_time=table.quantity("round_time", quantities.TIME, 0.0, MOST_WORK, 0.0),
         real_clock=_real_clock(table),
+        importance=table.text("importance", ""),
     )
     try:
         fleet = _with_written_keys(fleet, table.data.keys(), given.keys())
@@ -447,8 +454,8 @@ def _name(table: FleetTable, otherwise: str) -> str:
 
 def _topology(table: FleetTable, workload: Workload | None) -> str:
     if workload is None or not workload.program:
-        return table.choice("topology", TOPOLOGIES, "mesh")
-    return match_word(table.text("topology", "mesh"), TOPOLOGIES)  # the program may register others
+        return table.choice("topology", BUILT_IN, "mesh")
+    return match_word(table.text("topology", "mesh"), BUILT_IN)  # the program may register others
 
 
 def _congestion(table: FleetTable) -> str:

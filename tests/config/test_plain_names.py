@@ -9,7 +9,16 @@ import pytest
 import yaml
 from torch import nn
 
-from p2pfl_torrent import ConfigError, Peer, PeerConfig, agree, attach, join
+from p2pfl_torrent import (
+    AsyncPeer,
+    ConfigError,
+    P2PFLWarning,
+    Peer,
+    PeerConfig,
+    agree,
+    attach,
+    join,
+)
 from p2pfl_torrent.cli import main
 from p2pfl_torrent.config import DEFAULTS_VARIABLE, OVERRIDES_VARIABLE, combine_sources
 from p2pfl_torrent.config.open_keys import PACE_KEYS, is_given
@@ -103,6 +112,71 @@ def test_topology_is_also_a_section():
     dotted = PeerConfig.from_mapping({"topology": "tree", "topology.arity": 3})
     assert dotted == PeerConfig.from_mapping({"topology": {"type": "tree", "arity": 3}})
     assert PeerConfig.from_mapping({"topology": None}) == PeerConfig()
+
+
+@pytest.mark.parametrize(("name", "key", "value"), [n for n in NAMES if n[0] != "topology"])
+def test_a_configuration_has_its_plain_names_as_attributes(name, key, value):
+    config = PeerConfig.from_mapping({name: value})
+    assert getattr(config, name) == attrgetter(key)(config) != getattr(PeerConfig(), name)
+
+
+@pytest.mark.parametrize(
+    ("written", "hint"),
+    [("sites", "peers, their number, or"), ("clients", "peers?"), ("num_rounds", "rounds?")],
+)
+def test_a_hint_gives_the_plain_name(written, hint):
+    with pytest.raises(ConfigError) as refused:
+        PeerConfig.from_mapping({written: 4})
+    assert f"did you mean {hint}" in str(refused.value)
+
+
+@pytest.mark.parametrize("kind", [Peer, AsyncPeer])
+def test_a_peer_says_where_settings_go(kind):
+    with pytest.raises(TypeError, match=rf"Write {kind.__name__}\({{'peers': "):
+        kind({}, nn.Linear(1, 1), peers=4)
+
+
+@pytest.mark.parametrize("options", [[], ["--sites", "2"]])
+def test_the_manuals_lines_can_be_appended_to_the_files_of_init(options, tmp_path):
+    assert main(["init", str(tmp_path / "swarm.yaml"), "--yes", *options]) == 0
+    files = [tmp_path / "swarm.yaml", *tmp_path.glob("site-1.yaml")]
+    with files[-1].open("a") as file:
+        file.write(f"listen: /ip4/0.0.0.0/tcp/0\naddress: [{ADDRESS}]\n")
+        file.write("federate: {quorum: 1}\nchunk: {norm_policy: auto}\nstorage: {keep_rounds: 3}")
+    config = PeerConfig.load(*files)
+    assert (config.listen, config.address) == (["/ip4/0.0.0.0/tcp/0"], [ADDRESS])
+    assert (config.federate.quorum, config.storage.keep_rounds, config.rounds) == (1, 3, 20)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "federate: {quorum: 1}\nfederate: {quorum: 0.5}",
+        "network: {listen: /ip4/0.0.0.0/tcp/1}\nlisten: /ip4/0.0.0.0/tcp/2",
+    ],
+)
+def test_an_appended_line_does_not_silently_replace_what_a_user_has_chosen(text, tmp_path):
+    (tmp_path / "swarm.yaml").write_text(text)
+    with pytest.raises(ConfigError, match=r"twice|two values"):
+        PeerConfig.load(tmp_path / "swarm.yaml")
+
+
+def test_none_is_a_name_in_a_path_and_gives_a_warning():
+    with pytest.warns(P2PFLWarning, match='To unset a path, write ""'):
+        config = PeerConfig.from_mapping({"state_dir": "none"})
+    assert Path(config.state_dir).name == "none"
+    assert Path(PeerConfig.from_mapping({"state_dir": "./none"}).state_dir).name == "none"
+
+
+@pytest.mark.parametrize("text", ["1 min 30 s", "1min30s", "1 minute 30 seconds", "0.025 h"])
+def test_a_time_may_have_several_units(text):
+    assert PeerConfig.from_mapping({"deadline": text}).deadline == pytest.approx(90)
+
+
+@pytest.mark.parametrize("text", ["1 min 30", "1 min 30 MB", "1 min -30 s"])
+def test_each_part_of_a_time_needs_a_unit_of_time(text):
+    with pytest.raises(ConfigError, match="deadline"):
+        PeerConfig.from_mapping({"deadline": text})
 
 
 def test_two_spellings_must_have_one_value():

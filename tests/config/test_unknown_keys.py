@@ -55,7 +55,7 @@ def test_a_key_with_another_meaning_gets_no_guess(key):
     ("key", "meant"),
     [
         ("topology.tpye", "topology.type"),
-        ("federate_client_num", "federate.client_num"),
+        ("federate_client_num", "peers"),
         ("federate.compresion", "chunk.compression"),
         ("batch_size", "task.batch_size"),
     ],
