@@ -55,8 +55,11 @@ $(STAMP): $(DEMO_STAMP)
 		$(BIN)/python scripts/install_kernels.py && wait
 	@touch $@
 
-demo: $(DEMO_STAMP)  ## six peers learn together in this terminal (ARGS='--peers 4' changes it)
-	$(BIN)/p2pfl-torrent demo --peers 6 --rounds 8 $(ARGS)
+RING := --mode swarm --topology ring --announcements pubsub --importance snip --deadline 3 --slow-link 96kbit
+# With these options in ARGS, the ring's topology, deadline and link would not fit.
+OTHER_DEMOS := --mode% --graph% --connections% --recipe%
+demo: $(DEMO_STAMP)  ## six peers learn on a ring, one of them on a slow link (ARGS='--peers 4' changes it)
+	$(BIN)/p2pfl-torrent demo --peers 6 --rounds 8 $(if $(filter $(OTHER_DEMOS),$(ARGS)),,$(RING)) $(ARGS)
 
 # A third process uses the time in which real peers wait. Property tests try a quarter of their examples.
 test: setup  ## the fast tests (ARGS='tests/core -k picker' for some)

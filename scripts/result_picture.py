@@ -13,7 +13,6 @@ from statistics import fmean
 from benchmarks.learning.pooled.pooled_experiments import (
     ALONE,
     MAIN_TASKS,
-    PLAIN,
     POOLED,
     RECOMMENDED,
     SEEDS,
@@ -44,7 +43,6 @@ SEED = SEEDS[0]  # the only seed with which every method has run on every task
 PANELS = {
     "On all sites' data": (
         Bar("A site alone", ALONE, LIGHT, "on all tests"),
-        Bar("Plain averaging", PLAIN, LIGHT),
         Bar("Swarm, as we advise", RECOMMENDED, BLUE),
         Bar("All data in one place", POOLED, DARK),
     ),
@@ -56,8 +54,7 @@ PANELS = {
 }
 NOTES = (
     f"Accuracy in percent: mean of {len(MAIN_TASKS)} small tasks with unlike sites, one run each.",
-    f"The swarm has {RECOMMENDED.least_rounds} rounds and corrects BatchNorm; "
-    f"plain averaging has {PLAIN.rounds} rounds.",
+    f"The swarm has {RECOMMENDED.least_rounds} rounds and corrects BatchNorm.",
     "All models take the same number of steps; tuning adds one epoch at the site.",
 )
 

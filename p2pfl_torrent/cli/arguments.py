@@ -23,6 +23,7 @@ MAX_SIMULATED = 1000
 MAX_DEMO_PEERS = 500  # processes of a demo; `simulate` handles more
 WEEK_SECONDS, CENTURY_DAYS = 604_800, 36_500  # in seconds, in days
 MAX_MODEL_MB, MAX_MBITS = 1e7, 1e6  # in MB, in Mbit/s: above any real model and link
+MIN_SLOW_LINK = 0.032  # Mbit/s; with less, the messages beside the chunks fill the link
 UNITS = {"seconds": (TIME, "s"), "days": (TIME, "d"), "MB": (SIZE, "MB"), "Mbit/s": (RATE, "Mbit")}
 SHELLS = ("bash", "zsh", "fish")
 
@@ -147,6 +148,14 @@ def _add_data_options(command: argparse.ArgumentParser, default: str) -> None:
     add("--download", action="store_true", help="let torchvision download missing data")
 
 
+def _add_round_options(command: argparse.ArgumentParser) -> None:
+    add = command.add_argument
+    add("--deadline", type=_positive_number("seconds", WEEK_SECONDS), metavar="SECONDS",
+        help="time for a round's exchange, after which what has arrived is averaged")  # fmt: skip
+    add("--importance", metavar="METHOD",
+        help="how chunks are ranked, such as snip, as chunk.importance_method (auto)")  # fmt: skip
+
+
 def _init(commands: Any) -> None:
     command = _add_command(
         commands, "init", "write a commented configuration and a train.py, after a few questions",
@@ -177,6 +186,7 @@ def _init(commands: Any) -> None:
         help="how the peers are connected")  # fmt: skip
     add("--recipe", metavar="NAME", choices=tuple(RECIPES),
         help=f"what `join` trains: {', '.join(RECIPES)}")  # fmt: skip
+    _add_round_options(command)
     add("--listen", metavar="MULTIADDR", help="address to listen on")
     add("--all", action="store_true", help="list every key; unused ones are commented out")
     add("--yes", action="store_true", help="ask no questions; use defaults for missing options")
@@ -273,6 +283,12 @@ def _demo(commands: Any) -> None:
         "(the recipe's)")  # fmt: skip
     add("--aggregator", metavar="NAME",
         help="how updates become one model, as in federate.aggregator (fedavg)")  # fmt: skip
+    _add_round_options(command)
+    add("--announcements", choices=("streams", "pubsub"),
+        help="how chunks are announced in the mode swarm, as bittorrent.announcements "
+        "(streams)")  # fmt: skip
+    add("--slow-link", type=_slow_link, metavar="MBIT",
+        help="Mbit/s that the last peer can send, or a rate such as 160kbit")  # fmt: skip
     _add_data_options(command, "digits")
     add(
         "--epochs", type=_whole_number(1), metavar="E", help="local epochs per round (the recipe's)"
@@ -556,6 +572,13 @@ def _amount(text: str, unit: str) -> float | None:
         return parse_quantity(text, kind) / kind.units[name]
     except ValueError:
         return None
+
+
+def _slow_link(text: str) -> float:
+    megabits: float = _positive_number("Mbit/s", MAX_MBITS)(text)
+    if megabits < MIN_SLOW_LINK:
+        raise argparse.ArgumentTypeError(f"a peer needs at least {MIN_SLOW_LINK} Mbit/s")
+    return megabits
 
 
 def _megabits(text: str) -> float:

@@ -237,6 +237,7 @@ class ChildProcesses(ExitStack[None]):
         environment: variables to add to those of this process.
 
     Attributes:
+        environment: all variables of the processes.
         killed: labels of the processes that ignored SIGTERM and were killed.
     """
 
@@ -246,12 +247,12 @@ class ChildProcesses(ExitStack[None]):
         super().__init__()
         self.killed: list[str] = []
         self._directory = directory
-        self._environment = {**os.environ, **(environment or {})}
+        self.environment = {**os.environ, **(environment or {})}
         self._processes: list[ChildProcess] = []
 
     def start(self, label: str, module: str, *arguments: str, **options: Any) -> ChildProcess:
         """Run ``python -m MODULE ARGUMENTS``; see ``ChildProcess`` for the options."""
-        options = {"environment": self._environment, **options}
+        options = {"environment": self.environment, **options}
         if self._directory is None:
             errors: IO[bytes] = self.enter_context(tempfile.TemporaryFile())
         else:

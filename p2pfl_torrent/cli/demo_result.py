@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -62,6 +62,30 @@ def print_results(console: Console, swarm: SwarmState, baselines: BaselineAccura
         local, merged = (last.accuracy_before, last.accuracy_after) if last else (None, None)
         comparisons.append(result_tables.AccuracyComparison(peer.label, alone, local, merged))
     console.print(result_tables.comparison_table(comparisons, baselines.central))
+
+
+def describe_slow_link(peers: Sequence[PeerState]) -> Iterator[str]:
+    """Yield what has become of the last peer's updates, and with which models the peers end."""
+    *others, slow = peers
+    entries = [
+        [entry for entry in report.owners if entry.owner == slow.peer and entry.merged]
+        for peer in others
+        for report in peer.reports.values()
+        if not report.late
+    ]
+    arrived = mean([sum(each.completeness for each in listed) for listed in entries]) or 0.0
+    important = mean([sum(each.critical for each in listed) for listed in entries]) or 0.0
+    if arrived >= 1:
+        yield f"All chunks of the slow {slow.label} have arrived in time to be averaged."
+    else:
+        yield (
+            f"Of the chunks of the slow {slow.label}, {100 * arrived:.0f} % arrived on average, "
+            f"and {100 * important:.0f} % of the most important chunks. The others averaged what "
+            "had arrived."
+        )
+    hashes = {peer.last_report.model_hash if peer.last_report else "" for peer in peers}
+    if len(hashes) == 1 and all(hashes):
+        yield f"All {len(peers)} peers end with one model, {hashes.pop()[:8]}."
 
 
 def json_result(

@@ -53,7 +53,12 @@ def demo_config(arguments: Namespace) -> PeerConfig:
                 "custom_graph": graph,
                 **_given(type=topology, connections=arguments.connections),
             },
-            "bittorrent": {"timeout": 30.0 + peers + training, "linger": 5.0},
+            "bittorrent": {
+                "timeout": arguments.deadline or 30.0 + peers + training,
+                "linger": 5.0,
+                **_given(announcements=arguments.announcements),
+            },
+            "chunk": _given(importance_method=arguments.importance),
             "task": task,
         }
     )
@@ -77,6 +82,19 @@ def topology_name(config: PeerConfig) -> str:
     """Return a short name of the configured overlay, such as ``mesh of 3``."""
     kind = config.topology_type()
     return f"mesh of {config.topology.connections}" if kind == "mesh" else kind
+
+
+def describe_setup(config: PeerConfig, slow_peer: str, slow_link: float) -> str:
+    """Return what a demo with a slow link is about to show."""
+    parts = [f"topology {topology_name(config)}", f"deadline {config.deadline:g} s"]
+    if config.importance != "auto":
+        parts.append(f"chunks ranked by {config.importance}")
+    if config.bittorrent.announcements == "pubsub" and config.federate.mode == "swarm":
+        parts.append("announcements over pubsub")
+    return (
+        f"{config.peers} peers meet at a bootstrap node: {', '.join(parts)}. "
+        f"{slow_peer} can send only {slow_link * 1000:,g} kbit/s."
+    )
 
 
 def read_graph(path: Path) -> dict[int, list[int]]:

@@ -125,3 +125,19 @@ def test_the_demo_fails_if_a_peer_is_killed(tmp_path: Path) -> None:
         process.wait()
     assert process.returncode == 1
     assert errors == "p2pfl-torrent: peer-2 failed: it was killed by SIGKILL.\n"
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+def test_a_slow_link_gives_partial_averages_and_one_final_model(tmp_path: Path) -> None:
+    """The link cannot carry the model's 57 kB in the 4 s that a round lasts at most."""
+    out = tmp_path / "demo.json"
+    ring = "--peers 3 --rounds 2 --mode swarm --topology ring --announcements pubsub"
+    arguments = [*ring.split(), "--deadline", "2", "--slow-link", "64kbit", "--json", str(out)]
+    done = subprocess.run(
+        [*DEMO, *arguments], cwd=ROOT, capture_output=True, text=True, timeout=380
+    )
+    assert (done.returncode, done.stderr) == (0, ""), done.stdout
+    assert json.loads(out.read_text())["rounds"][0]["completeness"] < 1
+    assert "Of the chunks of the slow peer-3" in done.stdout
+    assert "All 3 peers end with one model" in done.stdout

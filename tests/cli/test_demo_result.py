@@ -9,12 +9,13 @@ from rich.console import Console
 from p2pfl_torrent.cli.demo_result import (
     HINT,
     BaselineAccuracies,
+    describe_slow_link,
     failure_reason,
     json_result,
     print_results,
 )
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.round_report import RoundReport
+from p2pfl_torrent.core.round_report import OwnerReport, RoundReport
 from p2pfl_torrent.core.user_events import Joined, Left, RoundFinished
 from p2pfl_torrent.progress.peer_state import PeerState
 from p2pfl_torrent.progress.swarm_state import SwarmState
@@ -157,3 +158,14 @@ def test_a_peer_that_finished_no_round_has_a_row() -> None:
     console = Console(width=80, record=True, file=io.StringIO())
     print_results(console, swarm_of(finished("peer-1", REPORT), finished("peer-2")), BASELINES)
     assert "peer-2" in console.export_text()
+
+
+def test_the_result_says_how_much_of_the_slow_peers_updates_has_arrived() -> None:
+    half = OwnerReport(PeerId("id of slow"), 1, 10, 10.0, 10, 0, 20, "partial", critical=1.0)
+    nothing = replace(half, trained_round=2, chunks=0, status="missing", critical=0.0)
+    fast = finished("fast", replace(REPORT, owners=(half,)), second(owners=(nothing,)))
+    arrived, models = describe_slow_link([fast, finished("slow", REPORT, second())])
+    assert "25 % arrived on average, and 50 % of the most important chunks" in arrived
+    assert models == "All 2 peers end with one model, abababab."
+    apart = finished("slow", REPORT, second(model_hash="cd" * 32))
+    assert list(describe_slow_link([fast, apart])) == [arrived]

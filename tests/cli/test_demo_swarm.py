@@ -1,11 +1,18 @@
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
 
 from p2pfl_torrent.cli.arguments import parse_arguments
-from p2pfl_torrent.cli.demo_swarm import demo_config, max_demo_seconds, read_graph, topology_name
+from p2pfl_torrent.cli.demo_swarm import (
+    demo_config,
+    describe_setup,
+    max_demo_seconds,
+    read_graph,
+    topology_name,
+)
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.learning.demo.recipes import RECIPES
@@ -34,6 +41,16 @@ def test_every_argument_is_in_the_configuration() -> None:
     assert (config.topology.connections, config.swarm.seed) == (4, 7)
     assert (config.task.partition, config.task.epochs) == ("label_skew(2)", 2)
     assert config.federate.aggregator == "scaffold"
+
+
+def test_make_demo_runs_a_ring_with_pubsub_importance_and_a_slow_link() -> None:
+    makefile = (GRAPH.parent.parent / "Makefile").read_text()
+    [options] = re.findall(r"^RING := (.*)", makefile, re.MULTILINE)
+    arguments = parse_arguments(["demo", *options.split()])
+    assert describe_setup(demo_config(arguments), "peer-6", arguments.slow_link) == (
+        "6 peers meet at a bootstrap node: topology ring, deadline 3 s, chunks ranked by snip, "
+        "announcements over pubsub. peer-6 can send only 96 kbit/s."
+    )
 
 
 def test_an_unknown_aggregator_is_an_error() -> None:

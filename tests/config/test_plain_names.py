@@ -22,6 +22,8 @@ from p2pfl_torrent import (
 from p2pfl_torrent.cli import main
 from p2pfl_torrent.config import DEFAULTS_VARIABLE, OVERRIDES_VARIABLE, combine_sources
 from p2pfl_torrent.config.open_keys import PACE_KEYS, is_given
+from p2pfl_torrent.core.membership import overlay_topology
+from p2pfl_torrent.core.topology_names import BUILT_IN
 from p2pfl_torrent.peer import entry_point
 
 ADDRESS = "/ip4/127.0.0.1/tcp/44973/p2p/12D3KooWGQmdpzHXCqLno4mMxWXKNFQHASBeF99gTm2JR8Vu5Bdc"
@@ -273,3 +275,16 @@ def test_init_shows_the_plain_names_and_no_deadline(capsys):
     assert "  # train_timeout: automatic\n" in text
     words = " ".join(text.replace("#", "").split())
     assert all(f"Plain name: {name}" in words for name, _, _ in NAMES)
+
+
+@pytest.mark.parametrize("sites", [[], ["--site", "north", "--site", "south"]])
+def test_init_takes_a_deadline_and_an_importance(sites, tmp_path):
+    file = tmp_path / "swarm.yaml"
+    options = ["--deadline", "1 min 30 s", "--importance", "l2_norm", "--yes"]
+    assert main(["init", str(file), *options, *sites]) == 0
+    config = PeerConfig.load(file)
+    assert (config.deadline, config.importance) == (90, "l2_norm")
+
+
+def test_every_built_in_topology_has_a_graph():
+    assert tuple(overlay_topology._BUILDERS) == BUILT_IN

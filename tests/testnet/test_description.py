@@ -47,6 +47,14 @@ def test_counts_stay_the_same_for_the_same_number_of_peers(numbers: list[int]) -
     assert apportion_peers(numbers, sum(numbers)) == tuple(numbers)
 
 
+def test_importance_may_stand_at_the_top_or_in_its_section() -> None:
+    for keys in ({"importance": "snip"}, {"swarm": {"chunk": {"importance_method": "snip"}}}):
+        fleet = from_mapping(PHONE | keys)
+        assert description.peer_config(fleet, "run").importance == "snip"
+    with pytest.raises(DescriptionError, match="snp"):
+        from_mapping(PHONE | {"importance": "snp"})
+
+
 def test_with_equal_remainders_kinds_without_peers_come_first() -> None:
     assert apportion_peers([0.5, 0.5], 3) == (2, 1)
     assert apportion_peers([3, 1], 2) == (1, 1)

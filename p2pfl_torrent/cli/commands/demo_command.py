@@ -17,11 +17,17 @@ from p2pfl_torrent.cli.command_output import check_writable, progress_stream, wr
 from p2pfl_torrent.cli.commands.topology_command import build_overlay
 from p2pfl_torrent.cli.demo_result import (
     BaselineAccuracies,
+    describe_slow_link,
     failure_reason,
     json_result,
     print_results,
 )
-from p2pfl_torrent.cli.demo_swarm import demo_config, max_demo_seconds, topology_name
+from p2pfl_torrent.cli.demo_swarm import (
+    demo_config,
+    describe_setup,
+    max_demo_seconds,
+    topology_name,
+)
 from p2pfl_torrent.cli.program_copy import store_keys
 from p2pfl_torrent.cli.run_directories import RunDirectories, open_run_directories
 from p2pfl_torrent.cli.training_method import choose_training_method
@@ -36,6 +42,7 @@ from p2pfl_torrent.progress.swarm_state import SwarmState
 
 POLL = 0.2  # seconds between two reads of the peers' logs
 CONFIG = "swarm.yaml"
+PACED_UPLINK = "_P2PFL_TORRENT_PACED_UPLINK"  # as in overlay, which this package may not import
 CENTRAL, ALONE = "central training", "training alone"  # labels of the two baseline processes
 
 
@@ -54,6 +61,8 @@ def run(arguments: Namespace) -> int:
     for note in filter(None, (*choose_training_method(config).notes, describe_choice(config))):
         console.print(note, markup=False, soft_wrap=True)
     labels = [f"peer-{k}" for k in range(1, config.federate.client_num + 1)]
+    if arguments.slow_link:
+        console.print(describe_setup(config, labels[-1], arguments.slow_link), soft_wrap=True)
     began = time.monotonic()
     deadline = began + max_demo_seconds(arguments, config)
     swarm = SwarmState(config.swarm.name, topology_name(config), rounds, labels)
@@ -61,12 +70,16 @@ def run(arguments: Namespace) -> int:
     with open_run_directories("demo", run_dir or None, console, labels) as dirs:
         with ChildProcesses(dirs.run, {"TMPDIR": str(dirs.scratch)}) as group:
             with Display(swarm, console) as display:
-                processes = _start_processes(config, dirs, group, labels, display)
+                processes = _start_processes(
+                    config, dirs, group, labels, display, arguments.slow_link
+                )
                 _show_progress(processes, dirs, display, deadline)
             seconds = time.monotonic() - began
             baselines = _wait_for_baselines(processes, console, deadline, len(labels))
     peers = list(swarm.peers.values())
     print_results(console, swarm, baselines)
+    if arguments.slow_link:
+        console.print("", *describe_slow_link(peers), sep="\n", markup=False, soft_wrap=True)
     write_json(arguments.json, json_result(peers, baselines, seconds))
     why = failure_reason(peers, rounds)
     if why is not None:
@@ -80,8 +93,13 @@ def _start_processes(
     group: ChildProcesses,
     labels: Sequence[str],
     display: Display,
+    slow_link: float | None,
 ) -> dict[str, ChildProcess]:
-    """Start the bootstrap node, the peers and the baselines; return them by label."""
+    """Start the bootstrap node, the peers and the baselines; return them by label.
+
+    Args:
+        slow_link: Mbit/s that the last peer can send; None for no limit.
+    """
     bootstrap = group.start("bootstrap", "p2pfl_torrent", "bootstrap")
     states = {label: dirs.scratch / f"state-{label}" for label in labels}
     sites = store_keys(states, display.keep_line)
@@ -96,9 +114,11 @@ def _start_processes(
     for number, (label, state) in enumerate(states.items(), 1):
         options = ["--plain", "--part", f"{number}/{len(labels)}"]
         directories = ["--state", str(state), "--run-dir", str(dirs.run / label)]
-        processes[label] = group.start(
-            label, "p2pfl_torrent", "join", str(file), *options, *directories
-        )
+        is_slow = label == labels[-1]
+        paced = {PACED_UPLINK: str(slow_link * 1e6 / 8)} if slow_link and is_slow else {}
+        arguments = ["join", str(file), *options, *directories]
+        environment = group.environment | paced
+        processes[label] = group.start(label, "p2pfl_torrent", *arguments, environment=environment)
     parts = map(str, range(1, len(labels) + 1))
     for label, trained in ((CENTRAL, ["0"]), (ALONE, parts)):
         processes[label] = group.start(label, "p2pfl_torrent.cli.baselines", str(file), *trained)

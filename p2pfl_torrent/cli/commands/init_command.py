@@ -53,6 +53,13 @@ QUESTIONS = (
     ),
 )
 
+UNASKED_OPTIONS = {
+    "uplink": "network.uplink",
+    "deadline": "bittorrent.timeout",
+    "importance": "chunk.importance_method",
+}
+"""Options for keys that most runs do without."""
+
 PROGRAM = "train.py"
 UNNAMED = (
     "Note: two studies with the same name, sites, model and settings are taken for one, and merge. "
@@ -101,8 +108,9 @@ def run(arguments: Namespace) -> int:
         given = getattr(arguments, question.option)
         if given is not None:
             config = _with_answer(config, question.key, given)
-    if arguments.uplink is not None:  # not asked for: it matters only where peers differ
-        config = _with_answer(config, "network.uplink", arguments.uplink)
+    for option, key in UNASKED_OPTIONS.items():
+        if (given := getattr(arguments, option)) is not None:
+            config = _with_answer(config, key, given)
     is_interactive = not arguments.yes and sys.stdin.isatty()
     for question in QUESTIONS:
         if question.option == "topology":

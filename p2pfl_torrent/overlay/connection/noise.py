@@ -30,6 +30,7 @@ from p2pfl_torrent.overlay.connection.encryptor import (
     split_messages,
     writing_into,
 )
+from p2pfl_torrent.overlay.connection.paced_uplink import UPLINK
 from p2pfl_torrent.overlay.connection.tcp_transport import ExactTcpStream
 from p2pfl_torrent.overlay.limits import MIN_PROGRESS, STALL_TIMEOUT
 from p2pfl_torrent.system import sockets
@@ -101,6 +102,7 @@ class NoiseSession(BaseSession):
         self._undecrypted = self._tcp.take_buffered()  # received but not decrypted yet
         self._received_end = 0  # number of bytes in the receive buffer
         self._slice_end = 0.0  # when other tasks have to run
+        self._held_until = 0.0  # when a paced uplink has carried what is being sent
         self._wake_at_bytes = 1  # the socket's SO_RCVLOWAT
         self._plaintext = bytearray()  # plaintext for read()
         self._broken: str | None = None  # why the connection can no longer be used
@@ -289,6 +291,8 @@ class NoiseSession(BaseSession):
     def start_sending(self, messages: Iterable[memoryview], size: int) -> PendingSend:
         """Start to send messages of at most MAX_PLAINTEXT bytes each, ``size`` bytes in all."""
         self._check_usable()
+        if UPLINK is not None:
+            self._held_until = UPLINK.reserve(size, trio.current_time())
         return PendingSend(messages, size, self._encryptor, self._socket, self._buffers)
 
     def send_available(self, sending: PendingSend) -> bool:
@@ -297,6 +301,8 @@ class NoiseSession(BaseSession):
         Raises:
             SessionBroken: the connection broke.
         """
+        if self._held_until and trio.current_time() < self._held_until:
+            return False
         accepted_before = sending.bytes_accepted
         try:
             all_taken = sending.send_available()
@@ -318,6 +324,8 @@ class NoiseSession(BaseSession):
         """
         mark, since = sending.bytes_accepted, trio.current_time()
         try:
+            if self._held_until:
+                await trio.sleep_until(self._held_until)
             while not self.send_available(sending):
                 if sending.bytes_accepted - mark >= MIN_PROGRESS:
                     mark, since = sending.bytes_accepted, trio.current_time()
