@@ -364,7 +364,7 @@ class MergeAgreement:
                 self.followed = merge
                 is_complete = alone == "complete" and self._has_everything(merge)
                 return "complete" if is_complete else "deadline"
-        self.waits_until = self._waits_since + self._seconds_to_wait()
+        self.waits_until = self._end_of_wait()
         # Others wait even if they have all updates by now: the first peer may close without some.
         is_in_time = now < self._waits_since and self._is_late() and self._has_delivered()
         if alone == "complete" and (self._is_first or is_in_time or now >= self.waits_until):
@@ -425,7 +425,7 @@ class MergeAgreement:
     def _wait(self, since: float, timely: Iterable[KnownUpdate]) -> None:
         """Begin to wait for a merge that has what is here of some updates."""
         self._waits_since = since
-        self.waits_until = since + self._seconds_to_wait()
+        self.waits_until = self._end_of_wait()
         # An incomplete update of an earlier round is merged later.
         round = self._exchange.round
         counting = (each for each in timely if each.manifest.round == round or each.is_complete)
@@ -433,11 +433,13 @@ class MergeAgreement:
             each.manifest.update: set(each.held) for each in counting if each.held.count
         }
 
-    def _seconds_to_wait(self) -> float:
+    def _end_of_wait(self) -> float:
         seconds = min(WAIT_SECONDS, self._exchange.round_terms.exchange_timeout / 2)
-        if not self._is_first:
-            return seconds
-        return seconds * (FIRST_SHARE if self._is_underway() else MANIFEST_SHARE)
+        if self._is_first:
+            seconds *= FIRST_SHARE if self._is_underway() else MANIFEST_SHARE
+        # Without overtime, a round never lasts beyond its extended deadline.
+        limit = math.inf if self._exchange.allows_overtime else self._exchange.latest_close()
+        return min(self._waits_since + seconds, limit)
 
     def _is_underway(self) -> bool:
         """Whether an update that could count in this round is known, but incomplete."""
