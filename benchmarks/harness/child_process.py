@@ -37,7 +37,7 @@ class ProcessGroup(ChildProcesses):
         """
         if "environment" not in options:  # SIGTERM leaves no time to remove temporary files
             scratch = self.enter_context(tempfile.TemporaryDirectory(prefix="p2pfl-benchmark-"))
-            options["environment"] = {**self._environment, "TMPDIR": scratch}
+            options["environment"] = {**self.environment, "TMPDIR": scratch}
         words = [each if isinstance(each, str) else json.dumps(asdict(each)) for each in arguments]
         program = [*within, python]
         return super().start(label, f"benchmarks.{module}", *words, program=program, **options)

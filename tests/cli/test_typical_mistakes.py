@@ -33,7 +33,7 @@ MISTAKES = [
     (JOIN, "\n", "swarm.yaml is empty: was it saved or copied completely?"),
     (JOIN, "topologie: {type: mesh}", "swarm.yaml: topologie is not a key; did you mean topology?"),
     (JOIN, "client_num: 2", "swarm.yaml: client_num is not a key; did you mean "
-     "federate.client_num?"),
+     "peers?"),
     (JOIN, "federate: {client_num: two}", "swarm.yaml: federate.client_num must be a whole number, "
      "not 'two'."),
     (JOIN, "federate: {total_round_num: 0}", "swarm.yaml: federate.total_round_num is 0: it must "

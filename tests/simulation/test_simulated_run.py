@@ -88,7 +88,7 @@ def finished_processes(case: Case):
 
 @pytest.mark.first_level
 @pytest.mark.thorough
-@pytest.mark.parametrize("seed", [2, 18, 21])
+@pytest.mark.parametrize("seed", [2, 11, 21])
 def test_peers_that_come_back_at_the_end_get_the_final_model(seed: int) -> None:
     first, *others = finished_processes(Case("farewell", peers=6, rounds=6, seed=seed))
     assert {process.life.base_hash for process in others} == {first.life.base_hash}

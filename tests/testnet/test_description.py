@@ -183,7 +183,7 @@ WRONG: list[tuple[dict[str, Any], str]] = [
     ({**PHONE, "name": "a b"}, "name is 'a b'"),
     ({**PHONE, "name": True}, "name must be a text in quotes"),
     ({**PHONE, "backend": "dokcer"}, r"backend may not be 'dokcer': did you mean docker\?$"),
-    ({**PHONE, "topology": "cube"}, "use mesh, star, ring, tree, full, groups or custom"),
+    ({**PHONE, "topology": "cube"}, "use star, ring, mesh, tree, full, groups or custom"),
     ({**PHONE, "network_simulation": 1}, "network_simulation must be true or false"),
     ({**PHONE, "deadline": "3 parsec"}, "deadline has the unit 'parsec': units of a time are"),
     ({**PHONE, "deadline": math.nan}, "deadline must be a time such as '20 ms'"),

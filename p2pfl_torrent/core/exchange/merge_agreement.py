@@ -374,9 +374,7 @@ class MergeAgreement:
     def _is_late(self) -> bool:
         """Whether this peer's update may have been ready only in the second half of the window.
 
-        A peer that has skipped rounds cannot know when the others' window has opened. A slow uplink
-        makes an update late too. But that counts only in the last round: before it, the peer gains
-        more by going on, since its link then has longer for the next update.
+        A peer that has skipped rounds cannot know when the others' window has opened.
         """
         exchange = self._exchange
         own = exchange.registry.find(exchange.local, exchange.round)
@@ -384,8 +382,7 @@ class MergeAgreement:
             return False
         half_time = self._others_deadline() - exchange.round_terms.exchange_timeout / 2
         has_skipped = exchange.local in exchange.pace.late_owners
-        is_cut = exchange.round == exchange.round_terms.total and exchange.uploader.narrow_seconds
-        return half_time < (math.inf if has_skipped or is_cut else own.seen_at)
+        return half_time < (math.inf if has_skipped else own.seen_at)
 
     def _has_delivered(self) -> bool:
         """Whether all neighbours have this peer's update, and none has closed without it."""

@@ -293,6 +293,7 @@ class Lifecycle:
             has_common_model=self.machine.route.has_common_model,
             needs_majority=needs_majority,
             go_on_file=lambda: self.wait_reports.go_on_file,
+            has_slow_uplink=bool(self.machine.uploader.narrow_seconds),
         )
         return FinalHandover(
             end,

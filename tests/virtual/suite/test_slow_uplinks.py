@@ -50,4 +50,4 @@ def test_the_fast_sites_average_the_same_part_of_each_update(topology, sites, an
         assert len({model for model, _ in ends}) == 1
         assert all(f"s{fast}:partial" in owners for _, owners in ends)
     assert f"s{fast} WarningIssued(topic='slow uplink'" in log
-    assert "topic='final model'" not in log
+    assert "because of its slow uplink, and has taken theirs" in log
