@@ -55,7 +55,7 @@ HAS_SIZES = STEPS
 
 MAX_SIZE = 64.0  # is sent as 1, so that the change of a size fits into a secure sum
 FLOOR = 1e-3 / MAX_SIZE  # added to each size, so that values which matter to no site are not scaled
-MAX_FACTOR = 10.0  # bounds the error of a round that a large site misses unexpectedly
+MAX_FACTOR = 10.0  # bounds the error if a large site is missing, and no peer shrinks the change
 TILE = 1 << 15  # values that are scaled at a time; their arrays fit into the cache
 _LARGEST = {"F16": 65504.0, "BF16": 3e38, "F32": 3e38, "F64": 1e308}
 
@@ -105,6 +105,16 @@ def sizes_to_send(update: Arrays, weight: int) -> Array:
     sizes = np.array(update[SIZES])
     sizes[-1] = 1 / weight
     return sizes
+
+
+def scaled_names(model: ModelSpec, start: Arrays, means: Arrays) -> set[str]:
+    """Return the parameters that any site may have scaled, given a round's mean of ``SHARES``."""
+    return {
+        tensor.name
+        for index, tensor, place in _places(model)
+        if share_of(start, index) > 0 and share_of(means, index) > 0
+        if start[SIZES][place].any() and not is_withheld(start, index)
+    }
 
 
 class ScaledWeights(Mapping[str, Array]):

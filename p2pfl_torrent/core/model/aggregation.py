@@ -15,7 +15,7 @@ from __future__ import annotations
 import copy
 import math
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import numpy as np
 
@@ -34,6 +34,7 @@ from p2pfl_torrent.core.model.chunk_values import (
 from p2pfl_torrent.core.model.chunking import ChunkLayout, Layout, MapChunks
 from p2pfl_torrent.core.model.clipping import clip_changes
 from p2pfl_torrent.core.model.layered_mean import average_layers
+from p2pfl_torrent.core.model.missing_share import MissingShare
 from p2pfl_torrent.core.model.robust_rules import UpdateDistances
 from p2pfl_torrent.core.model.server_optimizers import SliceWriter, Step, needs_wide_means
 from p2pfl_torrent.core.model.tensors import FLOAT_DTYPES, Array, Arrays
@@ -96,6 +97,8 @@ class AggregationPlan:
             0 for no limit.
         has_averages: whether the sources are files of averages, not updates.
         round: the round that is merged. It selects the thresholds, if the layout has any.
+        presence: with the correction for Adam, for each chunk that lacks a site of the round
+            before, the share of the sites that are present. See ``missing_share``.
     """
 
     layout: Layout
@@ -106,6 +109,7 @@ class AggregationPlan:
     clip_norm: float = 0.0
     has_averages: bool = False
     round: int = 0
+    presence: Mapping[int, float] = field(default_factory=dict)
 
     def merge(
         self,
@@ -139,7 +143,11 @@ class AggregationPlan:
         step = Step(
             self.layout, self.aggregator.optimizer, start, combiner.is_unchanged, self.round
         )
-        unmerged, indices = 0, range(len(self.layout.chunks))
+        missing = None
+        if self.presence:
+            missing = MissingShare(self.layout, self.presence, start, combiner.merge_apart)
+        unmerged = 0
+        indices = range(len(self.layout.chunks))
         results = (
             map_chunks(combiner.merge_apart, indices)
             if map_chunks
@@ -150,7 +158,7 @@ class AggregationPlan:
                 unmerged += 1
                 step.keep(chunk, combiner.own_values(chunk), write_slice)
             else:
-                step.take(chunk, merged, write_slice)
+                step.take(chunk, missing.shrink(chunk, merged) if missing else merged, write_slice)
         return AggregateResult(tuple(combiner.refused()), unmerged, combiner.below_guarantee)
 
 

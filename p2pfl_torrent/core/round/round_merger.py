@@ -21,6 +21,7 @@ from p2pfl_torrent.core.model.chunk_files import files_of
 from p2pfl_torrent.core.model.chunk_values import ChunkSource, RefusedChunk
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.depths import EXACT
+from p2pfl_torrent.core.model.missing_share import last_size_chunk
 from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.model_votes import Verdict, vote_on_start
 from p2pfl_torrent.core.peers import PeerId
@@ -75,6 +76,7 @@ class RoundMerger:
     Args:
         live: returns the live members, whose updates vote on a round's start weights.
         can_send_in_time: as in ``ModelDownloads``.
+        can_shrink: returns whether all members apply ``missing_share``.
     """
 
     def __init__(
@@ -82,10 +84,12 @@ class RoundMerger:
         context: Context,
         live: Callable[[], Iterable[PeerId]] = tuple,
         can_send_in_time: Callable[[Collection[PeerId]], bool] = lambda holders: True,
+        can_shrink: Callable[[], bool] = lambda: False,
     ) -> None:
         self._context = context
         self._live = live
         self._can_send_in_time = can_send_in_time
+        self._can_shrink = can_shrink
         self._plan = context.plan
         self._layout = context.plan.layout
         self._registry = context.registry
@@ -125,7 +129,7 @@ class RoundMerger:
             chunk: [source for source in listed if source[1] not in bases.baseless]
             for chunk, listed in plan.sources.items()
         }
-        plan = replace(plan, sources=sources)
+        plan = replace(plan, sources=sources, presence=self._presence(close))
         sources_hash = self._hash_sources(plan, bases.rebased)
         merge = partial(plan.merge, self._storage.read, bases.start)
         has_layers = self._layout.compression.is_layered and not is_exact(
@@ -150,6 +154,26 @@ class RoundMerger:
             bases.contained,
         )
 
+    def _presence(self, close: ev.CloseRound) -> dict[int, float]:
+        """Return ``AggregationPlan.presence``."""
+        if not (self._plan.terms.adam_correction and self._can_shrink()):
+            return {}
+        chunks = range(len(self._layout.chunks))
+        if self._plan.terms.topology.groups > 1:  # a peer cannot count the other groups' sites
+            return dict.fromkeys(chunks, 1.0)
+        earlier = set(self._registry.publishers(close.round - 1))
+        weights: dict[int, dict[PeerId, float]] = {chunk: {} for chunk in chunks}
+        for each in close.contributions:
+            for chunk in each.chunks:
+                weights[chunk][each.manifest.owner] = each.weight
+        # A site that dies while it uploads may be in the mean of ``SIZES``, and not in all chunks.
+        counted = weights[last_size_chunk(self._layout)]
+        if not (earlier and counted):
+            return {}
+        scale = len(counted) / len(earlier) / sum(counted.values())
+        lacking = (chunk for chunk in chunks if not earlier <= weights[chunk].keys())
+        return {chunk: scale * sum(weights[chunk].values()) for chunk in lacking}
+
     def _hash_sources(self, plan: AggregationPlan, rebased: Set[UpdateId]) -> bytes:
         """Hash all that decides a merge's result, besides the start weights and the terms."""
 
@@ -163,7 +187,8 @@ class RoundMerger:
             for chunk, listed in sorted(plan.sources.items())
             for _, update, weight in listed
         ]
-        return blake3(msgspec.msgpack.encode([*merged, *sorted(rebased)])).digest()
+        inputs = [*merged, *sorted(rebased), *sorted(plan.presence.items())]
+        return blake3(msgspec.msgpack.encode(inputs)).digest()
 
     def _own_source(self, round: int) -> ChunkSource | None:
         """This peer's update, for chunks that nobody else shared where each has its own model."""

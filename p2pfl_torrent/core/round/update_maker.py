@@ -57,12 +57,16 @@ def _choose_encoder(context: Context) -> Encoder:
 class UpdateMaker:
     """Makes this peer's updates.
 
+    Args:
+        can_shrink: as in ``RoundMerger``.
+
     Attributes:
         kept: the tensors that this peer keeps for its next round.
     """
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, can_shrink: Callable[[], bool]) -> None:
         self._context = context
+        self._can_shrink = can_shrink
         self._plan = context.plan
         self._layout = context.plan.layout
         self._storage = context.storage
@@ -175,21 +179,22 @@ class UpdateMaker:
     ) -> Arrays:
         """Return the update with scaled changes.
 
-        The factors count on the members of the last round. Without one of those, they would be too
-        large, so nothing is scaled.
+        The factors count on the members of the last round, and are too large without one of them.
+        So nothing is scaled then, unless the merge will shrink the change.
         """
         if self._last_members:
             is_member_missing = not self._last_members <= members
         else:  # this peer has just started
             is_member_missing = len(members) < self._plan.terms.rounds.client_num
+        sites = max(len(members), len(self._last_members))
         self._last_members = members
         update = {**arrays, SIZES: sizes_to_send(arrays, weight)}
-        if is_member_missing:
+        if is_member_missing and not self._can_shrink():
             return update
 
         def scale() -> Arrays:
             start = {**self._storage.checkpoint(round - 1), **self.kept.load_before(round)}
-            scaled = ScaledWeights(self._plan.model, start, arrays, weight, len(members))
+            scaled = ScaledWeights(self._plan.model, start, arrays, weight, sites)
             return self._storage.copy(scaled.spec, scaled)
 
         return {**update, **await self._storage.compute(scale)}

@@ -23,6 +23,7 @@ PROTOCOL_ID = "/p2pfl-torrent/chunk/2.0.0"
 # 8 the marks of signatures in the record, 10 Complaints and the flags for lost files. With 11, two
 # members act in place of each other.
 REVISION = 11
+SHRINKING_REVISION = 11  # the first whose members apply ``missing_share``
 BRIEF_CLAIM_REVISION = 10  # the first in which a claim to a former key costs only in its own round
 FINAL_TIE_REVISION = 8  # the first that prefers the final model with more updates
 # The first whose members announce their downlinks and their merges, and accept a second probe.

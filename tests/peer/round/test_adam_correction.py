@@ -7,6 +7,7 @@ import copy
 
 import pytest
 import torch
+import trio
 from safetensors.torch import load_file
 from torch import nn
 
@@ -14,6 +15,7 @@ from p2pfl_torrent import ConfigError, PeerConfig
 from p2pfl_torrent.cli import main
 from p2pfl_torrent.config import config_warnings
 from p2pfl_torrent.core.model.adam_correction import SIZES
+from p2pfl_torrent.core.transfer.messages import REVISION
 from tests.peer.sites import SECURE, STOP, Sites, are_equal, mean, merged
 from tests.peer.swarms import LAYERS, has_layers
 
@@ -36,7 +38,7 @@ def sgd(parameters):
 
 class Study(Sites):
     def __init__(self, folder, *settings, kinds=(adam, adam, adam), dtype=torch.float32):
-        super().__init__(folder, 3, AUTO, *settings)
+        super().__init__(folder, len(kinds), AUTO, *settings)
         self.model = nn.Linear(48, 64, dtype=dtype)
         nn.init.normal_(self.model.weight, 0, 0.02, torch.Generator().manual_seed(0))
         nn.init.constant_(self.model.bias, 0.5)
@@ -53,7 +55,7 @@ class Study(Sites):
     async def train(self, site, round):
         if self.stops(site.number, round):
             return STOP
-        gradient = GRADIENTS[site.number].to(site.model.weight)
+        gradient = GRADIENTS[min(site.number, 2)].to(site.model.weight)
         for _ in range(self.steps):
             site.model.weight.grad = gradient.clone()
             site.model.bias.grad = gradient[:, 0].clone()
@@ -62,7 +64,7 @@ class Study(Sites):
         return None
 
     async def start(self, **more):
-        more.setdefault("samples", lambda number, _: SAMPLES[number])
+        more.setdefault("samples", lambda number, _: SAMPLES[min(number, 2)])
         return await self.run(self.model, self.train, options=self.options, **more)
 
     def stored_sizes(self, round):
@@ -236,8 +238,103 @@ async def test_weights_that_a_program_loads_before_its_steps_are_not_scaled(tmp_
     torch.testing.assert_close(sites[0].final["weight"], plain["weight"].float())
 
 
+async def lose_second_site(study, round, **more):
+    """Let the second site stop in a round, after the others have published their updates."""
+    train = study.train
+
+    async def train_or_stop(site, now):
+        if (site.number, now) != (1, round):
+            return await train(site, now)
+        await trio.sleep(1)
+        return STOP
+
+    study.train = train_or_stop
+    first, _, *others = await study.start(changes=lambda _: {"bittorrent": {"linger": 0}}, **more)
+    assert round not in study.running[1].reports
+    assert all(are_equal(first.after[round], other.after[round]) for other in others)
+    return first
+
+
+NO_PATIENCE = {"federate": {"absence_timeout": 0}}
+
+
+@pytest.mark.parametrize(
+    ("settings", "dtype"),
+    [
+        (EXACT, torch.float32),
+        *(
+            pytest.param(*case, marks=pytest.mark.thorough)
+            for case in [
+                ({}, torch.bfloat16),
+                ({"federate": {"mode": "swarm"}}, torch.float64),
+            ]
+        ),
+    ],
+    ids=["reduce", "bfloat16", "swarm"],
+)
+async def test_nothing_overshoots_if_the_largest_site_is_lost_in_a_round(tmp_path, settings, dtype):
+    first = await lose_second_site(Study(tmp_path, settings, NO_PATIENCE, dtype=dtype), 3)
+
+    assert kept_share(first, 3) == pytest.approx(1, abs=0.1)
+
+
 @pytest.mark.thorough
-async def test_nothing_overshoots_when_the_largest_site_has_left(tmp_path):
+@pytest.mark.parametrize(
+    ("settings", "most"),
+    [
+        (merged(SECURE, {"federate": {"secure_absent": 1}}), 1.1),
+        ({"topology": {"type": "ring"}}, 1.1),
+        ({"topology": {"group_size": 2}}, 1.3),  # peers cannot count the other group's sites
+    ],
+    ids=["secure sums", "ring", "groups"],
+)
+async def test_nothing_overshoots_if_the_largest_of_five_sites_is_lost(tmp_path, settings, most):
+    first = await lose_second_site(Study(tmp_path, settings, NO_PATIENCE, kinds=[adam] * 5), 3)
+
+    # With all sites, the largest factor gives this site 10 times its 10 of 160 samples.
+    assert 0.9 < kept_share(first, 3) / (10 * 10 / 160) < most
+
+
+@pytest.mark.thorough
+async def test_nothing_overshoots_if_one_of_equal_sites_is_lost(tmp_path):
+    first = await lose_second_site(Study(tmp_path, EXACT, NO_PATIENCE), 3, samples=10)
+
+    assert kept_share(first, 3) == pytest.approx(1, abs=0.1)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(("kind", "round"), [(sgd, 3), (adam, 1)], ids=["SGD", "round 1"])
+async def test_changes_that_were_not_scaled_are_not_shrunk(tmp_path, kind, round):
+    first = await lose_second_site(Study(tmp_path, EXACT, NO_PATIENCE, kinds=[kind] * 3), round)
+
+    assert kept_share(first, round) == pytest.approx(0.25, abs=0.01)
+
+
+@pytest.mark.thorough
+async def test_a_buffer_is_not_shrunk(tmp_path):
+    study = Study(tmp_path, EXACT, NO_PATIENCE)
+    study.model.register_buffer("level", torch.zeros(4))
+    study.after_training = lambda site, round: site.model.level.add_(1)
+    first = await lose_second_site(study, 3)
+
+    assert kept_share(first, 3) == pytest.approx(1, abs=0.1)
+    assert first.final["level"].tolist() == [3] * 4
+
+
+@pytest.mark.thorough
+async def test_no_change_is_shrunk_while_a_member_has_revision_10(tmp_path, monkeypatch):
+    monkeypatch.setattr("p2pfl_torrent.peer.network.swarm_connection.REVISION", 10)
+    first = await lose_second_site(Study(tmp_path, EXACT, NO_PATIENCE), 3)
+
+    assert kept_share(first, 3) == pytest.approx(2.5, abs=0.2)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(("revision", "expected"), [(REVISION, 1), (10, 0.25)])
+async def test_nothing_overshoots_when_the_largest_site_has_left(
+    tmp_path, monkeypatch, revision, expected
+):
+    monkeypatch.setattr("p2pfl_torrent.peer.network.swarm_connection.REVISION", revision)
     study = Study(tmp_path, EXACT, {"federate": {"total_round_num": 4, "absence_timeout": 0}})
     study.stops = lambda number, round: (number, round) == (1, 3)
     train = study.train
@@ -250,7 +347,8 @@ async def test_nothing_overshoots_when_the_largest_site_has_left(tmp_path):
     study.train = wait_and_train
     first, *_ = await study.start(changes=lambda number: {"bittorrent": {"linger": 0}})
 
-    assert [kept_share(first, round) for round in (2, 3, 4)] == pytest.approx([1, 0.25, 1], abs=0.1)
+    shares = [kept_share(first, round) for round in (2, 3, 4)]
+    assert shares == pytest.approx([1, expected, 1], abs=0.1)
 
 
 @pytest.mark.thorough
@@ -267,13 +365,13 @@ async def test_a_stored_run_can_get_a_deadline_which_pauses_the_correction(tmp_p
 
 
 @pytest.mark.thorough
-async def test_the_overshoot_is_bounded_if_a_large_site_sits_out_unexpectedly(tmp_path):
+async def test_nothing_overshoots_if_a_large_site_sits_out_unexpectedly(tmp_path):
     def samples(number, round):
         return 10 if number != 1 else 1000 * (round != 3)
 
     first, *_ = await Study(tmp_path, EXACT).start(samples=samples)
 
-    assert kept_share(first, 3) == pytest.approx(10 / 2, rel=0.01)
+    assert kept_share(first, 3) == pytest.approx(kept_share(first, 2), rel=0.01)
 
 
 CONFLICTS = {
