@@ -42,7 +42,7 @@ class PeerHistory:
         sites: its latest table of all sites.
         ending: the ``SiteRow.state`` with which its log has ended; empty while it may run.
         stopped: the result of ``why_left`` for that end.
-        ids: all PeerIds that it has had; without a state directory, each start has another.
+        ids: its PeerIds, numbered from 1; without a state directory, each start has another.
         known: the PeerIds of all sites that its log names.
         most_members: the highest number of live members in its rounds.
         merged_later: by round, the sites whose updates of that round it has merged in a later one.
@@ -58,7 +58,7 @@ class PeerHistory:
     choice: str = ""
     names: Mapping[str, str] = field(default_factory=dict)
     sites: SiteTable = field(default_factory=SiteTable)
-    ids: set[str] = field(default_factory=set)
+    ids: dict[str, int] = field(default_factory=dict)
     known: set[str] = field(default_factory=set)
     most_members: int = 0
     ending: str = ""
@@ -134,14 +134,14 @@ class PeerHistory:
         if isinstance(event, Joined):
             self.peer, self.mode, self.settings = event.peer, event.mode, event.settings
             self.choice, self.names = event.choice, event.names
-            self.ids.add(event.peer)
+            self.ids.setdefault(event.peer, len(self.ids) + 1)
             self.ending = self.stopped = ""
             self.known.update(event.names)
         elif isinstance(event, SitesChanged):
             before = self.sites.rows if self.sites.peer == event.table.peer else ()
             rows = {row.peer: row for row in (*before, *event.table.rows)}
             self.sites = replace(event.table, rows=tuple(rows.values()))
-            self.ids.add(event.table.peer)
+            self.ids.setdefault(event.table.peer, len(self.ids) + 1)
             self.ending = self.stopped = ""
             self.known.update(rows)
             self.names = self.names or {row.peer: row.name for row in rows.values() if row.name}
@@ -531,9 +531,11 @@ class RunHistory(Generic[P]):
 
     def name_of(self, peer: str) -> str:
         """Return the label of a PeerId, else its site's name, else its last characters."""
+        for each in self.peers.values():
+            if number := each.ids.get(peer, int(peer == each.peer)):
+                return each.label if number == 1 else f"{each.label}#{number}"
         names = (each.names[peer] for each in self.peers.values() if peer in each.names)
-        former = (f"{p.label}'s former key" for p in self.peers.values() if peer in p.ids)
-        return self.label_of(peer) or next(chain(names, former), short_id(peer))
+        return next(names, None) or short_id(peer)
 
     def label_of(self, peer: str) -> str | None:
         """Return the label of a PeerId; None if the run has no such peer."""

@@ -372,7 +372,7 @@ def _missed(run: RunSummary, accounts: Sequence[RoundAccount], slow: Set[str]) -
     """Describe missing updates, and incomplete ones unless a slow link or a death explains them."""
     by_round = {each.round: each for each in accounts}
     too_late = _with_outcome(accounts, Outcome.TOO_LATE)
-    waits = {(site, n): by_round[n].awaited.get(site, 0.0) for site, n in too_late}
+    waits = {(site, n): by_round[n].awaited[site] for site, n in too_late}
     awaited = {each for each in waits if waits[each] >= LEAST_WAIT}
     waited = f", although the others waited up to {duration(max(waits.values(), default=0))}"
     in_part = _with_outcome(accounts, Outcome.IN_PART)

@@ -329,15 +329,12 @@ class _PeerLogReader:
         called = ended - report.seconds
         account = account_of(report)
         in_part = account.sites(Outcome.IN_PART)
-        waits = dict.fromkeys(
-            account.awaited, unfinished.gave_up(called, closed, peer.mode) - called
-        )
-        for site in (account.counted | waits.keys()).intersection(unfinished.published):
+        too_late = account.awaited.keys() - {peer.peer}
+        waits = dict.fromkeys(too_late, unfinished.gave_up(called, closed, peer.mode) - called)
+        for site in (account.counted | too_late).intersection(unfinished.published):
             waits[site] = max(0.0, unfinished.published[site] - called)
         all_published = max(unfinished.held_until, called + max(waits.values(), default=0.0))
-        fetched = (in_part | account.awaited.keys()).intersection(unfinished.published) - {
-            peer.peer
-        }
+        fetched = (in_part | too_late).intersection(unfinished.published) - {peer.peer}
         peer.rounds[number] = PeerRound(
             training_started=None if unfinished.began is None else min(unfinished.began, called),
             exchange_started=called,

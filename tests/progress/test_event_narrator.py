@@ -289,7 +289,7 @@ def test_a_wait_for_peers_that_have_joined_is_shown_only_with_advice():
     assert line.endswith("2 of 6 are here. Open the port.")
 
 
-def test_the_former_key_of_a_restarted_peer_keeps_its_name():
+def test_each_key_of_a_restarted_peer_keeps_one_name():
     swarm, _ = joined(2)
     swarm.handle_event("peer-2", Joined("f" * 64, PeerId("new"), 1, 2))
-    assert [swarm.name_of(each) for each in ("new", "id-1")] == ["peer-2", "peer-2's former key"]
+    assert [swarm.name_of(each) for each in ("id-1", "new")] == ["peer-2", "peer-2#2"]

@@ -1,4 +1,4 @@
-"""Runs drawn cases with a deadline, and compares every display with what has happened."""
+"""Runs cases with a deadline, and compares every display with what has happened."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from tests.virtual.cases import Case, draw_case, with_drawn_mode, with_holds, wi
 from tests.virtual.deadline_cases import draw_deadline_case
 from tests.virtual.displays import RecordedRun
 from tests.virtual.runner import AnyCase, open_runner
+from tests.virtual.scene_cases import SCENES
 
 CODEC_KEYS = ("chunk.delta", "chunk.topk_share", "chunk.progressive_share")
 MODES = (
@@ -59,19 +60,26 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.virtual.accounts", description=__doc__)
     parser.add_argument("--seed", type=int, default=0, help="the first seed (default: 0)")
     parser.add_argument("--seeds", type=int, default=1, help="how many to run (default: 1)")
+    parser.add_argument("--scenes", action="store_true", help="run the scenes, not drawn cases")
     parser.add_argument("--keep", type=Path, help="copy the logs of each seed into this folder")
     options = parser.parse_args()
+    cases: dict[str, AnyCase] = {}
+    for seed in range(options.seed, options.seed + options.seeds):
+        if options.scenes:
+            cases |= {f"{seed}, {name}": replace(each, seed=seed) for name, each in SCENES.items()}
+        else:
+            cases[str(seed)] = draw_account_case(seed)
     seen: Counter[str] = Counter()
     has_failed = False
-    with tempfile.TemporaryDirectory() as name, open_recorder(Path(name, "logs")) as record:
-        for seed in range(options.seed, options.seed + options.seeds):
-            run = record(draw_account_case(seed))
+    with tempfile.TemporaryDirectory() as folder, open_recorder(Path(folder, "logs")) as record:
+        for name, case in cases.items():
+            run = record(case)
             if options.keep:
-                shutil.copytree(Path(name, "logs"), options.keep / str(seed), dirs_exist_ok=True)
+                shutil.copytree(Path(folder, "logs"), options.keep / name, dirs_exist_ok=True)
             problems = run.problems()
             seen.update({outcome.value: count for outcome, count in run.seen.items()})
             verdict = "FAILED" if problems else "passed"
-            print(f"seed {seed}: {verdict}", *problems, sep="\n  ", flush=True)
+            print(f"seed {name}: {verdict}", *problems, sep="\n  ", flush=True)
             has_failed |= bool(problems)
     print("Outcomes:", ", ".join(f"{count} {name}" for name, count in seen.most_common()))
     return int(has_failed)

@@ -35,7 +35,7 @@ from p2pfl_torrent.wording import MAX_NAMED, with_names
 from testnet.runs import summary
 from tests.virtual.truth import Kill, Model, Update, read_facts
 
-NAME = r"s\d+(?:'s former key)?"
+NAME = r"s\d+(?:#\d+)?"
 WIDTH = 200
 OUTCOMES = {
     "Nothing from": Outcome.TOO_LATE,

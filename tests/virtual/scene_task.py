@@ -44,6 +44,10 @@ class MarkedTask:
         """Return the score of the final model if every site counts in every round."""
         return self._task.reference(lambda site, round: True, judged=1)
 
+    def marks(self, model: Weights, site: int, round: int) -> np.ndarray:
+        """Return the values of a model that only this training changes."""
+        return _marks(model)[self._places(site, round)]
+
     def kept(self, model: Weights, site: int, round: int) -> float:
         """Return how much of a training a model has; 1 is as much as with FedAvg of all sites."""
         return float(_marks(model)[self._places(site, round)].mean()) / self._due(site)

@@ -75,9 +75,11 @@ class Witness:
         """Begin to watch. The virtual world must be installed before these imports."""
         from p2pfl_torrent.core.round.round_runner import RoundRunner
         from p2pfl_torrent.peer.event_feed import EventFeed
+        from tests.virtual.scene_task import MarkedTask
         from tests.virtual.world import network
 
         _after(Ledger, "train", self._note_training)
+        _after(MarkedTask, "train", self._note_training)
         _after(EventFeed, "__init__", self._write_events)
         _after(network, "kill", self._note_kill)
         make_update = RoundRunner.make_update
