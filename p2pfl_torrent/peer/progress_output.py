@@ -56,6 +56,7 @@ class ProgressOutput:
         self._snapshot: PeerStatistics | None = None
         self._has_reported_idling = False
         self._has_trained = False
+        inner.feed.warnings.has_round_lines = is_on
         if is_on:
             repeat_at_exit(inner.feed.warnings.about_result)
 

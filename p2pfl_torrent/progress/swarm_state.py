@@ -12,6 +12,7 @@ from p2pfl_torrent.progress.peer_state import PeerState
 from p2pfl_torrent.progress.replication import ReplicationTracker
 from p2pfl_torrent.statistics import (
     ChunkReceived,
+    Joined,
     PeerEvent,
     PeerStatistics,
     RoundStarted,
@@ -63,6 +64,8 @@ class SwarmState(RunHistory[PeerState]):
             self.replication.record_chunk(label, event)
         if len(self.peers) > 1 or self.trains_alone:
             return self.add_lines(self._narrator.describe(label, event))
+        if isinstance(event, Joined):
+            self._narrator.describe(label, event)  # it counts this peer if further logs appear
         return self.add_lines(self._site_narrator.describe(label, event))
 
     def update_statistics(self, label: str, snapshot: PeerStatistics) -> None:

@@ -212,7 +212,7 @@ def _rounds(run: RunSummary) -> Iterator[str]:
     after = run.means(f"{what}_after")
     costs = pairwise([RoundCosts(0.0, 0, 0), *round_costs(run).values()])
     rows = [
-        _round(run, number, cost, before.get(number), after.get(number))
+        _round(run, number, cost, [before.get(number), after.get(number)])
         for (number, _), cost in list(zip(rounds, costs, strict=True))[-MAX_ROWS:]
     ]
     caption = (
@@ -227,11 +227,7 @@ def _rounds(run: RunSummary) -> Iterator[str]:
 
 
 def _round(
-    run: RunSummary,
-    number: int,
-    costs: tuple[RoundCosts, RoundCosts],
-    before: float | None,
-    after: float | None,
+    run: RunSummary, number: int, costs: Sequence[RoundCosts], scores: Sequence[float | None]
 ) -> tuple[str, ...]:
     reports = run.reports_of(number)
     closed = sorted({report.closed_by for report in reports})
@@ -247,8 +243,7 @@ def _round(
         size(at_end.chunk_bytes - at_start.chunk_bytes),
         size(sum(report.bytes_payload for report in reports)),
         size(sum(report.bytes_duplicate for report in reports)),
-        format_number(before),
-        format_number(after),
+        *map(format_number, scores),
         str(len({report.model_hash for report in reports})),
         ", ".join(closed),
     )

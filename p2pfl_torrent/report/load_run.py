@@ -195,14 +195,6 @@ class _UnfinishedRound:
                 seconds[owner] = max(seconds.get(owner, 0.0), t - began)
         return array("f", (seconds.get(own.owner, -1.0) for own in report.owners))
 
-    def owner_rates(self, in_part: Iterable[str], closed: float) -> dict[str, float]:
-        """Return ``PeerRound.owner_rates``, given the owners that have counted in part."""
-        return {
-            owner: self.owner_bytes[owner] / max(0.001, closed - self.published[owner])
-            for owner in (self.last_owner, *in_part)
-            if owner in self.published
-        }
-
 
 def _begins_agreement(event: events.PeerEvent) -> bool:
     """Whether an event is the first table that a call of ``agree`` has logged."""
@@ -327,14 +319,15 @@ class _PeerLogReader:
         elif report.aggregate_seconds:  # the report is logged only after the program's validation
             ended = min(t, closed + report.download_seconds + report.aggregate_seconds)
         called = ended - report.seconds
+        published = unfinished.published
         account = account_of(report)
         in_part = account.sites(Outcome.IN_PART)
         too_late = account.awaited.keys() - {peer.peer}
         waits = dict.fromkeys(too_late, unfinished.gave_up(called, closed, peer.mode) - called)
-        for site in (account.counted | too_late).intersection(unfinished.published):
-            waits[site] = max(0.0, unfinished.published[site] - called)
+        for site in (account.counted | too_late).intersection(published):
+            waits[site] = max(0.0, published[site] - called)
         all_published = max(unfinished.held_until, called + max(waits.values(), default=0.0))
-        fetched = (in_part | too_late).intersection(unfinished.published) - {peer.peer}
+        fetched = (in_part | too_late).intersection(published) - {peer.peer}
         peer.rounds[number] = PeerRound(
             training_started=None if unfinished.began is None else min(unfinished.began, called),
             exchange_started=called,
@@ -347,7 +340,10 @@ class _PeerLogReader:
             transfer_seconds=unfinished.transfer_seconds(report, called, peer.mode),
             awaited_seconds={site: closed - called - waits[site] for site in fetched},
             late_rate=unfinished.late_bytes / max(0.001, closed - (unfinished.announced or called)),
-            owner_rates=unfinished.owner_rates(in_part, closed),
+            owner_rates={
+                owner: unfinished.owner_bytes[owner] / max(0.001, closed - published[owner])
+                for owner in published.keys() & {unfinished.last_owner, *in_part}
+            },
             seconds_allowed=unfinished.seconds_allowed,
         )
         for own in report.owners:

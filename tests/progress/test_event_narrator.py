@@ -25,6 +25,7 @@ from p2pfl_torrent.core.user_events import (
     WaitingToLeave,
     WarningIssued,
 )
+from p2pfl_torrent.fleetlog import FleetPeer
 from p2pfl_torrent.progress.swarm_state import SwarmState
 from tests.progress.swarms import IDS, owners, report
 
@@ -293,3 +294,10 @@ def test_each_key_of_a_restarted_peer_keeps_one_name():
     swarm, _ = joined(2)
     swarm.handle_event("peer-2", Joined("f" * 64, PeerId("new"), 1, 2))
     assert [swarm.name_of(each) for each in ("id-1", "new")] == ["peer-2", "peer-2#2"]
+
+
+def test_the_first_peer_is_counted_when_further_logs_appear():
+    swarm, _ = joined(1)
+    swarm.add_peer(FleetPeer("peer-2", "", ""))
+    lines = swarm.handle_event("peer-2", Joined("f" * 64, PeerId("id-1"), 1, 2))
+    assert lines == ["peer-2 has joined (2 of 2)"]

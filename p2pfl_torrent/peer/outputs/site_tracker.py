@@ -88,6 +88,7 @@ class SiteTracker:
         self._scores: dict[PeerId, dict[str, float]] = {}
         self._durations: deque[float] = deque(maxlen=RECENT_ROUNDS)
         self._round_began = 0.0
+        self._first_round = 1  # since then; a peer that catches up ends several rounds at once
         self._has_left = False
         self._members_wanted = 0
         self._followed = 0  # activities since the last review
@@ -129,6 +130,7 @@ class SiteTracker:
     def begin(self) -> None:
         """Record that the program begins to train."""
         self._round_began = self._life.runtime.now()
+        self._first_round = self._life.round
         self.report()
 
     def leave(self) -> None:
@@ -146,7 +148,8 @@ class SiteTracker:
         """Record a round's duration. Call this before the next round begins."""
         self.table()  # so that no site seems to have trained since the round before
         now = self._life.runtime.now()
-        seconds = (now - self._round_began) / max(1, report.next_round - report.round)
+        seconds = (now - self._round_began) / max(1, report.next_round - self._first_round)
+        self._first_round = report.next_round
         self._round_began = now
         self._durations.append(seconds)
         if not report.solo:

@@ -12,6 +12,7 @@ from types import FrameType
 from p2pfl_torrent.core.errors import P2PFLWarning
 from p2pfl_torrent.core.lifecycle.final_handover import FINAL_MODEL
 from p2pfl_torrent.core.user_events import WarningIssued
+from p2pfl_torrent.wording import short_id, with_names
 
 _PACKAGE = __name__.partition(".")[0]
 _SKIPPED = (_PACKAGE, "lightning", "transformers")  # Lightning hides the category of its warnings
@@ -51,10 +52,12 @@ class UserWarnings:
 
     Attributes:
         about_result: the warnings that the program's result may not be the swarm's model.
+        has_round_lines: whether rounds are printed. Warnings about them then shorten PeerIds too.
     """
 
     def __init__(self) -> None:
         self.about_result: list[str] = []
+        self.has_round_lines = False
         self._topics: set[str] = set()
         self._pending: deque[str] = deque()
         self._lock = threading.Lock()
@@ -70,15 +73,18 @@ class UserWarnings:
             if warning.topic in self._topics:
                 return False
             self._topics.add(warning.topic)
+        message = warning.message
+        if self.has_round_lines and message.startswith(("In round", "The last round")):
+            message = with_names(message, short_id)
         if warning.topic.startswith(_RESULT_TOPICS):
-            self.about_result.append(warning.message)
+            self.about_result.append(message)
         if is_urgent:
             # This thread's callers are libraries. The user's line is the one that now waits.
             file, line, module = self._last_call
             with suppress(P2PFLWarning):
-                warnings.warn_explicit(warning.message, P2PFLWarning, file, line, module)
+                warnings.warn_explicit(message, P2PFLWarning, file, line, module)
                 return True
-        self._pending.append(warning.message)
+        self._pending.append(message)
         return True
 
     def issue(self) -> None:

@@ -83,3 +83,18 @@ def test_a_warning_is_issued_once_and_only_when_the_user_asks():
         ("Round 1 was late.", __file__)
     ]
     assert subscription.drain() == [WarningIssued("late", "Round 1 was late.")]
+
+
+@pytest.mark.parametrize(
+    ("text", "is_short"), [("In round 2, {} is late.", True), ("Invite {} again.", False)]
+)
+def test_a_warning_about_a_round_names_a_site_as_the_rounds_line_does(text, is_short):
+    peer = "12D3KooW" + "A" * 44
+    feed = EventFeed()
+    feed.warnings.has_round_lines = True
+    events = feed.subscribe()
+    feed.emit(WarningIssued("late", text.format(peer)))
+    with pytest.warns(P2PFLWarning) as issued:
+        feed.warnings.issue()
+    assert str(issued[0].message) == text.format("..AAAAAA" if is_short else peer)
+    assert events.drain()[0].message == text.format(peer)  # views put in their own names
