@@ -210,6 +210,14 @@ def describe_shared(means: Mapping[str, float], best_round: int | None) -> list[
     return [*(f"shared {name} {number(value)}" for name, value in means.items()), *best]
 
 
+def describe_unscored(best_round: int, sites: Sequence[str]) -> str:
+    """Return the sentences on a best round that was chosen without the scores of some sites."""
+    return (
+        f"The best round, {best_round}, was chosen without the scores of {named(sites)}, so its "
+        "model may be poor on that data. Validate it there before you use it."
+    )
+
+
 def score_title(name: str) -> str:
     """Return a score's name for the start of a sentence. A user's own name is not changed."""
     return name.capitalize() if name in ("accuracy", "loss", "training loss") else name

@@ -21,7 +21,8 @@ CLOSE_ELSEWHERE = 0.9  # among all keys, chance alone finds a similar one: `mode
 _OTHER_NAMES = {
     "federate.total_round_num": "rounds num_rounds n_rounds total_rounds num_server_rounds",
     "federate.client_num": "clients num_clients n_clients peers num_peers num_supernodes num_sites",
-    "federate.min_members": "min_clients min_available_clients min_fit_clients min_peers",
+    "federate.min_members": "min_clients min_available_clients min_available_nodes min_peers",
+    "federate.quorum": "min_fit_clients min_train_nodes min_updates",
     "federate.sample": "fraction_fit fraction_train sample_client_num clients_per_round",
     "federate.aggregator": "strategy aggregation algorithm",
     "federate.secure_sums": "secure_aggregation secagg secure",
@@ -45,6 +46,8 @@ _OTHER_NAMES = {
 """What fleets' files and other libraries call a key."""
 
 _EXPLAINED = {
+    "federate.quorum": ", the share of the live sites that must have trained before a deadline "
+    "starts, together with federate.min_members, the least number of live sites",
     "network.listen": ", as in /ip4/0.0.0.0/tcp/4001",
     "bittorrent.timeout": " (a round's exchange), federate.train_timeout (its training) or "
     "federate.join_timeout (the wait before round 1)",

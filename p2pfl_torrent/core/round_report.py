@@ -135,6 +135,8 @@ class RoundReport:
             A metric that no member has passed is missing.
         best_round: the round that ended with the best ``federate.best_metric`` so far, 0 for the
             start weights; None if none was scored. A round's model is scored in the next round.
+        best_round_lacks: the members whose scores of that round were not shared, as those of a site
+            that is too slow for the deadline.
         is_exact: whether the new weights were computed from exact values. It is False with a lossy
             ``chunk.compression``, and with ``progressive`` if an update or an average was sent in
             layers. None if nothing was merged here.
@@ -197,6 +199,7 @@ class RoundReport:
     total_rounds: int = 0
     names: Mapping[str, str] = field(default_factory=dict)
     peer: str = ""
+    best_round_lacks: tuple[PeerId, ...] = ()
 
     def __str__(self) -> str:
         return describe_round(self, lambda peer: self.names.get(peer) or short_id(peer))
@@ -278,6 +281,7 @@ def with_context(report: RoundReport, total_rounds: int, names: Mapping[str, str
         *incomplete,
         *(site for site, _ in account.late),
         *report.unsummed,
+        *report.best_round_lacks,
         *_rebased(report),
     )
     known: dict[str, str] = {peer: names[peer] for peer in mentioned if peer in names}

@@ -8,14 +8,16 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import chain, combinations, islice
 from typing import Annotated
 
 import msgspec
 import numpy as np
 
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, TensorSpec
+from p2pfl_torrent.core.peers import PeerId
 
 MAX_METRICS, MAX_METRIC_NAME = 32, 64
 MEANS, BEST_VALUE, BEST_ROUND, SCORERS = ":metrics", ":best_value", ":best_round", ":scorers"
@@ -23,6 +25,7 @@ METRIC_TENSORS = (MEANS, BEST_VALUE, BEST_ROUND, SCORERS)
 MARKS = 6  # numbers from 0 to 1 that stand for a site
 MARK_SCALE = 16  # lifts them above the steps of a secure sum
 SAME_MARKS = 2e-3  # distance of fingerprints that rounding explains; one site in 100 makes 7e-3
+MAX_CHOICES = 2048  # of missing sites to try: all among 11 sites, or any two among 63
 GRACE = 2  # rounds in a row in which other sites may score before that counts as lasting
 COUNT_UNIT = 8  # divides the count of such rounds, so that it fits a secure sum like the marks
 MIN_SHARE = 1e-12  # of the weight, from which a metric counts as shared
@@ -127,9 +130,34 @@ def _own_entries(value: float | None, scorer: Scorer) -> list[float]:
         has_failed = value is not None and scorer.at_best is not None
         return [0.0, 0.0, float(has_failed), *[0.0] * (1 + MARKS)]
     paired = [0.0, 0.0] if scorer.at_best is None else [value - scorer.at_best, 1.0]
-    marks = (byte / 255 for byte in hashlib.sha256(scorer.peer.encode()).digest()[:MARKS])
+    marks = _marks(scorer.peer)
     # Dividing by the weight makes the fingerprint independent of the sites' numbers of samples.
     return [*paired, 0.0, *(MARK_SCALE * each / scorer.weight for each in (1.0, *marks))]
+
+
+def _marks(site: str) -> list[float]:
+    return [byte / 255 for byte in hashlib.sha256(site.encode()).digest()[:MARKS]]
+
+
+def sites_without_score(fingerprint: Sequence[float], sites: Collection[PeerId]) -> list[PeerId]:
+    """Return those of the sites that a fingerprint lacks; none if that cannot be worked out.
+
+    Args:
+        sites: all that may have scored.
+    """
+    marks = {site: np.array(_marks(site)) for site in sorted(sites)}
+    total = sum(marks.values())
+    choices = chain.from_iterable(combinations(marks, count) for count in range(len(marks)))
+    for lacking in islice(choices, MAX_CHOICES if any(fingerprint) else 0):
+        mean = (total - sum(marks[site] for site in lacking)) / (len(marks) - len(lacking))
+        if np.linalg.norm(mean - np.array(fingerprint)) <= SAME_MARKS:
+            return list(lacking)
+    return []
+
+
+def round_scorers(state: Arrays) -> tuple[float, ...]:
+    """Return the fingerprint of the sites that have shared ``best_metric`` in a round."""
+    return _Scores(state, MIN_SHARE).scorers
 
 
 class _Scores:

@@ -33,6 +33,7 @@ from p2pfl_torrent.wording import (
     describe_depths,
     describe_privacy_loss,
     describe_rounds,
+    describe_unscored,
     describe_unsummed,
     describe_weak_links,
     duration,
@@ -248,6 +249,8 @@ def _learning(run: RunSummary) -> Iterator[str]:
         yield f"The members' shared {what} was {_first_and_last(means)}."
     if (final := run.last_report) is not None and final.best_round is not None:
         yield f"The best model is that of round {final.best_round}, by federate.best_metric."
+        if lacking := [run.name_of(site) for site in final.best_round_lacks]:
+            yield describe_unscored(final.best_round, lacking)
 
 
 def _score_range(run: RunSummary, what: str, round: int) -> str:

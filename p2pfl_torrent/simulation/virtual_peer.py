@@ -97,8 +97,7 @@ class VirtualPeer(TrainingPeer):
             self.life.pace.absences.restore(self.disk.absences, self.now())
         self._study = SimulatedStudy(study, process, network, self._rounds.context)
         checker.waits.terminals[process.name] = Terminal(lambda: process.machine.live, self._go_on)
-        if not self.life.round_terms.has_deadline:
-            self.life.wait_reports.go_on_file = "go-on"
+        self.life.wait_reports.go_on_file = "go-on"
 
     def _make_rounds(self, context: Context) -> RoundRunner:
         return _CheckedRounds(

@@ -62,3 +62,8 @@ def test_a_key_with_another_meaning_gets_no_guess(key):
 )
 def test_a_close_key_is_guessed(key, meant):
     assert refusal({key: 1}) == f"{key} is not a key; did you mean {meant}?"
+
+
+def test_flowers_least_number_of_updates_is_answered_with_the_quorum():
+    with pytest.raises(ConfigError, match=r"federate\.quorum, the share .* federate\.min_members"):
+        PeerConfig.from_mapping({"federate": {"min_fit_clients": 3}})

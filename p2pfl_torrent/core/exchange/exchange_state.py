@@ -174,10 +174,6 @@ class ExchangeState:
         is_running = self.clock is not None and self.clock.opened_at < math.inf
         return is_running and self.phase == "exchanging" and self.has_tight_links
 
-    def has_neighbour_before(self, revision: int) -> bool:
-        """Whether a live neighbour has an earlier revision of the protocol than this one."""
-        return any(0 < self.downloader.revision_of(peer) < revision for peer in self.live)
-
     @property
     def link_full_at(self) -> float:
         """When this peer's link has last seemed full in this round; -inf if it has not.

@@ -292,7 +292,7 @@ class Gatherer:
         is_unanswered = previous == members and not (gathering.own or self._is_answered)
         advice = MISSED_THE_END if is_stuck or (may_be_late and is_unanswered) else ""
         has_enough = members >= self._terms.min_members
-        if self._pace.is_in_run and not has_enough and not self._terms.has_deadline:
+        if self._pace.is_in_run and not has_enough:
             advice = f"{advice} {END_ROUNDS.format(file=self._go_on_file)}".lstrip()
         elif has_enough and not self._terms.has_deadline:
             if is_stuck and (gathering.is_restart or self._pace.absences.is_restored):

@@ -46,6 +46,7 @@ FIRST_PAUSE = 0.2  # seconds between two attempts to find the weights of a later
 MAX_PAUSE = 5.0  # seconds; the pause doubles, because each attempt opens streams to several members
 QUICK_DOWNLOAD = 1.0  # seconds; after a longer one, the others may be in a later round
 CATCH_UP_PATIENCE = 2.0  # seconds for their answers then; a silent member must not widen the gap
+SHORTEST_WAIT = 1.0  # seconds; longer than the pause of ``until_stranded``
 KEPT_DERIVATIONS = 4  # members that ask for one may be some rounds behind
 
 
@@ -282,6 +283,7 @@ class Lifecycle:
 
     def final_handover(self, *, needs_majority: bool) -> FinalHandover:
         """Create the object that waits until the members have one final model; see ``RunEnd``."""
+        has_deadline = self.round_terms.has_deadline
         end = RunEnd(
             terms=self.round_terms,
             total=self.total,
@@ -292,7 +294,7 @@ class Lifecycle:
             most_members=self.most_members,
             has_common_model=self.machine.route.has_common_model,
             needs_majority=needs_majority,
-            go_on_file=lambda: self.wait_reports.go_on_file,
+            go_on_file=lambda: "" if has_deadline else self.wait_reports.go_on_file,
             has_slow_uplink=bool(self.machine.uploader.narrow_seconds),
         )
         return FinalHandover(
@@ -350,6 +352,8 @@ class Lifecycle:
             return
         now = self.runtime.now
         until = now() + self.pace.longest_wait(Reason.TOO_FEW, self.activity.training_seconds)
+        if self.pace.is_wait_ended:  # ``until_stranded`` can end the rounds only during a wait
+            until = max(until, now() + SHORTEST_WAIT)
         try:
             await self._gather(max(until, self._absent_until()), has_data=has_data)
         finally:
@@ -474,7 +478,7 @@ class Lifecycle:
     def _report_too_few(self, until: float) -> None:
         terms = self.round_terms
         left = round(until - self.runtime.now(), 1)
-        advice = "" if terms.has_deadline else END_ROUNDS.format(file=self.wait_reports.go_on_file)
+        advice = END_ROUNDS.format(file=self.wait_reports.go_on_file)
         self.runtime.emit(
             WaitingForMembers(len(self.machine.live), terms.min_members, left, advice)
         )

@@ -142,7 +142,8 @@ class WaitReports:
         # A usual training needs no advice on leaving its site out.
         overdue_at = state.opened_at + max(usual.values(), default=0) + REMINDER
         do_half_wait = 2 * len(members) <= len(state.live)
-        file = self.go_on_file if now >= overdue_at and do_half_wait else ""
+        can_go_on = do_half_wait and not state.round_terms.has_deadline
+        file = self.go_on_file if now >= overdue_at and can_go_on else ""
         too_few_remain = len(state.live) - len(members) < state.round_terms.min_members
         are_needed = bool(file) and state.layout.is_masked and too_few_remain
         before = self._reported_work

@@ -14,7 +14,7 @@ from p2pfl_torrent.core.errors import ConfigError, P2PFLError
 from p2pfl_torrent.core.genesis import Terms
 from p2pfl_torrent.core.model.chunking import safetensors_header
 from p2pfl_torrent.core.model.tensors import FROZEN_HASH, NUMPY_DTYPES, Arrays, array_bytes
-from p2pfl_torrent.core.shared_metrics import read_standing
+from p2pfl_torrent.core.shared_metrics import Standing, read_standing, sites_without_score
 from p2pfl_torrent.learning.export.base_files import WHOLE_FILE, BaseFiles
 from p2pfl_torrent.peer.export.exported_tensors import (
     ADAPTER_FILE,
@@ -31,6 +31,7 @@ from p2pfl_torrent.peer.export.model_record import (
     record_path,
     sealed_record,
     signed_hash,
+    site_names,
 )
 from p2pfl_torrent.peer.export.pretrained_folder import (
     check_folder,
@@ -45,7 +46,7 @@ from p2pfl_torrent.store.database import recorded_hash
 from p2pfl_torrent.store.stored_model import load_spec, spec_of_file
 from p2pfl_torrent.store.unshared_tensors import UnsharedTensor, load_unshared
 from p2pfl_torrent.store.virtual_mark import is_virtual_state
-from p2pfl_torrent.wording import NO_PRIVACY, some_of
+from p2pfl_torrent.wording import NO_PRIVACY, describe_unscored, some_of
 
 __all__ = ["ExportError", "ExportedModel", "export_model"]
 
@@ -108,12 +109,16 @@ def export_model(
         return read_checkpoint(files[round], spec, expected)
 
     arrays = read(round)
+    notes = []
     if best:
-        round = _best_round(genesis.terms, round, arrays, files)
+        round, scorers = _best_round(genesis.terms, round, arrays, files)
+        sites = site_names(state_dir, genesis)
+        if unscored := sites_without_score(scorers, sites):
+            notes.append(describe_unscored(round, [sites[site] for site in unscored]))
         arrays = read(round)
     tensors = exchanged_tensors(spec, arrays)
     is_current = stored is not None and unshared is not None
-    notes = [] if is_current else [_earlier_version(has_tied_names=stored is not None)]
+    notes += [] if is_current else [_earlier_version(has_tied_names=stored is not None)]
     if output.name == WHOLE_FILE and unshared is not None:
         shapes = {tensor.name: tensor.shape for tensor in unshared.tensors}
         shapes |= {name: tensor.shape for name, tensor in tensors.items()}
@@ -186,17 +191,22 @@ def _earlier_version(*, has_tied_names: bool) -> str:
     )
 
 
-def _best_round(terms: Terms, last: int, state: Arrays, kept: Collection[int]) -> int:
-    best, is_masked = None, terms.secure_sums is not None
+def _best_round(
+    terms: Terms, last: int, state: Arrays, kept: Collection[int]
+) -> tuple[int, Sequence[float]]:
+    """Return the best round, and the fingerprint of the sites that have scored it."""
+    standing = Standing({})
     if terms.metrics is not None:
-        best = read_standing(terms.metrics, last, state, is_masked=is_masked).best_round
+        is_masked = terms.secure_sums is not None
+        standing = read_standing(terms.metrics, last, state, is_masked=is_masked)
+    best = standing.best_round
     if best is None:
         raise ExportError("This run has scored no round by a federate.best_metric: omit --best.")
     if best not in kept:
         raise ExportError(
             f"The best round is {best}, which this peer has missed: export it at another site."
         )
-    return best
+    return best, standing.best_scorers
 
 
 def _others_in(base: BaseFiles, tensors: Tensors, prefix: str) -> Sequence[UnsharedTensor]:

@@ -31,6 +31,7 @@ from p2pfl_torrent.overlay.identity import Identity, is_signed_by
 from p2pfl_torrent.peer.site_key import KEY_FILE
 from p2pfl_torrent.store.earlier_records import EarlierRecords
 from p2pfl_torrent.store.record_log import RecordLog
+from p2pfl_torrent.wording import short_id
 
 SUFFIX = ".record"
 BLOCK_BYTES = 1 << 20
@@ -99,6 +100,17 @@ def signed_hash(state_dir: Path, genesis: Genesis, round: int) -> bytes | None:
         if signed.entry.round == round and any(each.signer == local for each in signed.signatures):
             found = signed.entry.model_hash
     return found
+
+
+def site_names(state_dir: Path, genesis: Genesis) -> dict[PeerId, str]:
+    """Return the sites that the record mentions, each with its name or else the end of its id."""
+    names: dict[PeerId, str] = {}
+    for signed in RecordLog(state_dir, genesis.swarm_id).read():
+        for site in signed.entry.counted:
+            names.setdefault(site, short_id(site))
+        for signature in signed.signatures:
+            names[signature.signer] = signature.name or short_id(signature.signer)
+    return names
 
 
 def _identity(state_dir: Path) -> Identity:

@@ -3,24 +3,35 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from p2pfl_torrent.core.advice import FOR_ROUNDS
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.model.tensors import Array
+from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.shared_metrics import (
     GRACE,
+    MEANS,
     MIN_MASKED_SHARE,
     MetricTerms,
     Scorer,
     Standing,
     encode_metrics,
     read_standing,
+    round_scorers,
+    sites_without_score,
 )
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.store import Checkpoints
+from p2pfl_torrent.wording import describe_unscored, named
+
+WHOLE_SHARE = 0.99  # of the weight; secure sums round it
+SLOW_SCORES = (
+    "A site that misses the deadline shares no score, although its weights may count. If that is "
+    "the cause, raise the deadline, or set federate.min_work at the slow sites."
+)
 
 
 class JointDecisions:
@@ -99,7 +110,7 @@ class JointDecisions:
     def review(self, report: RoundReport) -> RoundReport:
         """Follow the result that a report is about, and add the standing to the report."""
         if report.underway or report.next_round == report.round:
-            return replace(report, best_round=self._standing.best_round)
+            return self._with_best_round(report)
         self.follow(report.next_round - 1)
         means = self._standing.means
         for name in self._terms.shared_metrics:
@@ -109,7 +120,55 @@ class JointDecisions:
         self._warn_of_other_scorers(report.next_round - 1)
         if report.round == 1:
             self._warn_if_never_scored()
-        return replace(report, shared_metrics=means, best_round=self._standing.best_round)
+        report = replace(self._with_best_round(report), shared_metrics=means)
+        if self._life.round_terms.has_deadline and not self._life.round_terms.sample:
+            self._warn_of_partial_means(report)
+        self._warn_of_unscored_best(report)
+        return report
+
+    def _with_best_round(self, report: RoundReport) -> RoundReport:
+        lacking = self._sites_without_score(self._standing.best_scorers, report)
+        return replace(report, best_round=self._standing.best_round, best_round_lacks=lacking)
+
+    def _sites_without_score(
+        self, fingerprint: Sequence[float], report: RoundReport
+    ) -> tuple[PeerId, ...]:
+        """Return the sites that a fingerprint lacks, except those that are gone."""
+        life = self._life
+        present = {life.machine.local, *life.last_members, *report.counted, *report.lacking}
+        lacking = sites_without_score(fingerprint, present | life.machine.state.members)
+        return tuple(site for site in lacking if site in present)
+
+    def _names(self, sites: Iterable[PeerId]) -> list[str]:
+        return ["this site" if site == self._life.machine.local else site for site in sites]
+
+    def _warn_of_partial_means(self, report: RoundReport) -> None:
+        """Warn if a deadline has kept scores out of a mean. Late weights come without scores."""
+        round = report.next_round - 1
+        state = self._checkpoints.load(round)
+        for name, (_, share) in zip(self._terms.shared_metrics, state[MEANS].tolist(), strict=True):
+            if name not in self._standing.means:
+                continue
+            lacking = tuple(report.lacking)
+            if name == self._terms.best_metric:
+                lacking = self._sites_without_score(round_scorers(state), report) or lacking
+            if lacking:
+                whose = named(self._names(lacking))
+            elif share < WHOLE_SHARE:
+                whose = f"sites with {1 - share:.0%} of the samples"
+            else:
+                continue
+            message = f"In round {round}, the mean of {name!r} lacks the scores of {whose}."
+            self._emit(WarningIssued(f"partial mean of {name}", f"{message} {SLOW_SCORES}"))
+
+    def _warn_of_unscored_best(self, report: RoundReport) -> None:
+        """At the end of the run, warn if the best round lacks a site's score."""
+        is_over = report.next_round > self._life.total
+        if is_over and report.best_round is not None and report.best_round_lacks:
+            message = describe_unscored(report.best_round, self._names(report.best_round_lacks))
+            if self._standing.should_stop:
+                message += " The early stop was decided without them, too."
+            self._emit(WarningIssued("unscored best round", message))
 
     def _explain_missing(self, name: str, report: RoundReport) -> str:
         start = f"No site has shared the metric {name!r}"

@@ -23,10 +23,10 @@ INTERVAL = 2.0  # seconds between two looks at the absences and the directory
 def start_absences(local: LocalPeer, swarm: bytes, life: Lifecycle, nursery: trio.Nursery) -> None:
     """Restore the absences, save their changes, and let the user end a wait."""
     life.activity.has_temporary_key = not local.config.storage.state_dir
-    if not life.is_networked or life.round_terms.has_deadline:
+    if not life.is_networked:
         return
     life.wait_reports.go_on_file = go_on_path(local.state_dir)
-    if (saved := load_absences(local.state_dir, swarm)) is not None:
+    if not life.round_terms.has_deadline and (saved := load_absences(local.state_dir, swarm)):
         life.pace.absences.restore(saved, trio.current_time())
     nursery.start_soon(_keep, local, swarm, life)
 
@@ -34,6 +34,7 @@ def start_absences(local: LocalPeer, swarm: bytes, life: Lifecycle, nursery: tri
 async def _keep(local: LocalPeer, swarm: bytes, life: Lifecycle) -> None:
     absences = life.pace.absences
     saved = absences.save(trio.current_time())
+    has_deadline = life.round_terms.has_deadline
     sites = SiteNames(local.config).by_id
     take_go_on(local.state_dir, sites)  # an old file would apply to all members
     while True:
@@ -45,6 +46,12 @@ async def _keep(local: LocalPeer, swarm: bytes, life: Lifecycle) -> None:
                 f"Create it again, empty or with some of: {shorten(', '.join(sites.values()))}."
             )
             local.feed.emit(WarningIssued(message, message), is_urgent=True)
+        elif request is not None and has_deadline and not life.pace.has_too_few:
+            message = (
+                f"In round {life.round}, the file go-on was ignored. With a deadline, it only ends "
+                "the rounds of a site that is left with too few others."
+            )
+            local.feed.emit(WarningIssued(message, message), is_urgent=True)
         elif request is not None:
             if life.pace.full:
                 _warn_if_full_sites_are_needed(local, life)
@@ -53,7 +60,7 @@ async def _keep(local: LocalPeer, swarm: bytes, life: Lifecycle) -> None:
             life.pace.go_on(request.members)
             life.runtime.feed(Tick())
         current = absences.save(trio.current_time())
-        if current != saved and local.config.storage.state_dir:
+        if current != saved and local.config.storage.state_dir and not has_deadline:
             with suppress(StoreError):  # such as a full disk; the other members know them too
                 await trio.to_thread.run_sync(save_absences, local.state_dir, swarm, current)
                 saved = current

@@ -84,7 +84,8 @@ def _problems(
 ) -> Iterator[tuple[str, str]]:
     if report.solo:
         advice = (
-            "Start the others, or raise federate.wait_timeout to wait longer for them."
+            "Start the others, or raise federate.wait_timeout to wait longer for them. To end with "
+            "the last average instead, create the file go-on in the state directory."
             if terms.rounds.client_num > 1
             else "The run needs a second peer. To train alone, set bittorrent.enable: false."
         )

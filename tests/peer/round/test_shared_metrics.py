@@ -4,12 +4,14 @@ import math
 
 import pytest
 import torch
+import trio
 from safetensors.torch import load_file
 from torch import nn
 
 from p2pfl_torrent import ConfigError, GenesisMismatchError, PeerConfig
 from p2pfl_torrent.cli.command_line import main
 from p2pfl_torrent.core.shared_metrics import with_metrics, without_scorers
+from p2pfl_torrent.wording import short_id
 from tests.peer.sites import (
     NOISE,
     OVERLAP,
@@ -186,3 +188,48 @@ async def test_the_metric_of_a_tiny_site_counts_or_the_warning_says_why_not(tmp_
         assert len(run.warned("the sites that pass it need 0.1% of all samples")) == 3
     else:
         assert sites[1].reports[2].shared_metrics == pytest.approx({"loss": 1.0, "rare": 0.25})
+
+
+async def run_with_slow_site(folder, settings):
+    """The last of three sites needs three rounds for a training, so its scores are out of date."""
+    passes = passing(lambda number, round: {"loss": abs(round - 5)})
+
+    async def train(site, round):
+        await passes(site, round)
+        await trio.sleep(20 if site.number == 2 else 3)
+
+    run = Sites(folder, 3, REDUCE, settings, {"bittorrent": {"timeout": 5}})
+    logs = lambda number: {"storage": {"run_dir": str(folder / "logs" / str(number))}}  # noqa: E731
+    return run, await run.run(nn.Linear(8, 8), train, changes=logs)
+
+
+@pytest.mark.thorough
+async def test_all_outputs_name_the_site_whose_scores_the_best_round_lacks(tmp_path, capsys):
+    run, sites = await run_with_slow_site(tmp_path, STOPPING)
+    slow = run.ids[2]
+    last = max(sites[0].reports.values(), key=lambda report: report.round)
+
+    assert (last.round, last.best_round, last.best_round_lacks) == (8, 4, (slow,))
+    assert len(run.warned("the mean of 'loss' lacks the scores of")) >= 3
+    final = run.warned("The best round, 4, was chosen without the scores of")
+    assert sorted("this site" in each for each in final) == [False, False, True]
+    assert all("early stop" in each and "Validate" in each for each in final)
+    assert (
+        main(["export", str(run.state_dir(0)), str(tmp_path / "best.safetensors"), "--best"]) == 0
+    )
+    assert f"without the scores of {short_id(slow)}" in " ".join(
+        "".join(capsys.readouterr()).split()
+    )
+    assert main(["report", str(tmp_path / "logs"), "--out", str(tmp_path / "page")]) == 0
+    assert (
+        "was chosen without the scores of" in next((tmp_path / "page").glob("*.html")).read_text()
+    )
+
+
+@pytest.mark.thorough
+async def test_sites_are_warned_of_a_mean_that_lacks_a_slow_site_without_a_best_metric(tmp_path):
+    settings = {"federate": {"shared_metrics": ["loss"], "total_round_num": 6}}
+    run, _ = await run_with_slow_site(tmp_path, settings)
+
+    assert all("min_work" in each for each in run.warned("the mean of 'loss' lacks"))
+    assert len(run.warned("the mean of 'loss' lacks")) >= 3
