@@ -7,8 +7,9 @@ from dataclasses import replace
 
 import pytest
 
-from tests.virtual.cases import SlowLink, with_holds
+from tests.virtual.cases import SlowLink, with_holds, with_slow_machines
 from tests.virtual.deadline_cases import deadline_case
+from tests.virtual.suite.found_cases import FOUND_AT_DEADLINES
 
 pytestmark = pytest.mark.slow
 
@@ -25,3 +26,12 @@ def test_a_site_that_takes_the_common_start_does_not_add_its_updates_again(seed,
     # The common model has the first update of s0, which the slow site gets only later.
     assert re.search(r"s2 ROUND 1: .* s0:missing", log)
     assert not re.search(r"s2 ROUND \d: .* s0:late", log)
+
+
+@pytest.mark.parametrize("seed", [171004, 171008])
+def test_a_slow_machine_does_not_split_the_healthy_sites(seed, run):
+    """In one case, only some sites have a late update's base; in the other, it is just in time."""
+    case = with_slow_machines(with_holds(FOUND_AT_DEADLINES[seed]))
+    outcome = run(case)
+    print(*outcome.log, sep="\n")
+    assert outcome.problems == []
