@@ -81,7 +81,7 @@ def headline(run: RunSummary) -> str:
     complete = _completeness(run)
     is_explained = lacking and (complete == ALL_COMPLETE or _lacks_only_the_dead(run, accounts))
     parts = [f"{which} by {peers}", *([] if is_explained else [complete])]
-    if lossy := _rounds_with_average(run, "lossy"):
+    if lossy := _lossy_rounds(run):
         parts.append(f"with a lossy average in {counted(len(lossy), 'round')}")
     return f"{', '.join(parts)}{lacking and f': {lacking}'}."
 
@@ -186,14 +186,15 @@ def _mode(run: RunSummary) -> Iterator[str]:
         yield f"No second member checked {averages} {in_rounds(unconfirmed)}."
 
 
-def _rounds_with_average(run: RunSummary, kind: str) -> list[int]:
-    return [number for number, by_peer in run.reports() if average_kind(by_peer.values()) == kind]
+def _lossy_rounds(run: RunSummary) -> list[int]:
+    return [n for n, by_peer in run.reports() if any(r.is_exact is False for r in by_peer.values())]
 
 
 def _depths(run: RunSummary) -> Iterator[str]:
     """Say in which rounds the average was exact, and how much of the updates has counted."""
-    kinds = ("lossy", "partial", "exact")
-    rounds = {kind: found for kind in kinds if (found := _rounds_with_average(run, kind))}
+    kinds = {number: average_kind(by_peer.values()) for number, by_peer in run.reports()}
+    found = [kind for kind in ("lossy", "partial", "exact") if kind in kinds.values()]
+    rounds = {kind: [number for number in kinds if kinds[number] == kind] for kind in found}
     parts = [
         f"{kind} {in_rounds(numbers) if len(rounds) > 1 else 'in every round'}"
         for kind, numbers in rounds.items()
@@ -207,7 +208,7 @@ def _depths(run: RunSummary) -> Iterator[str]:
 
 def _why_lossy(run: RunSummary) -> Iterator[str]:
     """Give the logged reason for the last lossy round, and the setting for exact rounds."""
-    if not (lossy := _rounds_with_average(run, "lossy")):
+    if not (lossy := _lossy_rounds(run)):
         return
     reasons = (
         f"Round {made.round} was lossy because {made.reason}. "
