@@ -104,7 +104,7 @@ class RoundAccount:
         expected: the number of updates that the round should have had; 0 if that is unknown.
         group: the group of sites that the account is limited to, if any.
         late: the site and round of each earlier update that has counted in this round.
-        awaited: for each site that was too late, the most seconds that an exchange has lasted.
+        awaited: for a site that was too late, the most seconds that another has waited for it.
         arrived: as ``RoundReport.arrived``; None unless the account is that of one site's merge.
         is_alone: whether that merge had nothing from another site.
         is_known: False if the account's sites have only taken the round's model from others.
@@ -190,7 +190,7 @@ def from_owners(
         expected,
         group,
         late=[(own.owner, own.trained_round) for own in late],
-        awaited={each: seconds for each in outcomes if outcomes[each] is Outcome.TOO_LATE},
+        awaited={own.owner: seconds for own in others if outcomes[own.owner] is Outcome.TOO_LATE},
         arrived=arrived,
         is_alone=bool(owners) and not (completeness and (has_others or group is not None)),
     )

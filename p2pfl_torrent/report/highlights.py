@@ -69,14 +69,10 @@ def headline(run: RunSummary) -> str:
         return (
             "No round was finished." if run.lacks_logs else f"{peers}, and no round was finished."
         )
-    # After a solo round, a peer repeats the same round.
-    done = sum(any(r.next_round > n for r in by_peer.values()) for n, by_peer in run.reports())
-    which = (
-        f"{done} of {run.total_rounds} rounds"
-        if done < run.total_rounds
-        else counted(done, "round")
-    )
     accounts = round_attendance(run)
+    which = counted(len(accounts), "round")
+    if len(accounts) < run.total_rounds:
+        which = f"{len(accounts)} of {run.total_rounds} rounds"
     lacking = describe_attendance(run, accounts)
     complete = _completeness(run)
     is_explained = lacking and (complete == ALL_COMPLETE or _lacks_only_the_dead(run, accounts))
@@ -374,17 +370,17 @@ def _with_outcome(accounts: Sequence[RoundAccount], outcome: Outcome) -> list[tu
 
 def _missed(run: RunSummary, accounts: Sequence[RoundAccount], slow: Set[str]) -> Iterator[str]:
     """Describe missing updates, and incomplete ones unless a slow link or a death explains them."""
-    by_round = {each.round: each for each in accounts}
-    too_late = _with_outcome(accounts, Outcome.TOO_LATE)
-    waits = {(site, n): by_round[n].awaited[site] for site, n in too_late}
-    awaited = {each for each in waits if waits[each] >= LEAST_WAIT}
-    waited = f", although the others waited up to {duration(max(waits.values(), default=0))}"
+    too_late = set(_with_outcome(accounts, Outcome.TOO_LATE))
+    waits = {(site, each.round): wait for each in accounts for site, wait in each.awaited.items()}
+    unawaited = {each for each in too_late & waits.keys() if waits[each] < LEAST_WAIT}
+    longest = max((waits[each] for each in (too_late - unawaited) & waits.keys()), default=0)
+    waited = f", although the others waited up to {duration(longest)}" if longest else ""
     in_part = _with_outcome(accounts, Outcome.IN_PART)
     in_part = [(site, n) for site, n in in_part if site not in slow | run.dead_in(n)]
     unusable = _with_outcome(accounts, Outcome.UNUSABLE)
     for seen, sentence, together in (
-        (awaited, "Nothing from {who} arrived in time {when}" + waited, "too late"),
-        (waits.keys() - awaited, "{who} {was} not waited for {when}", "not waited for"),
+        (too_late - unawaited, "Nothing from {who} arrived in time {when}" + waited, "too late"),
+        (unawaited, "{who} {was} not waited for {when}", "not waited for"),
         (in_part, "Only a part of what {who} sent arrived in time {when}", "cut short"),
         (unusable, "What {who} sent could not be averaged {when}", "not averaged"),
     ):

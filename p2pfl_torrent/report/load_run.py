@@ -322,7 +322,7 @@ class _PeerLogReader:
         published = unfinished.published
         account = account_of(report)
         in_part = account.sites(Outcome.IN_PART)
-        too_late = account.awaited.keys() - {peer.peer}
+        too_late = account.awaited.keys()
         waits = dict.fromkeys(too_late, unfinished.gave_up(called, closed, peer.mode) - called)
         for site in (account.counted | too_late).intersection(published):
             waits[site] = max(0.0, published[site] - called)

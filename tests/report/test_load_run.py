@@ -77,6 +77,22 @@ def test_a_site_is_not_waited_for_only_if_the_round_ended_at_once(tmp_path: Path
     assert "peer-3 was not waited for in round 1." in highlights(run)
 
 
+def test_a_late_sites_own_page_does_not_guess_whether_the_others_waited(tmp_path: Path) -> None:
+    write_demo(tmp_path, Written(rounds=1, absent=frozenset({(1, 3)})))
+    others = load_run(tmp_path).peers["peer-1"].reports[1]
+    run = load_run(tmp_path / "peer-3")
+    run.peers["peer-3"].reports[1] = replace(others, peer=peer_id(3), exchange_seconds=0.01)
+    assert "Nothing from peer-3 arrived in time in round 1." in highlights(run)
+
+
+def test_rounds_that_a_site_has_caught_up_on_are_unknown(tmp_path: Path) -> None:
+    run = load_run(write_demo(tmp_path, Written(peers=2, rounds=4)) / "peer-1")
+    reports = run.peers["peer-1"].reports
+    reports[2] = replace(reports.pop(3), round=2, closed_by="late", owners=())
+    assert headline(run) == "4 rounds by 2 peers, all complete."
+    assert attendance_rows(rounds_by_member(run))[0] == ("peer-1", "1 and 4; unknown: 2-3", "")
+
+
 def test_a_dropped_update_belongs_to_the_round_of_its_training(tmp_path: Path) -> None:
     late = frozenset({(1, 3)})
     sentences = highlights(load_run(write_demo(tmp_path, Written(absent=late, dropped=late))))

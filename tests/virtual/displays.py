@@ -30,6 +30,7 @@ from p2pfl_torrent.progress.result_tables import rounds_table
 from p2pfl_torrent.report.highlights import headline, highlights
 from p2pfl_torrent.report.html_page import html_page
 from p2pfl_torrent.report.load_run import load_run
+from p2pfl_torrent.report.round_attendance import rounds_by_member
 from p2pfl_torrent.runlog import read_events
 from p2pfl_torrent.wording import MAX_NAMED, with_names
 from testnet.runs import summary
@@ -100,6 +101,8 @@ class RecordedRun:
         found = [*self._check_combined(), *self._check_view(), *self._check_page()]
         for site in self._logs:
             found += (f"{site}: {problem}" for problem in self._check_site(site))
+            if self._run.peers[site].reports:
+                found += (f"{site} alone: {problem}" for problem in self._check_own_page(site))
         return [with_names(problem, self._run.name_of) for problem in found]
 
     def _names(self, peers) -> set[str]:
@@ -225,6 +228,17 @@ class RecordedRun:
             if wrong := names_in(late + absent) & self._names(whole):
                 yield f"the model has all of {wrong}: {text}"
 
+    def _check_own_page(self, site: str) -> Iterator[str]:
+        """A site's own page must not show an update as missed only because it does not know."""
+        run = load_run(self._folder / site)
+        merged = {n for n, report in self._run.peers[site].reports.items() if report.owners}
+        for member in rounds_by_member(run):
+            if wrong := set().union(*member.not_counted.values()) - merged:
+                yield f"{member.member} has missed the rounds {wrong}, which it has not merged"
+        for sentence in highlights(run):
+            if sentence.startswith(f"{site} was not waited for"):
+                yield f"it cannot know that {sentence}"
+
     def _check_order(self, site: str) -> Iterator[str]:
         events = self._events(site, (RoundStarted, RoundFinished))
         for event, following in pairwise(events):
@@ -243,6 +257,10 @@ class RecordedRun:
             holders = Counter(report.model_hash for report in reports)
             common = [model for model in holders if holders[model] == max(holders.values())]
             truths = [self._in_model(round, m) for m in common if (round, m) in self._models]
+            if not self._run.has_common_model:
+                merged = [self._in_model(round, each.model_hash) for each in reports if each.owners]
+                together = [each for each in merged if len(each) > 1] or merged
+                truths = [{peer: 1.0 for each in together for peer in each}]
             sites = {self._updates[peer, round] for peer in account.counted}
             if not any(sites == {self._updates[peer, round] for peer in t} for t in truths):
                 yield f"round {round}: no common model has just {sorted(sites)}"

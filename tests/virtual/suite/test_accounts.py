@@ -49,6 +49,11 @@ def test_a_late_and_a_killed_site(record, mode):
     assert run.seen[Outcome.AWAY]
 
 
+def test_sites_with_models_of_their_own(record):
+    run = record(late_and_killed({"federate.mode": "neighbour", "topology.type": "ring"}))
+    assert run.problems() == []
+
+
 @pytest.mark.parametrize("seed", range(4))
 def test_a_drawn_case(record, seed):
     assert record(draw_account_case(seed)).problems() == []
