@@ -624,10 +624,14 @@ class FleetLauncher:
             return f"signal 9, probably for using more than its device's {units.size(memory)}"
         if code is not None and code < 0:
             return f"signal {-code}"
-        line = node_commands.last_line(self.run.log(name)) or f"exit code {code}"
+        line = node_commands.last_line(self.run.log(name))
         advice = inputs.advice(line, plan.backend)
         if not advice and not self.state.peers[name].peer:
             advice = inputs.advice_at_start(self.job.workload, plan.peer(name).number)
+        if not line:
+            line = f"exit code {code}"
+        elif code not in (None, 1):  # Python's code for any exception
+            line = f"exit code {code}: {line}"
         return line + advice
 
     def _log_and_print(self, what: str, text: str) -> None:

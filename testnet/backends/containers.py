@@ -23,6 +23,7 @@ from testnet.backends import (
 )
 from testnet.plans.plan import Limits, Plan
 from testnet.processes.cgroups import PERIOD, cpu_quota
+from testnet.processes.fork_exit import signed_code
 
 RUN_LABEL = "org.p2pfl.testnet"
 NODE_LABEL = "org.p2pfl.testnet.place"
@@ -39,8 +40,6 @@ LONGEST_PREFIX = 24
 
 LOG_OPTIONS = {"max-size": "1m", "max-file": "1"}  # small: peers log to the run directory
 SHARED_MEMORY = "2g"  # at most; the workers of a DataLoader pass their batches through it
-SIGNALLED = 128  # a container's exit code is this plus the number of the signal that has ended it
-LAST_SIGNAL = 31  # of the standard ones; a higher code, such as 255 for -1, is the program's own
 
 WAIT = 'until [ -e "$0" ]; do sleep 0.2; done; . "$0"'
 
@@ -155,9 +154,7 @@ def status(state: str, description: str, *, has_script: bool) -> ProcessStatus:
     found = re.search(r"\((\d+)\)", description)
     if found is None:
         return ProcessStatus("exited")
-    code = int(found[1])
-    is_signal = SIGNALLED < code <= SIGNALLED + LAST_SIGNAL
-    return ProcessStatus("exited", SIGNALLED - code if is_signal else code)
+    return ProcessStatus("exited", signed_code(int(found[1])))
 
 
 def _script(process: ProcessSpec, log: str, environment: Mapping[str, str]) -> Iterator[str]:

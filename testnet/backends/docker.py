@@ -259,11 +259,14 @@ class DockerBackend:
         self._links.restore(node)
 
     def _stop(self, node: str, grace: float) -> None:
-        with engine_errors(f"{node} cannot be stopped"):
-            container = self._container(node)
+        def stop() -> None:
+            container = self._container(node)  # there is none after a failed build
             if container.status == "paused":
                 container.unpause()
-            ignore_if_done(lambda: container.stop(timeout=math.ceil(grace)))
+            container.stop(timeout=math.ceil(grace))
+
+        with engine_errors(f"{node} cannot be stopped"):
+            ignore_if_done(stop)
 
     def _restore_links(self, events: Iterable[dict[str, Any]]) -> None:
         names = {made.container_name(self.plan.key, node): node for node in self._nodes()}

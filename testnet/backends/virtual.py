@@ -278,10 +278,7 @@ class VirtualBackend:
     def _collect(self, node: str) -> None:
         """End a node's process, and note its exit code."""
         code = self._running_server().end_node(self._pids.pop(node))
-        signalled = fork_exit.SIGNALLED
-        self._set_status(
-            node, ProcessStatus("exited", signalled - code if code > signalled else code)
-        )
+        self._set_status(node, ProcessStatus("exited", fork_exit.signed_code(code)))
 
     def _set_status(self, node: str, status: ProcessStatus) -> None:
         if status != self._status[node]:

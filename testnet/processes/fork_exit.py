@@ -26,9 +26,15 @@ import p2pfl_torrent
 import testnet
 
 SIGNALLED = 128  # added to the signal's number if a signal ended the process, as by shells
+LAST_SIGNAL = 31  # of the standard ones; a higher code, such as 255 for -1, is the program's own
 LIBRARY_FOLDERS = tuple(
     f"{Path(str(module.__file__)).parent}{os.sep}" for module in (os, p2pfl_torrent, testnet)
 )
+
+
+def signed_code(code: int) -> int:
+    """Return minus the signal's number for an exit code that stands for a signal, else the code."""
+    return SIGNALLED - code if SIGNALLED < code <= SIGNALLED + LAST_SIGNAL else code
 
 
 class ForkExit:

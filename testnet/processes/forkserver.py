@@ -30,7 +30,7 @@ from typing import Any, NoReturn
 
 from p2pfl_torrent.cli.exit_with_parent import EXIT_WITH_PARENT_VARIABLE
 from testnet.backends import NODE_VARIABLE
-from testnet.processes.fork_exit import SIGNALLED, ForkExit
+from testnet.processes.fork_exit import ForkExit, signed_code
 
 SERVER_NODE = "forkserver/" + "." * 53
 """The server's own node name, as long as any other may be."""
@@ -212,7 +212,7 @@ class ForkServer:
             code = os.waitstatus_to_exitcode(status)
             if (file := self._codes.pop(pid, None)) is not None:
                 new = file.with_name(f"{file.name}.new")
-                new.write_text(str(SIGNALLED - code if code > SIGNALLED else code))
+                new.write_text(str(signed_code(code)))
                 new.replace(file)
 
     def _end_forks(self) -> NoReturn:

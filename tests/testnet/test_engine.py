@@ -21,14 +21,17 @@ from testnet.plans.plan import LinkShape
 from testnet.testnet_errors import Unavailable
 from tests.testnet import fleets
 
+GONE = {"message": "No such container"}
+
 
 class Engine(BaseHTTPRequestHandler):
     """Answers a request with the first of its server's ``answers`` whose key is in the path."""
 
     def do_GET(self) -> None:
-        body = next(body for word, body in self.server.answers.items() if word in self.path)
+        body = next((body for word, body in self.server.answers.items() if word in self.path), GONE)
+        status = b"404 Not Found" if body is GONE else b"200 OK"
         body = body if isinstance(body, bytes) else json.dumps(body).encode()
-        self.wfile.write(b"HTTP/1.0 200 OK\r\n\r\n" + body)
+        self.wfile.write(b"HTTP/1.0 %s\r\n\r\n%s" % (status, body))
 
 
 @pytest.fixture
@@ -82,8 +85,10 @@ def test_an_engine_with_remapped_users_is_refused(engine, tmp_path):
     engine.answers["info"] = {"SecurityOptions": ["name=seccomp,profile=default", "name=userns"]}
     assert "userns-remap" in machine._engine()[0]
     backend = DockerBackend(fleets.plan("run", [LinkShape()]), tmp_path)
-    with closing(backend._client), pytest.raises(Unavailable, match="userns-remap"):
-        backend.build()
+    with closing(backend._client):
+        with pytest.raises(Unavailable, match="userns-remap"):
+            backend.build()
+        backend.stop(["peer-1"], 0)  # as the launcher does, which must not ask for `down` then
 
 
 @pytest.mark.parametrize("user", [0, 1000])

@@ -118,6 +118,7 @@ print("powers", flush=True)
         ("", 0),
         ("sys.exit()", 0),
         ("sys.exit(9)", 9),
+        ("sys.exit(-1)", 255),
         ("sys.exit('no room')", 1),
         ("raise ValueError('a bug')", 1),
         ("raise KeyboardInterrupt", -signal.SIGINT),

@@ -209,9 +209,10 @@ def test_a_recipe_runs_without_what_macos_lacks(tmp_path, monkeypatch):
     ("ending", "message"),
     [
         ("raise ValueError('my mistake')", "failed: ValueError: my mistake"),
+        ("print('no column'); raise SystemExit(-1)", "failed: exit code 255: no column"),
         ("import os; os.abort()", "failed: signal 6"),
     ],
-    ids=["raises", "crashes"],
+    ids=["raises", "exits", "crashes"],
 )
 def test_a_program_that_fails_leaves_no_process(ending, message, capsys):
     Path("mine.py").write_text(f"{STARTS_A_WORKER}    {ending}\n")
