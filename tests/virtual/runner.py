@@ -24,6 +24,7 @@ import msgspec
 from tests.virtual.cases import Case, Outcome
 from tests.virtual.healthy_cases import HealthyCase
 from tests.virtual.learning_cases import LearningCase
+from tests.virtual.missed_rounds import MissedRoundsCase
 from tests.virtual.scene_cases import Scene
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -31,7 +32,7 @@ ENVIRONMENT = {"PYTHONHASHSEED": "0", "P2PFL_TORRENT_KERNELS": "off", "OPENBLAS_
 MEMORY_DISK = "/dev/shm"  # where SQLite need not wait for a disk
 CPU_LIMIT = 100  # seconds for a case; a peer may be in an endless loop
 LONG_CPU_LIMIT = 400
-AnyCase = Case | HealthyCase | LearningCase | Scene
+AnyCase = Case | HealthyCase | LearningCase | Scene | MissedRoundsCase
 KINDS = {kind.__name__: kind for kind in get_args(AnyCase)}
 
 
@@ -74,6 +75,8 @@ def serve(prepare: Callable[[], None] = lambda: None) -> None:
         case = msgspec.convert(fields, KINDS[kind])
         if isinstance(case, Case):
             load_program(case)
+        elif isinstance(case, MissedRoundsCase):
+            import tests.virtual.stalling_swarm  # noqa: F401 - torch, once for all forks
         else:
             _install_kernels()
         with _in_new_folder():
@@ -122,6 +125,10 @@ def _run_and_exit(case: AnyCase) -> NoReturn:
             try:
                 if isinstance(case, Scene):
                     swarm = SceneSwarm(case, nursery)
+                elif isinstance(case, MissedRoundsCase):
+                    from tests.virtual.stalling_swarm import StallingSwarm
+
+                    swarm = StallingSwarm(case)
                 elif isinstance(case, LearningCase):
                     swarm = LearningSwarm(case)
                 elif isinstance(case, HealthyCase):

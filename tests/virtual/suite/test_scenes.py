@@ -8,6 +8,7 @@ from typing import NamedTuple
 import pytest
 
 from tests.virtual.deadline_cases import DELTA, LAYERS
+from tests.virtual.missed_rounds import MissedRoundsCase
 from tests.virtual.scene_cases import ATTACH, SCENES, Mishap, fast, scene
 
 pytestmark = pytest.mark.slow
@@ -79,3 +80,9 @@ def test_a_change_that_is_carried_over_does_not_count_twice(mishap, codec, run):
     print(*outcome.log, sep="\n")
     assert any("takes no average" in line for line in outcome.log)
     assert not outcome.problems
+
+
+def test_a_falling_rate_keeps_the_accuracy_of_sites_that_miss_rounds(run):
+    figures = run(MissedRoundsCase(0.3, has_schedule=True, seed=0)).figures
+    assert figures["counted"] < 0.95
+    assert figures["accuracy"] > 92
