@@ -122,6 +122,8 @@ class RoundAccount:
 
     def outcome(self, site: str) -> Outcome:
         """Return the outcome of any site, also of one that is not listed."""
+        if self.is_known and not self.outcomes:  # there were too few sites for an average
+            return Outcome.AWAY
         lists_all = self.expected and self.group is None
         return self.outcomes.get(site, Outcome.EXCUSED if lists_all else Outcome.UNKNOWN)
 

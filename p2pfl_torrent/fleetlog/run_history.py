@@ -532,7 +532,8 @@ class RunHistory(Generic[P]):
     def name_of(self, peer: str) -> str:
         """Return the label of a PeerId, else its site's name, else its last characters."""
         for each in self.peers.values():
-            if number := each.ids.get(peer, int(peer == each.peer)):
+            if peer == each.peer or peer in each.ids:
+                number = each.ids.get(peer, 1)
                 return each.label if number == 1 else f"{each.label}#{number}"
         names = (each.names[peer] for each in self.peers.values() if peer in each.names)
         return next(names, None) or short_id(peer)

@@ -81,10 +81,11 @@ def load_run(directory: Path) -> RunSummary:
             f"{directory} has no events yet, so there is nothing to report: try again later."
         )
     furthest = run.last_report.next_round if run.last_report else 1
-    has_launcher = (directory / FLEET).exists()
     for peer in run.peers.values():
-        is_written = run.is_running if has_launcher else peer.last_event > now - SILENCE
-        peer.is_running = is_written and not peer.stopped and not run.is_lost(peer)
+        peer.is_running = peer.last_event > now - SILENCE and not run.is_lost(peer)
+        if (directory / FLEET).exists():  # its launcher also knows that a frozen peer runs
+            peer.is_running = run.is_running and peer.label not in run.down
+        peer.is_running &= not peer.stopped
         # Its log says "finished". A restarted peer may have come back only for the final model.
         if peer.ending == "left" and 0 < peer.round < furthest and not peer.was_restarted:
             peer.stopped = "its training ended before that of the others"

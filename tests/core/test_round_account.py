@@ -66,6 +66,10 @@ def test_a_site_that_has_caught_up_knows_nothing():
     assert taken.arrived is None
 
 
+def test_a_round_without_an_average_is_not_unknown():
+    assert account_of(report(1, closed_by="solo")).outcome(B) is Outcome.AWAY
+
+
 def test_a_late_update_ends_a_sites_solitude():
     merged = owners("complete", "missing", round=2) + owners("", "late")[1:]
     found = account_of(report(2, owners=merged, expected=2, peer=A))

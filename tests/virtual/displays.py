@@ -231,7 +231,9 @@ class RecordedRun:
     def _check_own_page(self, site: str) -> Iterator[str]:
         """A site's own page must not show an update as missed only because it does not know."""
         run = load_run(self._folder / site)
-        merged = {n for n, report in self._run.peers[site].reports.items() if report.owners}
+        merged = {
+            n for n, report in self._run.peers[site].reports.items() if report.owners or report.solo
+        }
         for member in rounds_by_member(run):
             if wrong := set().union(*member.not_counted.values()) - merged:
                 yield f"{member.member} has missed the rounds {wrong}, which it has not merged"
