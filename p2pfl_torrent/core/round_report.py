@@ -276,15 +276,9 @@ def with_context(report: RoundReport, total_rounds: int, names: Mapping[str, str
         names: of all sites, by PeerId.
     """
     account = account_of(report)
-    incomplete = (*account.lacking, *account.sites(Outcome.IN_PART))
-    mentioned = (
-        *incomplete,
-        *(site for site, _ in account.late),
-        *report.unsummed,
-        *report.best_round_lacks,
-        *_rebased(report),
-    )
-    known: dict[str, str] = {peer: names[peer] for peer in mentioned if peer in names}
+    mentioned = {*account.lacking, *account.sites(Outcome.IN_PART), *dict(account.late)}
+    mentioned.update(report.unsummed, report.best_round_lacks, _rebased(report))
+    known = {peer: names[peer] for peer in sorted(mentioned) if peer in names}
     return replace(report, total_rounds=total_rounds, names=known)
 
 

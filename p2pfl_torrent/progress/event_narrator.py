@@ -229,7 +229,9 @@ class EventNarrator:
         if label in self._joined:
             return [f"{label} is back in the swarm"]
         self._joined.add(label)
-        count, total = len(self._joined), len(self._run.peers)
+        count = len(self._joined)
+        expected = self._run.peers[label].settings.get("federate.client_num", "0")
+        total = max(len(self._run.peers), int(expected))  # some logs may appear later
         if self._run.lacks_logs:
             return [f"{label} has joined"]
         if total <= MAX_ANNOUNCED:

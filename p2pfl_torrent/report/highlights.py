@@ -446,10 +446,9 @@ def _ends(run: RunSummary) -> Iterator[str]:
         yield describe_rounds("{who} {was} killed {when} and not started again.", labels, [number])
     for (number, why), labels in left.items():
         yield f"{named(labels)} left in round {number}: {why}."
-    if running := [peer for peer in unended if peer.is_running]:
+    if running := [peer.label for peer in unended if peer.is_running]:
         verb = "were" if len(running) > 1 else "was"
-        names = named([peer.label for peer in running])
-        yield f"{names} {verb} still running when this report was written."
+        yield f"{named(running)} {verb} still running when this report was written."
     if silent := [peer for peer in unended if not peer.is_running]:
         logs, ends = ("logs", "break") if len(silent) > 1 else ("log", "breaks")
         where = in_rounds(peer.round for peer in silent)

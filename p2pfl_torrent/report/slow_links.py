@@ -85,7 +85,7 @@ def slow_links(run: RunSummary) -> list[SlowLink]:
             if not account_of(done.report).is_alone
             and done.report.closed_by in ("complete", "settled")
         }
-        if len(together) < MIN_PEERS:
+        if len(together) < MIN_PEERS or dead != run.dead_in(number - 1):  # a death delays it too
             continue
         delay = _delay(together, rounds.get(number + 1, {}))
         slow, usual_exchange = _find_slow_transfers(together, has_leads)

@@ -299,5 +299,7 @@ def test_each_key_of_a_restarted_peer_keeps_one_name():
 def test_the_first_peer_is_counted_when_further_logs_appear():
     swarm, _ = joined(1)
     swarm.add_peer(FleetPeer("peer-2", "", ""))
-    lines = swarm.handle_event("peer-2", Joined("f" * 64, PeerId("id-1"), 1, 2))
-    assert lines == ["peer-2 has joined (2 of 2)"]
+    lines = swarm.handle_event(
+        "peer-2", Joined("f" * 64, PeerId("id-1"), 1, 2, "", {"federate.client_num": "5"})
+    )
+    assert lines == ["peer-2 has joined (2 of 5)"]

@@ -65,3 +65,12 @@ def test_the_page_begins_with_the_kills_the_result_and_the_slow_link(tmp_path):
 def test_a_calm_run_without_scores_begins_with_its_rounds(tmp_path):
     run = load_run(write_run(tmp_path, Written(scored=False)))
     assert opening(run) == "Four peers finished round 3."
+
+
+def test_no_link_is_blamed_for_a_round_in_which_a_peer_died(tmp_path):
+    run = with_slow_receivers(tmp_path, {"peer-2": 7.0})
+    dead = run.peers["peer-3"]
+    del dead.reports[2], dead.rounds[2]
+    dead.ending = ""
+    run.down.add("peer-3")
+    assert [list(link.rounds) for link in slow_links(run)] == [[1]]
