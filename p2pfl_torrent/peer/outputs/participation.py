@@ -66,8 +66,8 @@ def participation(
         message = (
             f"The last round lacks {named(slow)}, so the final model may have forgotten "
             "what it had learned there. To mend that, start all peers again "
-            f"{FOR_ROUNDS.add_round}, and with time-outs that the slowest site can meet. A learning "
-            "rate that falls to zero prevents most of this harm: see docs/how-to/deadline.md."
+            f"{FOR_ROUNDS.add_round}, and with time-outs that the slowest site can meet. "
+            "A learning rate that falls to zero prevents most of it: see docs/how-to/deadline.md."
         )
         yield WarningIssued("last round", message)
 
