@@ -75,7 +75,8 @@ def _suits_groups(config: Sections, preferred_codec: str) -> bool:
 
 
 def _count_unread(config: Sections) -> int:
-    shared = with_settings(config, {"network.uplink": 0})  # a local key must not change the choice
+    # A local key must not change the choice, since sites may differ in it.
+    shared = with_settings(config, {"network.uplink": 0, "bittorrent.announcements": "streams"})
     return len(list(unread_keys(shared, make_aggregator(config.federate.aggregator))))
 
 
