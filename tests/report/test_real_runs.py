@@ -17,6 +17,7 @@ import pytest
 from matplotlib.colors import to_hex
 from matplotlib.figure import Figure
 
+from p2pfl_torrent.core.round_report import describe_result
 from p2pfl_torrent.report.highlights import findings, headline, highlights
 from p2pfl_torrent.report.html_page import create_plots
 from p2pfl_torrent.report.load_run import load_run
@@ -360,7 +361,10 @@ def test_rounds_that_a_slow_link_has_cut_short(page_of):
     page = page_of("cut short")
     assert max(page.curve("completeness", "mean")) < 0.7
     assert page.plots["completeness"].caption.startswith("In 3 of 3 rounds")
-    assert page.sentences[0].endswith("2 of 3 counted in rounds 1-3 (without s2).")
+    assert page.sentences[0].endswith("2 of 3 counted in rounds 2-3 (without s2).")
+    assert "s2 counted in part" in describe_result(
+        page.run.peers["s0"].reports[1], page.run.name_of
+    )
     assert page.says("The average was partial in every round.")
     assert page.says("All 3 peers hold the same model after round 3.")  # by the final download
     assert page.says("s2 was alone in rounds 2-3")
