@@ -15,7 +15,7 @@ from tests.virtual.cases import (
     with_slow_machines,
 )
 from tests.virtual.checks import INVARIANTS
-from tests.virtual.deadline_cases import DEADLINE_INVARIANTS, draw_deadline_case
+from tests.virtual.deadline_cases import DEADLINE_INVARIANTS, SPLIT_ROUNDS, draw_deadline_case
 from tests.virtual.healthy_cases import draw_healthy_case
 from tests.virtual.power_cuts import draw_cut_case, run_against_kill
 from tests.virtual.runner import open_runner
@@ -75,6 +75,7 @@ def main() -> int:
             else:
                 outcome = run_twice(run, case) if options.unused_deadline else run(case)
             exemptions.append(outcome.exemptions)
+            splits = outcome.figures.get(SPLIT_ROUNDS)
             if options.log:
                 print(case, *outcome.log, sep="\n")
             print(
@@ -82,6 +83,7 @@ def main() -> int:
                 f"{summary}, {outcome.seconds:.0f} s in "
                 f"{outcome.cpu_seconds:.1f} s, trace {outcome.trace}",
                 *outcome.problems,
+                *([f"{SPLIT_ROUNDS}: {splits:g}"] if splits else []),
                 *(f"not checked: {name} ({why})" for name, why in outcome.exemptions.items()),
                 *(f"not injected: {fault}" for fault in outcome.missed),
                 sep="\n  ",

@@ -23,6 +23,7 @@ from tests.virtual.deadline_cases import (
     ROUNDS_TO_REUNITE,
     SLOW_FOR_GOOD,
     SLOW_LEAD,
+    SPLIT_ROUNDS,
     TIMELY_COUNT,
 )
 from tests.virtual.deadline_site import DeadlineSite, Exchange
@@ -33,6 +34,7 @@ from tests.virtual.world import network, timeline
 GRACE = 3.0  # seconds after the deadline in which no weights move
 GRACE_WITH_LAYERS = 5.0  # a peer may wait four seconds for a neighbour's merge
 LONGEST_RUN = 900.0  # seconds
+SLOW_MACHINE = 1.6  # times the shortest training; ``draw_slowdowns`` leaves a gap there
 LEAST_SHARE = 1e-3  # of a training; any less is a codec's rounding
 
 
@@ -79,7 +81,19 @@ class DeadlineSwarm:
             cpu_seconds=time.process_time(),
             trace=network.trace.hexdigest()[:16],
             exemptions=self._exemptions,
+            figures={SPLIT_ROUNDS: self._count_split_rounds()},
         )
+
+    def _count_split_rounds(self) -> int:
+        """Count the rounds that sites with fast links and machines end with several models."""
+        case = self._case
+        slow_links = {link.site for link in case.slow_links}
+        models = defaultdict(set)
+        for site in self._sites:
+            is_quick = case.trainings[site.number] < SLOW_MACHINE * min(case.trainings)
+            for call in site.exchanges if is_quick and site.number not in slow_links else ():
+                models[call.report.next_round].add(_to_bytes(call.average))
+        return sum(len(each) > 1 for each in models.values())
 
     def _problems(self) -> Iterator[str]:
         yield from self._check_one_model()
