@@ -30,6 +30,8 @@ from tests.testnet import fleets
 LINKS = {name: profile.link for name, profile in profiles.load({}).items()}
 LINKS["attic"] = replace(LINKS["raspberry_pi"], up=1e6, delay=0.08)
 LINKS["satellite"] = LinkShape(up=1e6, down=2e6, delay=0.3)
+# It holds more echoes within its delay than full packets fit into its delay and its queue.
+LINKS["distant"] = LinkShape(up=256e3, down=512e3, delay=1.0)
 CHANCE = 1e-5  # that a right link fails one comparison of losses
 
 FLEET = """
@@ -42,6 +44,13 @@ down = "50 Mbit"
 delay = "30 ms"
 loss = "1 %"
 """
+
+
+@pytest.fixture(autouse=True)
+def slow_echoes(monkeypatch):
+    """In User-Mode Linux on a busy machine, the probe cannot read 500 echoes a second."""
+    monkeypatch.setattr(measure, "MOST_ECHOES", 100)
+    monkeypatch.setattr(measure, "ECHO_SECONDS", 10.0)
 
 
 @contextmanager
