@@ -230,6 +230,7 @@ class _PeerLogReader:
             case events.RoundStarted():
                 self._unfinished[event.round].began = t
                 peer.first_training = peer.first_training or t
+                peer.first_round = peer.first_round or event.round
             case events.TrainingProgress(round=1, done=0) if not self._has_trained:
                 # Round 1 starts while the peer still connects, so a virtual peer also logs this.
                 self._has_trained = True

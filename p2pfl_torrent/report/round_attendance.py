@@ -17,10 +17,11 @@ HEADS = ("member", "counted in rounds", "not counted")
 
 
 def round_attendance(run: RunSummary) -> list[RoundAccount]:
-    """Return the account of each round that a peer has finished or caught up on."""
-    reports = (report for peer in run.peers.values() for report in peer.reports.values())
-    numbers = {number for each in reports for number in range(each.round, each.next_round)}
-    return [run.account(number) for number in sorted(numbers)]
+    """Return the account of each round, from the first that a log begins to the last finished."""
+    reports = [report for peer in run.peers.values() for report in peer.reports.values()]
+    begun = [*(peer.first_round for peer in run.peers.values()), *(each.round for each in reports)]
+    end = max((each.next_round for each in reports), default=0)
+    return [run.account(number) for number in range(min(filter(None, begun), default=0), end)]
 
 
 def describe_attendance(run: RunSummary, rounds: Sequence[RoundAccount]) -> str:

@@ -134,6 +134,7 @@ class PeerSummary(PeerHistory):
         holdups: the seconds for which it has waited for a PeerId in a state other than training.
         was_restarted: whether it has joined again after it had begun a round.
         first_training: when it began its first round; 0 if it never did.
+        first_round: the number of that round.
         update_bytes: of the largest update that was announced to it.
         deadline: the longest time that a round was given, before any extension; 0 if unknown.
         peak_up, peak_down: its highest bytes per second over a part of a deadline.
@@ -159,6 +160,7 @@ class PeerSummary(PeerHistory):
     holdups: Counter[tuple[str, str]] = field(default_factory=Counter)
     was_restarted: bool = False
     first_training: float = 0.0
+    first_round: int = 0
     update_bytes: int = 0
     deadline: float = 0.0
     peak_up: float = 0.0

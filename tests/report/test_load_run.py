@@ -93,6 +93,13 @@ def test_rounds_that_a_site_has_caught_up_on_are_unknown(tmp_path: Path) -> None
     assert attendance_rows(rounds_by_member(run))[0] == ("peer-1", "1 and 4; unknown: 2-3", "")
 
 
+def test_a_round_whose_reports_a_kill_has_lost_is_unknown(tmp_path: Path) -> None:
+    run = load_run(write_demo(tmp_path, Written(peers=2)))
+    for peer in run.peers.values():
+        del peer.reports[1], peer.rounds[1]
+    assert attendance_rows(rounds_by_member(run))[0] == ("peer-1", "2-3; unknown: 1", "")
+
+
 def test_a_dropped_update_belongs_to_the_round_of_its_training(tmp_path: Path) -> None:
     late = frozenset({(1, 3)})
     sentences = highlights(load_run(write_demo(tmp_path, Written(absent=late, dropped=late))))
