@@ -101,4 +101,5 @@ FOUND_AT_DEADLINES = dict([
     _drawn(171004, 3, "mesh", 4, "recycle", DELTA, 3, SlowLink(2, 8000, 1, 1)),
     _drawn(171008, 6, "tree", 10, "recycle", INT8, 30,
            SlowLink(1, 1000, 1, 1), SlowLink(5, 4000, 1, 1)),
+    _drawn(181009, 2, "full", 4, "last", DELTA, 3, SlowLink(1, 2000, 2, None)),
 ])  # fmt: skip

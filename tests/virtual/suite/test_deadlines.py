@@ -85,6 +85,13 @@ def test_sites_wait_for_a_lead_that_first_downloads_start_weights(provoke):
 
 
 @pytest.mark.first_level
+def test_one_of_two_sites_keeps_its_own_average_if_the_others_does_not_arrive(provoke):
+    case = with_slow_machines(with_holds(FOUND_AT_DEADLINES[181009]))
+    outcome = provoke(case, lambda log: re.search(r"s0: .* takes .* averages known: 2", log))
+    assert not outcome.problems
+
+
+@pytest.mark.first_level
 def test_sites_wait_for_a_slow_site_that_has_answered_and_is_no_neighbour(passes):
     passes(with_holds(FOUND_AT_DEADLINES[92079]))
 

@@ -631,6 +631,11 @@ class CommitteeRoute(Route):
         owing = self.exchange.picker.owing_holders() & self.exchange.live.keys()
         return any(uplinks.get(peer, 0) >= enough for peer in owing)
 
+    def exchange_ended(self, now: float) -> None:
+        """Of two members, one would otherwise lose its own change with the other's late average."""
+        if self._wants_one_author and len(self.exchange.live) == SIGNATURES_NEEDED:
+            self._result.replace_missing_by_own()
+
     def progress(self) -> RoundProgress:
         return self._result.progress()
 

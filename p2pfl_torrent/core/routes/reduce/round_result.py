@@ -70,6 +70,16 @@ class RoundResult:
             self._stalled.add(chunk)
         return list(average.signatures.values()) if chunk in self._stalled else [copy]
 
+    def replace_missing_by_own(self) -> None:
+        """Take this peer's own average of each chunk whose chosen average has not arrived."""
+        state = self._state
+        for chunk in sorted(self._missing):
+            for average in state.averages(chunk):
+                own = average.signatures.get(state.local)
+                if own is not None and average.sources and state.holds(own, chunk):
+                    self._here[chunk] = average, own
+                    self._missing.discard(chunk)
+
     def log_choices(self) -> None:
         """Log which average this peer takes of each chunk, as the round closes."""
         state = self._state
