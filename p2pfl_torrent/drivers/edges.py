@@ -155,7 +155,7 @@ class Edge:
         flood_score, flood_updated_at: messages of a non-member above the allowed rate, and as of
             when.
         upload_opened: set while the neighbour's stream is open.
-        receipt: set when the neighbour has answered the Ping that followed the last piece.
+        has_receipt: whether the neighbour has answered the Ping that followed the last piece.
     """
 
     peer: PeerId
@@ -171,7 +171,7 @@ class Edge:
     flood_score: float = 0.0
     flood_updated_at: float = 0.0
     upload_opened: trio.Event = field(default_factory=trio.Event)
-    receipt: trio.Event = field(default_factory=trio.Event)
+    has_receipt: bool = False
 
     def record_round_trip(self, sample: float) -> None:
         """Record the round trip of a Ping, in seconds."""

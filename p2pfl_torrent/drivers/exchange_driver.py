@@ -296,7 +296,9 @@ class ExchangeDriver:
                     return  # a new stream has replaced this one
                 self._record_message(edge, message, size)
                 if message == Pong(RECEIPT):
-                    edge.receipt.set()
+                    edge.has_receipt = True
+                    if edge.upload is not None:
+                        edge.upload.queue.wake()
                 elif isinstance(message, Pong):
                     sent = pings.pop(message.number, None)
                     if sent is not None:
@@ -464,7 +466,7 @@ class ExchangeDriver:
                 self.machine.uploader.set_writing(edge.peer, True)
                 await self._send(edge, stream, messages)
                 if large is not None and self.machine.uploader.narrow_seconds:
-                    await self._wait_for_receipt(edge)
+                    await self._wait_for_receipt(edge, stream)
                 self.machine.uploader.set_writing(edge.peer, False)
                 if large is not None:
                     self.machine.uploader.finish_upload(edge.peer, large.size, trio.current_time())
@@ -474,14 +476,22 @@ class ExchangeDriver:
                     self._buffers.release(piece.data)
                 self._wake_writers()
 
-    async def _wait_for_receipt(self, edge: Edge) -> None:
-        """Wait until what was written has arrived. Sockets take seconds' worth of a slow link."""
+    async def _wait_for_receipt(self, edge: Edge, stream: RequestStream) -> None:
+        """Wait until what was written has arrived. Sockets take seconds' worth of a slow link.
+
+        Other messages go on meanwhile, since the neighbour may be waiting for its own receipt.
+        """
         if edge.download is None:
             return
-        edge.receipt = trio.Event()
+        edge.has_receipt = False
         self._queue_message(edge.peer, Ping(RECEIPT), downloading=True)
-        with trio.move_on_after(self.machine.uploader.narrow_seconds):
-            await edge.receipt.wait()
+        until = trio.current_time() + self.machine.uploader.narrow_seconds
+        while not edge.has_receipt and trio.current_time() < until:
+            if messages := stream.queue.pop_batch():
+                await self._send(edge, stream, messages)
+                continue
+            with trio.move_on_at(until):
+                await stream.queue.wait()
 
     def _add_pieces(self, peer: PeerId, messages: list[Message]) -> Upload | None:
         """Add pieces to the messages: several small ones, or at most one large one at the end.

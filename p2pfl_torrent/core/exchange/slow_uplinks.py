@@ -50,12 +50,16 @@ class SlowUplinks:
         return [*cancels, *exchange.request_all(now)] if cancels else []
 
     def _review_own_uplink(self, now: float) -> None:
-        """Judge the uplink by the newest update that has had the time of a deadline."""
+        """Judge the uplink by the newest update that has arrived, or has had a deadline's time."""
         exchange = self._exchange
         timeout = exchange.round_terms.exchange_timeout
+        neighbours = exchange.uploader.fetchers & exchange.live.keys()
         for round in range(exchange.round, exchange.oldest_round() - 1, -1):
             own = exchange.registry.find(exchange.local, round)
-            if own is not None and now >= own.seen_at + timeout:
+            if own is None:
+                continue
+            has_arrived = any(self._has_all(peer, own) for peer in neighbours)
+            if has_arrived or now >= own.seen_at + timeout:
                 exchange.uploader.set_narrow(SLOT_SHARE * timeout if self._is_cut(own) else 0.0)
                 return
 

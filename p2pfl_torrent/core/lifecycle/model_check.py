@@ -145,6 +145,8 @@ class ModelCheck:
         """
         life = self._life
         runtime = self._runtime
+        if 2 * (len(runtime.others()) + 1) <= members:  # a sample of these would say nothing
+            return False
         asked = runtime.others()[:MAX_ASKED]
         voters = min(max(members, len(asked) + 1), MAX_ASKED + 1)
         votes = {self._local: life.base_hash}

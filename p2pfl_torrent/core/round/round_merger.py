@@ -129,7 +129,7 @@ class RoundMerger:
             chunk: [source for source in listed if source[1] not in bases.baseless]
             for chunk, listed in plan.sources.items()
         }
-        plan = replace(plan, sources=sources, presence=self._presence(close))
+        plan = replace(plan, sources=sources, presence=self._presence(close, sources))
         sources_hash = self._hash_sources(plan, bases.rebased)
         merge = partial(plan.merge, self._storage.read, bases.start)
         has_layers = self._layout.compression.is_layered and not is_exact(
@@ -154,25 +154,35 @@ class RoundMerger:
             bases.contained,
         )
 
-    def _presence(self, close: ev.CloseRound) -> dict[int, float]:
+    def _presence(
+        self, close: ev.CloseRound, sources: Mapping[int, Sequence[ChunkSource]]
+    ) -> dict[int, float]:
         """Return ``AggregationPlan.presence``."""
         if not (self._plan.terms.adam_correction and self._can_shrink()):
             return {}
         chunks = range(len(self._layout.chunks))
         if self._plan.terms.topology.groups > 1:  # a peer cannot count the other groups' sites
             return dict.fromkeys(chunks, 1.0)
-        earlier = set(self._registry.publishers(close.round - 1))
+        earlier = self._counted_owners(close.round - 1)
         weights: dict[int, dict[PeerId, float]] = {chunk: {} for chunk in chunks}
         for each in close.contributions:
             for chunk in each.chunks:
                 weights[chunk][each.manifest.owner] = each.weight
+        lacking = [chunk for chunk in chunks if not earlier <= weights[chunk].keys()]
+        if close.averages is None:  # what replaces a missing chunk has weight too
+            weights = {k: {owner: w for owner, _, w in sources.get(k, ())} for k in chunks}
         # A site that dies while it uploads may be in the mean of ``SIZES``, and not in all chunks.
         counted = weights[last_size_chunk(self._layout)]
         if not (earlier and counted):
             return {}
         scale = len(counted) / len(earlier) / sum(counted.values())
-        lacking = (chunk for chunk in chunks if not earlier <= weights[chunk].keys())
         return {chunk: scale * sum(weights[chunk].values()) for chunk in lacking}
+
+    def _counted_owners(self, round: int) -> set[PeerId]:
+        """Return the owners whose updates of a round have counted in it."""
+        registry = self._registry
+        updates = (registry.find(owner, round) for owner in registry.publishers(round))
+        return {k.manifest.owner for k in updates if k and registry.contained_since(k) == round}
 
     def _hash_sources(self, plan: AggregationPlan, rebased: Set[UpdateId]) -> bytes:
         """Hash all that decides a merge's result, besides the start weights and the terms."""

@@ -27,7 +27,7 @@ from typing import NamedTuple
 
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.messages import REJECT_TRY_OTHERS, Reject, Request
-from p2pfl_torrent.core.transfer.super_seeding import Chunk, SuperSeeding, SuperSeedingPolicy
+from p2pfl_torrent.core.transfer.super_seeding import SuperSeeding, SuperSeedingPolicy
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +75,7 @@ class _Fetcher:
         received_before: bytes received from the fetcher that no longer count.
         charged: ``bytes_sent``, and the bytes that the fetcher was charged for its pauses.
         idle_since: when the last piece was sent.
-        last_chunk: the update and the chunk of that piece.
+        last_request: the request for that piece; None if its slot has expired.
     """
 
     tie_break: float
@@ -88,13 +88,16 @@ class _Fetcher:
     received_before: float = 0.0
     charged: float = 0.0
     idle_since: float = 0.0
-    last_chunk: Chunk | None = None
+    last_request: Request | None = None
 
     @property
     def continues_chunk(self) -> bool:
-        """Whether the first waiting request is for a chunk that was begun."""
+        """Whether the first waiting request is for a later block of the chunk that was begun."""
         request = next(iter(self.requests.values()))
-        return (request.update, request.chunk) == self.last_chunk
+        last = self.last_request
+        if last is None or request.block <= last.block:
+            return False
+        return (request.update, request.chunk) == (last.update, last.chunk)
 
     @property
     def is_waiting(self) -> bool:
@@ -244,8 +247,8 @@ class UploadQueue:
             return Reject(request.number, REJECT_TRY_OTHERS)
         fetcher.slot = slot
         fetcher.sending_since = now
-        fetcher.last_chunk = request.update, request.chunk
-        self._super_seeding.record_upload(peer, fetcher.last_chunk, now)
+        fetcher.last_request = request
+        self._super_seeding.record_upload(peer, (request.update, request.chunk), now)
         self._super_seeding.uplink_rate.piece_started(now)
         return request
 
@@ -333,6 +336,7 @@ class UploadQueue:
             elif fetcher.slot in SLOT_KINDS:
                 if now >= fetcher.sending_since + self._slot_seconds:
                     fetcher.slot = "expired"
+                    fetcher.last_request = None
                 else:
                     free[fetcher.slot] = max(0, free[fetcher.slot] - 1)
                     since = min(since, fetcher.sending_since)

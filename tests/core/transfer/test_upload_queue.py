@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
+from msgspec.structs import replace
 
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.messages import REJECT_TRY_OTHERS, Reject, Request
@@ -338,7 +339,7 @@ def test_a_narrow_queue_finishes_one_chunk_before_it_begins_another() -> None:
     uploads.set_narrow(10.0)
     for chunk, peer in enumerate(PEERS):
         for number in range(3):
-            uploads.add(peer, request(number, chunk), 0.0)
+            uploads.add(peer, replace(request(number, chunk), block=number), 0.0)
     order = []
     for second in range(3 * len(PEERS)):
         [peer] = uploads.ready_fetchers(second)
@@ -358,3 +359,18 @@ def test_a_fetcher_that_hangs_loses_the_slot_of_a_narrow_queue() -> None:
     assert not uploads.ready_fetchers(9.9)
     assert uploads.next_wakeup() == 10.0
     assert len(uploads.ready_fetchers(10.0)) == 1
+
+
+def test_a_fetcher_that_repeats_a_request_cannot_keep_the_slot_of_a_narrow_queue() -> None:
+    uploads = queue()
+    uploads.set_narrow(10.0)
+    for peer in PEERS:
+        for number in range(len(PEERS)):
+            uploads.add(peer, request(number), 0.0)
+    served = set()
+    for second in range(len(PEERS)):
+        [peer] = uploads.ready_fetchers(second)
+        uploads.next(peer, second)
+        uploads.finish_upload(peer, 1000, second + 1)
+        served.add(peer)
+    assert served == set(PEERS)
