@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable
 
 import pytest
 
+from p2pfl_torrent.core.lifecycle.gathering import END_ROUNDS
 from p2pfl_torrent.core.membership.member_table import MemberTable
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import ManifestSeen, WaitingForMembers
@@ -142,7 +143,8 @@ def test_a_member_that_missed_the_end_says_to_start_another_one(was_stopped: boo
     if was_stopped:
         sites.start([late])
     sites.until(lambda: any("start one of them again" in w.advice for w in sites.waits(late)))
-    assert not sites.waits(late)[-2].advice  # at first, the others may only be starting
+    # At first, the others may only be starting.
+    assert sites.waits(late)[-2].advice == END_ROUNDS.format(file="go-on")
     sites.start(others[:1])
     sites.until(lambda: sites[late].has_left)
     assert sites[late].life.base_hash == sites[others[0]].life.base_hash == final
