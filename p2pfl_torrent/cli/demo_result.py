@@ -9,7 +9,7 @@ from typing import Any
 
 from rich.console import Console
 
-from p2pfl_torrent.fleetlog.run_history import PARTIAL_MODES
+from p2pfl_torrent.fleetlog.run_history import PARTIAL_MODES, count_models
 from p2pfl_torrent.progress import result_tables
 from p2pfl_torrent.progress.peer_state import PeerState
 from p2pfl_torrent.progress.swarm_state import SwarmState
@@ -112,7 +112,7 @@ def _round(number: int, peers: Sequence[PeerState]) -> dict[str, Any]:
         "completeness": mean(report.arrived for report in reports) or 0.0,
         "bytes_payload": sum(r.bytes_payload for r in reports),
         "bytes_duplicate": sum(r.bytes_duplicate for r in reports),
-        "hashes_equal": len({r.model_hash for r in reports}) == 1,
+        "hashes_equal": len(count_models(reports)) <= 1,
         "peers": [
             {
                 "peer_id": peer.peer,

@@ -269,6 +269,11 @@ def account_of(report: RoundReport) -> RoundAccount:
     )
 
 
+def model_round(report: RoundReport) -> int:
+    """Return the round whose model a report names: a later one if its peer has skipped rounds."""
+    return max(report.round, report.next_round - 1)
+
+
 def with_context(report: RoundReport, total_rounds: int, names: Mapping[str, str]) -> RoundReport:
     """Return a report with what its line needs to know of the run.
 
@@ -334,6 +339,8 @@ def describe_result(report: RoundReport, name_of: NameOf) -> str:
     sites += describe_without(sorted_names(map(name_of, account.lacking)), account.never_joined)
     is_last = report.next_round > report.total_rounds > 0 and not report.underway
     model = f"model {report.model_hash[:8]}" if is_last else ""
+    if is_last and model_round(report) > report.round:
+        model += f" of round {model_round(report)}/{report.total_rounds}"
     notes = "; ".join(_shortcomings(report, account, name_of))
     parts = (*training, *scores, sites, *quality, *exchange, model, notes)
     return GAP.join(part for part in parts if part)

@@ -6,16 +6,16 @@ statistics, the report with times and traffic.
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
 from functools import cache
 from itertools import chain
 from typing import Generic, TypeVar
 
 from p2pfl_torrent.core.peer_statistics import SiteRow, SiteTable
-from p2pfl_torrent.core.round_account import Outcome, OwnerReport, RoundAccount, combine
-from p2pfl_torrent.core.round_report import TAKEN, RoundReport, account_of
+from p2pfl_torrent.core.round_account import MISSED, Outcome, OwnerReport, RoundAccount, combine
+from p2pfl_torrent.core.round_report import TAKEN, RoundReport, account_of, model_round
 from p2pfl_torrent.core.user_events import (
     Joined,
     Left,
@@ -82,6 +82,11 @@ class PeerHistory:
         return next(reversed(self.reports.values()), None)
 
     @property
+    def model_round(self) -> int:
+        """The last round that it has finished or skipped; 0 if there is none."""
+        return model_round(self.last_report) if self.last_report else 0
+
+    @property
     def last_scored(self) -> RoundReport | None:
         """The latest report that has scores."""
         return next(filter(has_scores, reversed(self.reports.values())), None)
@@ -102,15 +107,16 @@ class PeerHistory:
     def curve(self, name: str) -> dict[int, float]:
         """Return a ``score`` by round, where it is known. Its own scores follow ``scored_in``.
 
-        If some rounds have a test loss, the training's loss does not stand in for it in others.
+        A training's loss counts only in its own round, and only if the peer has no test loss.
         """
         reports = sorted(self.reports.items())
-        if not name.endswith("_shared"):
+        has_test_loss = self.last_scored is not None and self.last_scored.loss_before is not None
+        if has_test_loss if name == "loss_before" else not name.endswith("_shared"):
             rounds = (
                 n for first, each in reports for n in range(first, max(first + 1, each.next_round))
             )
             reports = [(n, scored) for n in rounds if (scored := self.scored_in(n))]
-        if name == "loss_before" and self.last_scored and self.last_scored.loss_before is not None:
+        if name == "loss_before" and has_test_loss:
             reports = [(round, each) for round, each in reports if each.loss_before is not None]
         values = {round: score(report, name) for round, report in reports}
         return {round: value for round, value in values.items() if value is not None}
@@ -239,11 +245,6 @@ def mean_score(scores: Iterable[tuple[float | None, int]]) -> float | None:
     return sum(value * count for value, count in known) / sum(count for _, count in known)
 
 
-def mean_of(reports: Iterable[RoundReport], name: str) -> float | None:
-    """Return the ``mean_score`` of the reports' ``score`` with this name."""
-    return mean_score((score(each, name), each.test_samples) for each in reports)
-
-
 def mean_scores(reports: Sequence[RoundReport], when: str) -> dict[str, float]:
     """Return the ``mean_score`` of each result of ``evaluate``, "before" or "after" the merge."""
     names = dict.fromkeys(name for each in reports for name in each.scores(when))
@@ -264,9 +265,9 @@ def average_kind(reports: Iterable[RoundReport]) -> str:
     return "partial" if any(account_of(each).is_partial for each in known) else "exact"
 
 
-def count_models(reports: Iterable[RoundReport]) -> int:
-    """Count the models after a round, without those of peers that repeat it or have skipped on."""
-    return len({each.model_hash for each in reports if each.next_round == each.round + 1})
+def count_models(reports: Iterable[RoundReport]) -> Counter[str]:
+    """Count the holders of each model after a round, without peers that repeat it or skip on."""
+    return Counter(each.model_hash for each in reports if each.next_round == each.round + 1)
 
 
 def average_cell(reports: Sequence[RoundReport]) -> str:
@@ -462,6 +463,14 @@ class RunHistory(Generic[P]):
         group = account.group if self.lacks_logs else None
         return replace(account, outcomes=outcomes, expected=expected, group=group)
 
+    def is_decided(self, round: int, unfinished: Set[str]) -> bool:
+        """Whether a round's ``account`` stays the same, whatever these PeerIds go on to report."""
+        merged = [each for each in self.reports_of(round) if each.owners]
+        models = count_models(merged)
+        lead = 2 * max(models.values(), default=0) - models.total()  # of the most common model
+        has_majority = self.has_common_model and lead > len(unfinished)
+        return has_majority and all(unfinished <= account_of(each).lacking for each in merged)
+
     def describe_lacking(self, account: RoundAccount, when: str = "") -> str:
         """Say how many updates have counted in a round, and whose have not; empty if all have."""
         lacking = sorted_names(map(self.name_of, account.lacking))
@@ -487,9 +496,19 @@ class RunHistory(Generic[P]):
         return reports if any(map(has_scores, current.values())) else current
 
     def arrived_shares(self, round: int) -> list[float]:
-        """Return ``RoundReport.arrived`` of each peer that has merged in a round."""
-        shares = (report.arrived for report in self.reports_of(round))
-        return [share for share in shares if share is not None]
+        """Return ``RoundReport.arrived`` of each peer that has merged in a round.
+
+        A late peer that has the others' average counts with their share. Its own is higher only
+        because the missing update is its own.
+        """
+        accounts = ((each, account_of(each)) for each in self.reports_of(round))
+        shares = [
+            (each.model_hash, own.arrived, own.outcomes.get(each.peer) in MISSED)
+            for each, own in accounts
+            if own.arrived is not None
+        ]
+        usual = {model: share for model, share, is_late in shares if not is_late}
+        return [min(s, usual.get(model, s)) if is_late else s for model, s, is_late in shares]
 
     def score_names(self) -> list[str]:
         """Return the names of the peers' latest scores, the accuracy first."""
@@ -509,6 +528,12 @@ class RunHistory(Generic[P]):
         """A report of the latest round that any peer has finished, if possible one with a merge."""
         reports = [peer.last_report for peer in self.peers.values() if peer.last_report]
         return max(reports, key=lambda each: (each.round, bool(each.owners)), default=None)
+
+    def finishers(self) -> tuple[int, dict[str, RoundReport]]:
+        """Return the latest round whose model any peer has, and its holders' reports by label."""
+        last = max((peer.model_round for peer in self.peers.values()), default=0)
+        holders = (peer for peer in self.peers.values() if peer.model_round == last)
+        return last, {peer.label: peer.last_report for peer in holders if peer.last_report}
 
     def reports_of(self, round: int) -> list[RoundReport]:
         """Return the reports of the peers that have finished a round."""

@@ -176,25 +176,29 @@ class EventNarrator:
         if isinstance(event, (events.RoundStarted, events.DeadlineSet)):
             if event.round > self._last_described_round + 1:
                 self._held.setdefault(event.round, []).append(text)
+            if event.round != self._last_described_round + 1:
                 return []
         return [text]
 
     def describe_finished_rounds(self) -> list[str]:
-        """Describe the results of the rounds that all running peers have finished."""
-        running = [peer for peer in self._run.peers.values() if not peer.is_lost]
-        active = self._active()
-        last = [peer.last_report.round if peer.last_report else 0 for peer in active or running]
+        """Describe the results of the rounds that are over, and the start of the next."""
         lines = []
-        while self._last_described_round < (min(last) if active else max(last, default=0)):
-            self._last_described_round += 1
-            finished = [peer for peer in running if self._last_described_round in peer.reports]
+        while self._is_over(round := self._last_described_round + 1):
+            self._last_described_round = round
             lines += self._describe_repeated_warnings()
-            if finished:
-                lines.append(self._describe_round(self._last_described_round, finished))
-            lines += self._held.pop(self._last_described_round + 1, [])
-        if not active:
+            if finished := [peer for peer in self._run.peers.values() if round in peer.reports]:
+                lines.append(self._describe_round(round, finished))
+            held = self._held.pop(round + 1, [])
+            lines += [] if self._run.reports_of(round + 1) else held
+        if not self._active():
             lines += self._describe_repeated_warnings()
         return lines
+
+    def _is_over(self, round: int) -> bool:
+        """Whether all running peers have finished a round, or the rest cannot change its result."""
+        if behind := {peer.peer for peer in self._active() if peer.model_round < round}:
+            return self._run.is_decided(round, behind)
+        return any(p.model_round >= round for p in self._run.peers.values() if not p.is_lost)
 
     def _warn(self, label: str, warning: events.WarningIssued, text: str) -> list[str]:
         """Describe a new warning. Peers that repeat one are named when the round is over."""
@@ -291,7 +295,7 @@ class EventNarrator:
         scored = list(self._run.scored_in(round).values())
         after = mean_scores(scored, "after").get("accuracy")
         before = mean_scores(scored, "before").get("accuracy")
-        models = count_models(reports)
+        models = len(count_models(reports))
         epsilons = [report.privacy.epsilon for report in reports if report.privacy]
         merged = self._run.describe_lacking(self._run.account(round))
         short = [

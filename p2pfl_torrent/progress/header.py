@@ -136,7 +136,7 @@ def _last_round(swarm: SwarmState) -> str:
     if (report := swarm.last_report) is None:
         return ""
     reports = swarm.reports_of(report.round)
-    models = count_models(reports)
+    models = len(count_models(reports))
     parts = [f"{models} models"] if models > 1 and swarm.has_common_model else []
     kind = average_kind(reports)
     if swarm.choice or kind != "exact":

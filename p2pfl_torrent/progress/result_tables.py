@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -13,9 +12,8 @@ from p2pfl_torrent.fleetlog.run_history import (
     P,
     RunHistory,
     average_cell,
+    count_models,
     counted_cell,
-    has_scores,
-    mean_of,
     mean_scores,
 )
 from p2pfl_torrent.progress.fitted_table import FittedTable
@@ -44,15 +42,13 @@ def rounds_table(run: RunHistory[P]) -> Table:
     table = FittedTable(["unused", "viable", "used", "complete", "counted"])
     for name in ("round", "to merge", *counted, "complete", *viable, *average, "used", "unused"):
         table.add_column(name, justify="right", no_wrap=True)
-    all_reports = [report for _, reports in rounds for report in reports]
-    shown = main_score(all_reports)
-    is_validated = any(map(has_scores, all_reports))
+    shown = main_score([report for _, reports in rounds for report in reports])
+    before = {name: run.means(f"{name}_before") for name in shown}
     for name in shown:
         table.add_column(Text(printable(name)), no_wrap=True)
     table.add_column("model", overflow="fold")
     for number_, reports in rounds:
-        # The training's loss must not stand in for the test loss of a round without validation.
-        scored = [r for r in run.scored_in(number_).values() if has_scores(r) or not is_validated]
+        after = mean_scores(list(run.scored_in(number_).values()), "after")
         arrived = mean(run.arrived_shares(number_))
         table.add_row(
             str(number_),
@@ -63,7 +59,7 @@ def rounds_table(run: RunHistory[P]) -> Table:
             *(average_cell(reports) for _ in average),
             size(sum(r.bytes_payload for r in reports)),
             size(sum(r.bytes_duplicate for r in reports)),
-            *(_score_cell(scored, name) for name in shown),
+            *(_score_cell(before[name].get(number_), after.get(name)) for name in shown),
             model_hashes(reports),
         )
     return table
@@ -76,22 +72,20 @@ def main_score(reports: Sequence[RoundReport]) -> list[str]:
     return ["accuracy"] if "accuracy" in names else names[:1]
 
 
-def _score_cell(reports: Sequence[RoundReport], name: str) -> str:
-    before = mean_of(reports, f"{name}_before")
-    after = mean_scores(reports, "after").get(name)
+def _score_cell(before: float | None, after: float | None) -> str:
     return number(before) if after is None else change(before, after)
 
 
 def model_hashes(reports: Sequence[RoundReport]) -> Text:
     """Return the hash of the peers' model; if they differ, each hash with its number of peers."""
-    counts = Counter(report.model_hash[:8] for report in reports)
-    if len(reports) == 1:
-        return Text(next(iter(counts)))
+    counts = count_models(reports)
+    if counts.total() <= 1:
+        return Text(next(iter(counts), "-")[:8])
     if len(counts) == 1:
-        return Text(f"{next(iter(counts))} equal on {len(reports)}", style="green")
+        return Text(f"{next(iter(counts))[:8]} equal on {counts.total()}", style="green")
     if len(counts) > MAX_HASHES:
         return Text(f"{len(counts)} different", BUSY)
-    return Text(", ".join(f"{value} x{count}" for value, count in counts.most_common()), BUSY)
+    return Text(", ".join(f"{value[:8]} x{count}" for value, count in counts.most_common()), BUSY)
 
 
 @dataclass(frozen=True, slots=True)

@@ -284,11 +284,8 @@ def _read_curve(directory: Path, name: str, source: str) -> RunCurve:
     sites = {
         peer.label: _site_result(peer, keys | loss)
         for peer in peers
-        if (last := peer.last_report)
         # A site that trains alone may stop when it likes.
-        and (
-            fleet.training in (ALONE, POOLED) or max(last.round, last.next_round - 1) >= max(rounds)
-        )
+        if peer.reports and (fleet.training in (ALONE, POOLED) or peer.model_round >= max(rounds))
     }
     return RunCurve(
         name, fleet.seed, settings, rounds, is_complete, source, fleet.training, fleet.settings,

@@ -74,7 +74,7 @@ def headline(run: RunSummary) -> str:
     if len(accounts) < run.total_rounds:
         which = f"{len(accounts)} of {run.total_rounds} rounds"
     lacking = describe_attendance(run, accounts)
-    complete = _completeness(run)
+    complete = _completeness(run, accounts)
     is_explained = lacking and (complete == ALL_COMPLETE or _lacks_only_the_dead(run, accounts))
     parts = [f"{which} by {peers}", *([] if is_explained else [complete])]
     if lossy := _lossy_rounds(run):
@@ -144,8 +144,10 @@ def _simulation(run: RunSummary) -> Iterator[str]:
         )
 
 
-def _completeness(run: RunSummary) -> str:
+def _completeness(run: RunSummary, accounts: Sequence[RoundAccount]) -> str:
     whole = arrived_in_run(run)
+    if whole in (None, 1) and (unknown := [each.round for each in accounts if not each.is_known]):
+        return f"with no record of whose updates counted {in_rounds(unknown)}"
     if not whole:
         return "with the exchange switched off" if run.trains_alone else "none of them together"
     if whole == 1:
@@ -286,11 +288,9 @@ def _harmed_sites(run: RunSummary, what: str) -> Iterator[str]:
 
 
 def _models(run: RunSummary) -> Iterator[str]:
-    reports = [peer.last_report for peer in run.peers.values()]
-    last = max((final.round for final in reports if final is not None), default=0)
-    # A peer that caught up reports the round that it missed, with the model of a later one.
-    finals = [each for each in reports if each and max(each.round, each.next_round - 1) == last]
-    hashes, count = {final.model_hash for final in finals}, len(finals)
+    last, finals = run.finishers()
+    hashes = {final.model_hash for final in finals.values()}
+    count = len(finals)
     if count > 1 and len(hashes) == 1:
         if run.lacks_logs:
             yield f"The {count} peers whose logs reach round {last} hold the same model."
@@ -324,7 +324,7 @@ def _weak_links(run: RunSummary) -> Iterator[str]:
 
 def _earlier_models(run: RunSummary) -> Iterator[str]:
     """Name the rounds before the last that ended with different models."""
-    counts = {number: count_models(by_peer.values()) for number, by_peer in run.reports()[:-1]}
+    counts = {n: len(count_models(by_peer.values())) for n, by_peer in run.reports()[:-1]}
     if run.has_common_model and (split := [number for number in counts if counts[number] > 1]):
         yield f"The peers ended with up to {max(counts.values())} models {in_rounds(split)}."
 

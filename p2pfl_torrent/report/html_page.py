@@ -10,7 +10,7 @@ from itertools import pairwise
 from statistics import median_low
 
 from p2pfl_torrent.fleetlog.round_costs import RoundCosts
-from p2pfl_torrent.fleetlog.run_history import average_cell, counted_cell, score
+from p2pfl_torrent.fleetlog.run_history import average_cell, count_models, counted_cell, score
 from p2pfl_torrent.fleetlog.site_text import (
     choose_rows,
     describe_wait,
@@ -244,7 +244,7 @@ def _round(
         size(sum(report.bytes_payload for report in reports)),
         size(sum(report.bytes_duplicate for report in reports)),
         *map(format_number, scores),
-        str(len({report.model_hash for report in reports})),
+        str(len(count_models(reports)) or "-"),
         ", ".join(closed),
     )
 

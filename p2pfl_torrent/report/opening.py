@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 
 from p2pfl_torrent.report.link_findings import lost_seconds
 from p2pfl_torrent.report.run_summary import RunSummary
@@ -47,15 +47,18 @@ def _result(run: RunSummary, *, is_first: bool) -> str:
     if run.last_report is None:
         return "no round was finished"
     last = run.last_report.round
-    who = _spelt(len(run.scored_in(last)), "peer" if is_first else "")
-    if run.lacks_logs:
-        who = named(list(run.scored_in(last)))
+
+    def who(labels: Collection[str]) -> str:
+        count = _spelt(len(labels), "peer" if is_first else "")
+        return named(list(labels)) if run.lacks_logs else count
+
     for name in sorted(run.score_names(), key=lambda name: "loss" in name.lower()):
         if (value := run.means(f"{name}_after").get(last)) is not None:
             scores = {each.scores("after").get(name) for each in run.scored_in(last).values()}
             note = " on average" if len(scores) > 1 else ""
-            return f"{who} reached {printable(name)} {value:.3f}{note}"
-    return f"{who} finished round {last}"
+            return f"{who(run.scored_in(last))} reached {printable(name)} {value:.3f}{note}"
+    last, finishers = run.finishers()
+    return f"{who(finishers)} finished round {last}"
 
 
 def _links(run: RunSummary) -> Iterator[str]:

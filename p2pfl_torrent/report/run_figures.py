@@ -77,12 +77,12 @@ def count_received(peer: PeerSummary, samples: Sequence[Sample]) -> None:
     other = [max(0, sample.traffic_down.total - sample.bytes_down) for sample in samples]
     unlisted = max(0, chunks[-1] - listed)
     peer.received = Received(listed + unlisted, other[-1])
-    for number, done in peer.rounds.items():
+    extra = 0  # never falls, or a round would seem to have received less than its report lists
+    for number, done in sorted(peer.rounds.items()):
         least = peer.received_until[number].chunks
-        sampled = _interpolate(times, chunks, done.ended)
+        extra = min(unlisted, max(extra, _interpolate(times, chunks, done.ended) - least))
         peer.received_until[number] = Received(
-            chunks=min(max(least, sampled), least + unlisted),
-            other=_interpolate(times, other, done.ended),
+            least + extra, _interpolate(times, other, done.ended)
         )
 
 

@@ -35,6 +35,11 @@ def describe_holdups(run: RunSummary) -> Iterator[str]:
     if (observer := run.observer) is None:
         return
     for (site, state), seconds in observer.holdups.most_common(MAX_SENTENCES):
-        if seconds >= MIN_WAIT:
-            cause = CAUSES[state].replace("is ", "was ").replace("has ", "had ")
-            yield f"The run waited {duration(seconds)} for {run.name_of(site)}, which {cause}."
+        if seconds < MIN_WAIT:
+            return
+        name = run.name_of(site)
+        why = f"for {name}, which {CAUSES[state].replace('is ', 'was ').replace('has ', 'had ')}"
+        blamed = run.peers.get(name)
+        if state == "silent" and blamed and blamed.holdups[observer.peer, state] >= MIN_WAIT:
+            why = f"while {observer.label} and {name} had no contact"
+        yield f"The run waited {duration(seconds)} {why}."

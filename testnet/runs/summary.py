@@ -11,7 +11,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from p2pfl_torrent.fleetlog.run_history import has_scores, score
+from p2pfl_torrent.fleetlog.run_history import count_models, has_scores, score
 from p2pfl_torrent.progress import result_tables
 from p2pfl_torrent.progress.fleet_state import FleetState
 from p2pfl_torrent.progress.peer_state import PeerState
@@ -116,7 +116,7 @@ def run_summary(
 def _round(state: FleetState, round: int, by_peer: Mapping[str, RoundReport]) -> dict[str, Any]:
     """Summarise a round. Its time is that of the slowest peer, from training to the aggregate."""
     reports = [report for report in by_peer.values() if not report.solo] or list(by_peer.values())
-    models = Counter(report.model_hash for report in reports)
+    models = count_models(reports) or Counter(report.model_hash for report in reports)
     scored = list(state.scored_in(round).values())
     arrived = state.arrived_shares(round) or [0.0]
     return {

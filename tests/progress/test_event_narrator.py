@@ -303,3 +303,47 @@ def test_the_first_peer_is_counted_when_further_logs_appear():
         "peer-2", Joined("f" * 64, PeerId("id-1"), 1, 2, "", {"federate.client_num": "5"})
     )
     assert lines == ["peer-2 has joined (2 of 5)"]
+
+
+def without_the_last(count: int, round: int) -> RoundFinished:
+    listed = owners(*["complete"] * (count - 1), "missing", round=round)
+    return RoundFinished(report(round, owners=listed, expected=count))
+
+
+def with_known_ids(count: int) -> SwarmState:
+    swarm, _ = joined(count)
+    for peer, peer_id in zip(swarm.peers.values(), IDS, strict=False):
+        peer.peer = peer_id
+    return swarm
+
+
+def test_a_round_is_over_without_a_peer_that_the_others_have_not_waited_for():
+    swarm = with_known_ids(3)
+    lines = [
+        line[:15]
+        for event in (without_the_last(3, 1), RoundStarted(2, "", 3), DeadlineSet(2, 4.0, "quorum"))
+        for label in ("peer-1", "peer-2")
+        for line in swarm.handle_event(label, event)
+    ]
+    assert lines == ["round 1 is over", "round 2 begins:", "round 2 closes "]
+    assert swarm.handle_event("peer-3", DeadlineSet(1, 4.0, "extension")) == []
+
+
+def test_the_start_of_a_round_is_not_announced_after_its_end():
+    swarm = with_known_ids(2)
+    for round in (1, 2):
+        swarm.handle_event("peer-1", RoundStarted(round, "", 2))
+        swarm.handle_event("peer-1", DeadlineSet(round, 4.0, "quorum"))
+        swarm.handle_event("peer-1", without_the_last(2, round))
+    swarm.handle_event("peer-1", RoundStarted(3, "", 2))
+    caught_up = RoundFinished(report(1, closed_by="late", next_round=3))
+    lines = [line[:15] for line in swarm.handle_event("peer-2", caught_up)]
+    assert lines == ["round 1 is over", "round 2 is over", "round 3 begins:"]
+
+
+def test_a_peer_that_is_lost_later_has_still_finished_its_round():
+    swarm, _ = joined(2)
+    swarm.handle_event("peer-1", RoundFinished(report(1)))
+    swarm.mark_failed("peer-1", "out of memory")
+    [line] = swarm.handle_event("peer-2", RoundFinished(report(1)))
+    assert line.endswith("2 peers, one model")

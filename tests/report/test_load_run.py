@@ -89,7 +89,7 @@ def test_rounds_that_a_site_has_caught_up_on_are_unknown(tmp_path: Path) -> None
     run = load_run(write_demo(tmp_path, Written(peers=2, rounds=4)) / "peer-1")
     reports = run.peers["peer-1"].reports
     reports[2] = replace(reports.pop(3), round=2, closed_by="late", owners=())
-    assert headline(run) == "4 rounds by 2 peers, all complete."
+    assert headline(run).endswith("peers, with no record of whose updates counted in rounds 2-3.")
     assert attendance_rows(rounds_by_member(run))[0] == ("peer-1", "1 and 4; unknown: 2-3", "")
 
 

@@ -377,7 +377,7 @@ def choose_layers(
     depths = _file_depths(min(most, layout.num_layers), counted)
     has_counted = len(counted) == len(layout.chunks)
     if has_counted and seen.quick_round == round - 1 and not is_asked:
-        return Choice([], choose_layers, "the round before was exact, and quick")
+        return Choice([], choose_layers, "the round before was quick, and not lossy")
     if (
         last is not None
         and layout.num_layers in depths
@@ -391,7 +391,7 @@ def choose_layers(
     elif not counted:
         reason = "it has not seen yet what the links deliver"
     elif median_low(counted) == EXACT and seen.was_exact_slow:
-        reason = "exact values took too long in the round before"
+        reason = "slow links or a late site made an earlier round too long"
     elif median_low(counted) == EXACT:
         reason = "it does not know whether exact values are quick enough"
     else:

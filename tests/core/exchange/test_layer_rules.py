@@ -79,4 +79,4 @@ def test_the_wait_ends_when_all_layers_are_here():
 @pytest.mark.parametrize("was_slow", [False, True], ids=["after a restart", "slow"])
 def test_exact_values_are_called_slow_only_if_that_was_measured(was_slow):
     seen = Observations(counted_depths=[EXACT], was_exact_slow=was_slow)
-    assert ("took too long" in choose_layers(seen, LAYOUT, 9, None).reason) == was_slow
+    assert ("or a late site" in choose_layers(seen, LAYOUT, 9, None).reason) == was_slow
