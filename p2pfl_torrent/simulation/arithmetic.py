@@ -109,6 +109,7 @@ class Arithmetic:
         self._models: dict[PeerId, _Model] = {}
         self._states: dict[bytes, Arrays] = {}
         self._counted: dict[tuple[int, bytes], dict[int, Counted]] = {}  # by result's hash
+        self._holders: defaultdict[tuple[int, bytes], set[PeerId]] = defaultdict(set)  # likewise
         self._undecided: dict[PeerId, frozenset[int]] = {}  # of each peer's last round
         self._carried: dict[tuple[PeerId, int], set[int]] = {}  # chunks, by owner and round
 
@@ -346,6 +347,7 @@ class Arithmetic:
                     raise WrongValues(f"the new {what} of chunk {chunk} are wrong")
         self._undecided[disk.name] = close.undecided
         self._counted.setdefault((close.round, merged.model_hash), counted)
+        self._holders[close.round, merged.model_hash].add(disk.name)
         self._counts_nothing_twice(close.round, merged.start_hash, counted)
 
     def _counts_nothing_twice(
@@ -441,10 +443,13 @@ class Arithmetic:
         is_common = report.next_round > self._plan.terms.rounds.total
         may_lose = is_common or (report.late and not report.owners) or update in self._wiped
         needs_base = self._layout.compression.needs_base
+        holders = self._holders[report.round, state_hash]
+        holders.add(peer)
+        will_win = 2 * len(holders) > max(1, report.members)
         carried = self._carried[peer, report.round] = set()
         for chunk in self._chunks:
             added = weights[chunk] - common[chunk]
-            has_counted = counted is not None and update in counted[chunk]
+            has_counted = is_here = counted is not None and update in counted[chunk]
             # Other members may have an average that has not arrived, and add changes to it.
             is_unsure = needs_base and not is_common and not (counted and counted[chunk])
             if is_unsure and update is not None:
@@ -454,6 +459,8 @@ class Arithmetic:
                 has_counted |= chunk in self._undecided[peer]
             if added.any():
                 carried.add(chunk)
+                if will_win:  # so the averages that only others have are given up
+                    has_counted = is_here or chunk in self._undecided.get(peer, ())
             if update is None or has_counted or not self._may_carry(chunk):
                 if added.any():
                     raise WrongValues(f"a peer kept a change of chunk {chunk} that it must not")
