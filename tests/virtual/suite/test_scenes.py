@@ -37,7 +37,7 @@ LIMITS = {
     "three, a slow machine": Limits(175, points_lost=30),
     "five, a lead hangs": Limits(145),
     "five, a kill": Limits(130, kept_of_others=0.8, points_lost=25),
-    "ring, a slow link": Limits(230, kept=0.9, kept_of_others=0.45, points_lost=15, split_rounds=6),
+    "ring, a slow link": Limits(230, kept=0.9, kept_of_others=0.45, points_lost=15, split_rounds=2),
     "ring, a slow machine": Limits(225, kept=0.9, kept_of_others=0.45, points_lost=15),
 }
 FIRST_LEVEL = (
