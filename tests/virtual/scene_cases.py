@@ -20,11 +20,12 @@ class Mishap:
 
     Attributes:
         kind: with "slow averages", each of its jobs as a lead or checker takes so many ``seconds``
-            longer. With "sleep" and "kill", it is away for that long, from the end of its training.
-            With "jammed downlink", it receives next to nothing in that time.
+            longer; with "slow merges", each of its merges does. With "sleep" and "kill", it is away
+            for that long, from the end of its training. With "jammed downlink", it receives next to
+            nothing in that time.
     """
 
-    kind: Literal["slow averages", "sleep", "kill", "jammed downlink"]
+    kind: Literal["slow averages", "slow merges", "sleep", "kill", "jammed downlink"]
     seconds: float
     first: int
     last: int = ROUNDS

@@ -24,7 +24,7 @@ from tests.virtual.deadline_swarm import Decisions
 from tests.virtual.learning_swarm import LOGGED, PORT, describe_event
 from tests.virtual.learning_task import Weights
 from tests.virtual.network import Machine
-from tests.virtual.scene_cases import RING, Scene
+from tests.virtual.scene_cases import RING, Mishap, Scene
 from tests.virtual.scene_task import MarkedTask
 from tests.virtual.timeline import PROCESS, Process
 from tests.virtual.world import network, timeline
@@ -32,6 +32,7 @@ from tests.virtual.world import network, timeline
 LONGEST_RUN = 1500.0  # seconds
 JAMMED_RATE = 300  # bytes per second; enough for signs of life
 MOST_REPEATED = 0.1  # of a training; layers are rounded, and a model has at least four chunks
+SLOW_METHODS = {"slow averages": "average", "slow merges": "merge"}  # of RoundMerger, by mishap
 
 
 class SceneSite:
@@ -184,8 +185,8 @@ class SceneSwarm:
         site = self.sites[-1]
         if mishap is None:
             return
-        if mishap.kind == "slow averages":
-            self._slow_down_averages(site, range(mishap.first, mishap.last + 1), mishap.seconds)
+        if mishap.kind in SLOW_METHODS:
+            self._slow_down(site, mishap)
             return
         await site.has_trained.wait()
         self._has_mishap_occurred = True
@@ -200,16 +201,17 @@ class SceneSwarm:
             await trio.sleep(mishap.seconds)
             await site.run(self)
 
-    def _slow_down_averages(self, site: SceneSite, rounds: range, seconds: float) -> None:
-        average = RoundMerger.average
+    def _slow_down(self, site: SceneSite, mishap: Mishap) -> None:
+        name = SLOW_METHODS[mishap.kind]
+        method = getattr(RoundMerger, name)
 
-        async def average_slowly(merger, job, base_hash):
-            if PROCESS.get() is site.process and job.round in rounds:
+        async def work_slowly(merger, job, *arguments):
+            if PROCESS.get() is site.process and mishap.first <= job.round <= mishap.last:
                 self._has_mishap_occurred = True
-                await trio.sleep(seconds)
-            return await average(merger, job, base_hash)
+                await trio.sleep(mishap.seconds)
+            return await method(merger, job, *arguments)
 
-        RoundMerger.average = average_slowly  # each scene has a process of its own
+        setattr(RoundMerger, name, work_slowly)  # each scene has a process of its own
 
     def _problems(self) -> Iterator[str]:
         first = self._healthy[0]

@@ -176,7 +176,9 @@ def _missing_updates(
     slow = account.sites(Outcome.TOO_LATE).intersection(running)
     how = "in time" if slow else "in time, except for a part that has counted"
     if report.below_min_completion:
-        slow |= account.sites(Outcome.IN_PART).intersection(running)
+        # A chunk without any average is no sign that an update was slow.
+        short = {o.owner for o in report.owners if o.chunks + report.untouched < o.total}
+        slow |= account.sites(Outcome.IN_PART).intersection(running, short)
     if slow:
         names = named(sorted(slow))
         yield "slow members", f"the updates of {names} did not arrive {how}. {_advice(terms)}"

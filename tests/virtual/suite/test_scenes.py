@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -80,6 +81,21 @@ def test_a_change_that_is_carried_over_does_not_count_twice(mishap, codec, run):
     print(*outcome.log, sep="\n")
     assert any("takes no average" in line for line in outcome.log)
     assert not outcome.problems
+
+
+@pytest.mark.first_level
+@pytest.mark.parametrize("codec", [{}, LAYERS], ids=["exact", "layers"])
+def test_a_lead_that_is_a_round_behind_ends_it_with_the_others_model(codec, run):
+    settings = ATTACH | codec | {"bittorrent.timeout": 30}
+    case = scene(fast(3), settings, mishap=Mishap("slow merges", 45, 2, 2))
+    outcome = run(replace(case, rounds=4, width=56))
+    log = "\n".join(outcome.log)
+    print(log)
+    assert not outcome.problems
+    models = re.findall(r"ROUND 3: deadline .* model (\w+), .*:partial:2/3", log)
+    assert len(models) == 3
+    assert len(set(models)) == 1
+    assert not re.search(r"the updates of s[01]\b.* did not arrive", log)
 
 
 def test_a_falling_rate_keeps_the_accuracy_of_sites_that_miss_rounds(run):

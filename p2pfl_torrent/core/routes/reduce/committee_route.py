@@ -585,6 +585,8 @@ class CommitteeRoute(Route):
         window = self.exchange.window(now)
         if window.settled and self.exchange.has_losses and self._result.is_beyond_repair:
             return "missed" if any(map(self.exchange.has_skipped_ahead, self.group)) else "settled"
+        if window.settled and self._result.lacks_only_forfeited:
+            return "deadline"
         if not window.is_over:
             return None
         least = self.exchange.round_terms.min_completion_ratio

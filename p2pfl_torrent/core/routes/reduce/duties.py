@@ -272,7 +272,7 @@ class Duties:
         """Whether this peer is the next to sign, or those before it have been silent for long."""
         state = self._state
         committee = state.committees.of(chunk)
-        if chunk in self._done or self._local not in committee:
+        if chunk in self._done or self._local not in committee or state.is_forfeited(chunk):
             return False
         averages, signers = state.averages(chunk), state.next_signers(chunk)
         if self._local not in signers or any(average.is_confirmed for average in averages):

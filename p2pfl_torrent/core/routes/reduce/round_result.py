@@ -147,6 +147,12 @@ class RoundResult:
         return not any(state.averages(chunk) or state.next_signers(chunk) for chunk in missing)
 
     @property
+    def lacks_only_forfeited(self) -> bool:
+        """Whether all averages that are missing are this peer's own, and too late to be of use."""
+        missing = set(range(len(self._layout.chunks))) - self._final
+        return all(map(self._state.is_forfeited, missing))
+
+    @property
     def is_downloading(self) -> bool:
         """Whether an average is chosen, but not here yet."""
         return bool(self._missing)

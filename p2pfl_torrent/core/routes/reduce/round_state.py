@@ -228,6 +228,17 @@ class RoundState:
         # A lead signs only once, also if a power cut has taken the file.
         return self.tally.signers(chunk).isdisjoint(self.committees.of(chunk)[:1])
 
+    def is_forfeited(self, chunk: int) -> bool:
+        """Whether this peer leads a chunk, but half of the members have ended the round without it.
+
+        An average that it signed now would only give it another model than theirs.
+        """
+        is_lead = self.has_one_author and self.local in self.committees.of(chunk)[:1]
+        if not is_lead or self.tally.signers(chunk):
+            return False
+        ahead = self.registry.publishers(self.round + 1).intersection(self.live)
+        return 2 * len(ahead) >= len(self.live)
+
     def has_lead_without_start(self) -> bool:
         """Whether a lead that has yet to sign must first download the others' start weights."""
         if not (self.has_one_author and self.exchange.layout.averages.compression.needs_base):
