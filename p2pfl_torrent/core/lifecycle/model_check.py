@@ -55,22 +55,36 @@ class ModelCheck:
         self._faults: set[int] = set()  # recent rounds that a majority has computed otherwise
         self._disputes: set[int] = set()  # the same, also where no majority agrees
         self._watched_round = 0
+        self._look_at = math.inf  # infinite while no task watches
         self._early: dict[PeerId, Derivation | None] = {}  # members asked during its exchange
 
     def begin(self) -> None:
         """Ask the members during the exchange, since a deadline may leave no time after it."""
         life = self._life
-        if life.round_terms.has_deadline and self._watched_round != life.round:
-            self._watched_round = life.round
-            self._early = {}
-            self._runtime.start_soon(partial(self._watch, life.round))
+        if not life.round_terms.has_deadline or self._watched_round == life.round:
+            return
+        self._watched_round = life.round
+        self._early = {}
+        is_watching = self._look_at < math.inf
+        self._plan_look()
+        if not is_watching:
+            self._runtime.start_soon(self._watch)
 
-    async def _watch(self, round: int) -> None:
+    def _plan_look(self) -> None:
+        self._look_at = self._runtime.now() + self._life.round_terms.exchange_timeout / LOOKS
+
+    async def _watch(self) -> None:
+        """Look at the votes of one round after another, since a pause may outlast many rounds."""
         life = self._life
         while True:
-            await self._runtime.sleep(life.round_terms.exchange_timeout / LOOKS)
+            round = self._watched_round
+            await self._runtime.sleep(max(0.0, self._look_at - self._runtime.now()))
+            if round != self._watched_round:
+                continue
             if life.round != round or life.phase != "exchanging":
+                self._look_at = math.inf
                 return
+            self._plan_look()
             votes = self._disputed_votes()
             for member in self._members_to_ask(votes):
                 # A member without a vote may not have merged the last round yet.
