@@ -349,7 +349,7 @@ class _PeerLogReader:
             seconds_allowed=unfinished.seconds_allowed,
         )
         for own in report.owners:
-            if own.status == "partial":
+            if own.status in ("partial", "dead") and own.owner != peer.peer:
                 middle = own.total // 2
                 peer.cut_chunks.update(rank >= middle for rank in range(own.total))
                 peer.timely_chunks.update(
