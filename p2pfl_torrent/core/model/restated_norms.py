@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
+from numpy.linalg import norm
 
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec
 from p2pfl_torrent.core.model.tiles import widened, write_rounded
@@ -29,6 +30,10 @@ one site, where r is almost 0, would be ruined for all others."""
 UNDONE = 0.4
 """A round that leaves less than this share of the restatement has undone it. Ordinary training
 leaves nearly all of it, and long rounds with strong weight decay about half."""
+SHRUNK = 0.5
+"""The same share, if what is left has the restatement's direction. Clipping a change shrinks the
+restatement in that way. Weight decay does not, because it also shrinks the swarm's weights."""
+SAME_DIRECTION = 0.8  # the least cosine
 NEGLIGIBLE = 0.1  # a restatement's size beside the weights, below which undoing it does no harm
 
 Vector = npt.NDArray[np.float64]
@@ -114,9 +119,12 @@ def is_undone(trained: Mapping[Restatement, NormValues]) -> bool:
     if not trained:
         return False
     common = np.hstack([each.common[:2] for each in trained])
-    applied = np.linalg.norm(np.hstack([each.restated[:2] for each in trained]) - common)
-    left = np.linalg.norm(np.hstack([each[:2] for each in trained.values()]) - common)
-    return bool(applied > NEGLIGIBLE * np.linalg.norm(common) and left < UNDONE * applied)
+    applied = np.hstack([each.restated[:2] for each in trained]) - common
+    left = np.hstack([each[:2] for each in trained.values()]) - common
+    if norm(applied) <= NEGLIGIBLE * norm(common):
+        return False
+    has_same_direction = np.vdot(left, applied) > SAME_DIRECTION * norm(left) * norm(applied)
+    return bool(norm(left) < (SHRUNK if has_same_direction else UNDONE) * norm(applied))
 
 
 def statistics_spec(model: ModelSpec) -> ModelSpec:

@@ -11,7 +11,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from p2pfl_torrent.core.model.control_variates import SHARES, with_controls
 from p2pfl_torrent.core.model.drift_correction import STEPS, WHOLE_SHARE
-from p2pfl_torrent.core.model.restated_norms import MAX_LEVERAGE
+from p2pfl_torrent.core.model.restated_norms import MAX_LEVERAGE, NormValues, Restatement, is_undone
 from p2pfl_torrent.learning.corrections.corrected_steps import CorrectedSteps
 from p2pfl_torrent.learning.corrections.round_corrections import Corrections
 from p2pfl_torrent.learning.demo.sgd import SGD
@@ -321,6 +321,22 @@ def test_weights_that_are_written_before_the_first_step_are_sent_as_written():
     written = [parameter.data.mul_(0.8).clone() for parameter in model.parameters()]
     train(model, optimizer, 1)
     torch.testing.assert_close(list(site.sent_model().parameters()), written)
+
+
+@pytest.mark.parametrize(
+    ("share", "other_change", "is_expected"),
+    [(0.3, 0.2, True), (0.45, 0.1, True), (0.2, 0.4, False), (0.55, 0, False)],
+    ids=["little is left", "clipped", "long rounds with weight decay", "most is left"],
+)
+def test_what_training_has_left_of_a_restatement_decides_whether_it_is_undone(
+    share, other_change, is_expected
+):
+    ones = np.ones(2)
+    start = NormValues(ones, 0 * ones, 0 * ones, ones)._asdict()
+    restatement = Restatement(start, start | {"running_mean": ones}, prefix="", eps=0)
+    # The restatement adds 1 to the bias, so a change of the weight has another direction.
+    trained = restatement.restated._replace(weight=ones - other_change, bias=share * ones)
+    assert is_undone({restatement: trained}) == is_expected
 
 
 def test_the_update_has_the_weights_converted_back_and_the_sites_statistics():
