@@ -1,7 +1,7 @@
 """Small, ordinary programs that no default may harm. Add programs, but weaken none."""
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 from prodigyopt import Prodigy
@@ -65,6 +65,17 @@ class Program:
     steps: int = 20
     batch_size: int = 32
     decays: bool = False
+
+    def in_float64(self):
+        """Return the same program in a precision in which all processors get about one result.
+
+        Training magnifies the rounding of float32 so much that some scores differ by ten points.
+        """
+
+        def data(site):
+            return [(x.double() if x.is_floating_point() else x, y) for x, y in self.data(site)]
+
+        return replace(self, data=data, model=lambda: self.model().double())
 
 
 PROGRAMS = {

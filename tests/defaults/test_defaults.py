@@ -11,8 +11,9 @@ LEARNED = 40  # points of accuracy; guessing a digit gives 10
 @pytest.mark.slow
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_the_settings_of_init_do_no_harm(name):
-    plain = worst_scores(PROGRAMS[name], PLAIN, SEEDS[0])
-    chosen = worst_scores(PROGRAMS[name], settings_of_init(), SEEDS[0])
+    program = PROGRAMS[name].in_float64()
+    plain = worst_scores(program, PLAIN, SEEDS[0])
+    chosen = worst_scores(program, settings_of_init(), SEEDS[0])
     for score in plain:
         assert chosen[score] >= plain[score] - TOLERANCE, score
     assert chosen["accuracy"] > LEARNED

@@ -29,6 +29,10 @@ from tests.virtual.scene_cases import Scene
 
 ROOT = Path(__file__).resolve().parents[2]
 ENVIRONMENT = {"PYTHONHASHSEED": "0", "P2PFL_TORRENT_KERNELS": "off", "OPENBLAS_NUM_THREADS": "1"}
+CPU_INFO = Path("/proc/cpuinfo")
+if CPU_INFO.exists() and " avx2 " in CPU_INFO.read_text():
+    # Kernels for newer processors round otherwise. That changes coded sizes, and so a seed's run.
+    ENVIRONMENT["OPENBLAS_CORETYPE"] = "Haswell"
 MEMORY_DISK = "/dev/shm"  # where SQLite need not wait for a disk
 CPU_LIMIT = 100  # seconds for a case; a peer may be in an endless loop
 LONG_CPU_LIMIT = 400
