@@ -22,7 +22,7 @@ from p2pfl_torrent.core.shared_metrics import MetricTerms
 from p2pfl_torrent.peer.export.model_record import verify_files
 from tests.core.record import signed_runs as run
 from tests.core.record.signed_runs import IDENTITIES, MODEL, PEERS, RECORD, RUN
-from tests.peer.sites import SECURE, Sites, no_linger
+from tests.peer.sites import SECURE, Sites
 
 
 def write(folder, model=MODEL, record=RECORD):
@@ -286,7 +286,7 @@ async def test_a_run_without_a_record_gets_one_from_the_next_start_on(tmp_path, 
     for number in range(2):
         (sites.state_dir(number) / "record.log").unlink()
     assert "has not signed round 2" in exported(sites, 0, capsys)
-    await sites.run(Tied(), changes=lambda k: {"federate": {"total_round_num": 3}, **no_linger(k)})
+    await sites.run(Tied(), changes=lambda k: {"federate": {"total_round_num": 3}})
     found = exported(sites, 0, capsys)
     assert found["total_rounds"] == 3
     rounds = found["rounds"]
