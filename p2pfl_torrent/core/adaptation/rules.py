@@ -597,13 +597,15 @@ def _seconds_by_layers(layout: Layout, arrival: Arrival, busy: float) -> float:
 def choose_average_depth(chunk: ChunkArrivals, spread_seconds: float, most: int) -> Choice[int]:
     """Return the depth of an average that is not exact. It is lower for a slow downlink.
 
+    The last round is the exception: no later one restores what it loses, or starts late after it.
+
     Args:
         spread_seconds: the part of the exchange window after collecting.
         most: the result of ``affordable_depth``.
     """
     compression = chunk.layout.compression
     usual = depth = max(MIN_AVERAGE_DEPTH, chunk.layout.num_layers)
-    if not compression.progressive_share:
+    if not (compression.progressive_share or chunk.is_last_round):
         collecting = max(spare_seconds(chunk.training_seconds), _usual_seconds(chunk))
         allowed = min(SLOW_DOWNLOAD * collecting, SPREAD_SHARE * spread_seconds)
         exact = _download_seconds(chunk)

@@ -92,6 +92,13 @@ def test_leads_wait_for_four_percent_of_a_devices_update_and_not_for_more(run):
     assert "shallow updates" not in "".join(outcome.log)
 
 
+@pytest.mark.first_level
+def test_a_slow_downlink_does_not_make_the_last_average_coarser(run):
+    outcome = run(case_with(Link(128 * KBIT), route="reduce", sites=3, width=300, rounds=3))
+    coarser = re.findall(r"round (\d): averages, only .* downlink", "\n".join(outcome.log))
+    assert set(coarser) == {"2"}
+
+
 def test_sites_warn_of_a_device_that_is_too_slow_for_four_percent(run):
     device = Link(256 * KBIT, downlink_factor=8)
     outcome = run(case_with(device, route="reduce", deadline=None, width=670, rounds=5))
