@@ -597,7 +597,8 @@ def _seconds_by_layers(layout: Layout, arrival: Arrival, busy: float) -> float:
 def choose_average_depth(chunk: ChunkArrivals, spread_seconds: float, most: int) -> Choice[int]:
     """Return the depth of an average that is not exact. It is lower for a slow downlink.
 
-    The last round is the exception: no later one restores what it loses, or starts late after it.
+    Fewer layers keep a slow member from starting the next round late. So the last round keeps them
+    all: what it rounds away is lost from the final model.
 
     Args:
         spread_seconds: the part of the exchange window after collecting.

@@ -74,7 +74,7 @@ class ModelCheck:
         self._look_at = self._runtime.now() + self._life.round_terms.exchange_timeout / LOOKS
 
     async def _watch(self) -> None:
-        """Look at the votes of one round after another, since a pause may outlast many rounds."""
+        """Ask members about disputed votes. One task serves all rounds that begin as it sleeps."""
         life = self._life
         while True:
             round = self._watched_round
