@@ -12,6 +12,7 @@ import trio
 from p2pfl_torrent import Peer, SumError
 from p2pfl_torrent.core.value_sums.attendance import SumAttendance
 from p2pfl_torrent.core.value_sums.call import SumCall
+from p2pfl_torrent.core.value_sums.messages import Result
 from p2pfl_torrent.report.html_page import html_page
 from p2pfl_torrent.report.load_run import load_run
 from tests.peer.sites import NOISE, SECURE, Sites, nudge
@@ -187,6 +188,31 @@ async def test_a_lead_does_not_sum_new_values_under_the_offer_of_a_cancelled_cal
 
     await sites.run(MODEL, program=program)
     assert not sites.warned("sum")
+
+
+@pytest.mark.thorough
+async def test_after_the_loop_a_lead_does_not_wait_for_a_member_that_has_left_with_the_result(
+    tmp_path, monkeypatch
+):
+    sites = Sites(tmp_path, 3, AUTO)
+    send = SumCall._send
+    held_back = []
+
+    def hold_back_results(self, member, request, then):
+        """The last member gets the result only in response to its own offer."""
+        if isinstance(request, Result) and member == max(sites.ids):
+            held_back.append(request)
+            return False
+        return send(self, member, request, then)
+
+    async def program(site):
+        await loop(site)
+        with trio.fail_after(30):
+            assert (await site.peer.sum({"n": 1}))["n"] == 3
+
+    monkeypatch.setattr(SumCall, "_send", hold_back_results)
+    await sites.run(MODEL, program=program)
+    assert held_back
 
 
 @pytest.mark.thorough

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence, Set
 from functools import partial
 
 import numpy as np
@@ -30,6 +30,7 @@ class SumCall:
     """Takes one sum from this member's offer to the result.
 
     Args:
+        finished: returns the members that have left with the final model.
         least: with fewer members, there is no sum.
         timeout: seconds of an exchange.
         masking, masker: None without secure sums; ``masker`` also without values.
@@ -46,6 +47,7 @@ class SumCall:
         values: exact.Floats,
         attendance: SumAttendance,
         requests: Requests,
+        finished: Callable[[], Set[PeerId]],
         least: int,
         timeout: float,
         masking: Masking | None,
@@ -58,6 +60,7 @@ class SumCall:
         self._local, self._values, self._attendance = local, values, attendance
         self._requests, self._least, self._timeout = requests, least, timeout
         self._masking, self._masker, self._bind = masking, masker, bind
+        self._finished = finished
         self._replaces_offer = replaces_offer
         self._declined: set[PeerId] = set()  # leads that have had to ask for the offer again
         self._refreshed: set[PeerId] = set()  # those that have done so
@@ -310,7 +313,8 @@ class SumCall:
     async def _spread(self, is_enough: Callable[[], bool]) -> None:
         """Send the result until all have it, for one time-out at most.
 
-        After the last round it waits for dead members too: they would find nobody to ask.
+        After the last round it waits for dead members too: they would find nobody to ask. A member
+        that has finished needs nothing more; it may have got the result in response to its offer.
         """
         assert self.result is not None
         requests, retry_at = self._requests, dict.fromkeys(self._lacking, 0.0)
@@ -325,6 +329,7 @@ class SumCall:
         while not is_enough():
             if self.place.stage is not Stage.AFTER or self.result.is_failed:
                 self._lacking &= self._live()
+            self._lacking -= self._finished()
             if not self._lacking or (now := requests.now()) >= self._spreads_until:
                 self._lacking.clear()
                 return

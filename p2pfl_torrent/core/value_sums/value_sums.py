@@ -204,6 +204,7 @@ class ValueSums:
                 self._local, offer, life.pace, self._live, self._expected(place), now, drawn
             ),
             requests=self._requests,
+            finished=life.membership.finished,
             least=self._least,
             timeout=transfer_seconds(terms, MAX_UNDERWAY * MASKED_BYTES * values.size),
             masking=masking,

@@ -44,6 +44,7 @@ class Owner:
                 PEERS[number], self.offer, Pace(PEERS[number], TERMS), lambda: live, 4, 0.0
             ),
             requests=None,
+            finished=frozenset,
             least=NEEDED,
             timeout=10.0,
             masking=masking,
