@@ -32,6 +32,7 @@ import msgspec
 
 from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.extras import install_command
+from p2pfl_torrent.system.files import write_private_file
 from p2pfl_torrent.wording import named
 from testnet.backends import BOOTSTRAP
 from testnet.network.command import run_command
@@ -228,8 +229,7 @@ def begin(run: str, run_dir: Path, cores: float, gpus: int) -> RayCluster:
         folder.mkdir(mode=0o700)
         _file(run_dir).parent.mkdir(parents=True, exist_ok=True)
         token = _token(run_dir)
-        token.touch(mode=0o600)
-        token.write_text(_own_token())
+        write_private_file(token, _own_token().encode(), overwrite=True)
     except OSError as error:
         raise BackendError(f"Ray of run {run} cannot be started: {error}") from error
     root = str(Path(__file__).parents[1])

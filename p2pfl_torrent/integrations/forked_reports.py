@@ -13,7 +13,7 @@ import msgspec
 
 from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.round_report import RoundReport
-from p2pfl_torrent.system.files import PRIVATE, open_descriptor
+from p2pfl_torrent.system.files import write_private_file
 
 
 class ForkedReports:
@@ -27,11 +27,7 @@ class ForkedReports:
     def give(self, reports: Sequence[RoundReport]) -> None:
         """Leave all reports so far for the program, unless this is its own process."""
         if os.getpid() != self._owner:
-            self._path.unlink(missing_ok=True)
-            with open(
-                self._path, "xb", opener=lambda path, flags: open_descriptor(path, flags, PRIVATE)
-            ) as f:
-                f.write(msgspec.msgpack.encode(reports))
+            write_private_file(self._path, msgspec.msgpack.encode(reports), overwrite=True)
 
     def take(self, reports: list[RoundReport]) -> None:
         """Replace the reports by those that a worker has left, if there are any."""

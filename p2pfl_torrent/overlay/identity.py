@@ -19,14 +19,12 @@ from nacl.signing import SigningKey, VerifyKey
 from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.overlay.virtual_keys import is_refused
 from p2pfl_torrent.system.files import (
-    PRIVATE,
     command_to_make_private,
-    open_descriptor,
     remove,
     rename_unless_taken,
     revoke_volume_group,
     sync_directory,
-    sync_file,
+    write_private_file,
 )
 
 log = logging.getLogger(__name__)
@@ -129,12 +127,8 @@ def _create(file: Path, seed: bytes) -> None:
     """
     file.parent.mkdir(0o700, parents=True, exist_ok=True)
     temporary = file.with_name(f".{file.name}.{secrets.token_hex(8)}")
-    descriptor = open_descriptor(temporary, os.O_CREAT | os.O_EXCL | os.O_WRONLY, PRIVATE)
+    write_private_file(temporary, key_file(Identity(seed)))
     try:
-        with os.fdopen(descriptor, "wb") as out:
-            out.write(key_file(Identity(seed)))
-            out.flush()
-            sync_file(out.fileno())
         rename_unless_taken(temporary, file)
     finally:
         remove(temporary)

@@ -32,6 +32,7 @@ from p2pfl_torrent.store.previous_run import inherit_account
 from p2pfl_torrent.store.stored_agreement import has_agreement
 from p2pfl_torrent.store.stored_peer_id import bind_to_key
 from p2pfl_torrent.store.temporary_state import temporary_state_dir
+from p2pfl_torrent.system.files import make_private_directory
 from p2pfl_torrent.system.processes import allow_open_files
 
 ALL_INTERFACES = "/ip4/0.0.0.0/tcp/0"
@@ -195,7 +196,7 @@ def _open_state_dir(configured: str) -> Iterator[Path]:
 
 def _make_directory(state_dir: Path) -> None:
     try:
-        state_dir.mkdir(0o700, parents=True, exist_ok=True)  # it will hold the others' updates
+        make_private_directory(state_dir)  # it will hold the others' updates
     except OSError as error:
         reason = error.strerror or str(error)
         if isinstance(error, (FileExistsError, NotADirectoryError)):

@@ -14,7 +14,7 @@ from typing import Any
 
 from p2pfl_torrent.store.database_schema import check_version, upgrade
 from p2pfl_torrent.store.store_errors import DamagedError, StoreError, storage_error
-from p2pfl_torrent.system.files import remove, replace
+from p2pfl_torrent.system.files import open_file, remove, replace
 
 DATABASE_NAME = "chunks.sqlite"
 QUARANTINED_NAME = "chunks.sqlite.damaged"
@@ -37,6 +37,9 @@ class Database:
         self._path = state_dir / DATABASE_NAME
         self._queue: list[tuple[str, tuple[object, ...]]] = []
         self._ends_round = False  # whether the queue has the row of a finished round
+        # SQLite would create a file that all can read. Its log gets the mode of this file.
+        with suppress(OSError):  # it exists, or SQLite reports the problem
+            open_file(self._path, "x").close()
         try:
             # isolation_level=None: this class begins and ends all transactions itself.
             self._db = sqlite3.connect(self._path, check_same_thread=False, isolation_level=None)

@@ -37,7 +37,7 @@ def locked(state_dir: Path) -> Iterator[None]:
         StoreError: another peer uses the directory, or it cannot be written.
     """
     try:
-        descriptor = open_descriptor(state_dir / LOCK_FILE, os.O_RDWR | os.O_CREAT, 0o644)
+        descriptor = open_descriptor(state_dir / LOCK_FILE, os.O_RDWR | os.O_CREAT)
     except OSError as error:
         raise storage_error(state_dir, error) from error
     _held[descriptor] = None

@@ -102,7 +102,7 @@ def open_download(
             with tempfile.TemporaryFile(dir=directory, buffering=0) as file:
                 yield PartialDownload(file, size, None, "")
         else:
-            with os.fdopen(open_descriptor(path, os.O_RDWR | os.O_CREAT, 0o644), "r+b", 0) as file:
+            with os.fdopen(open_descriptor(path, os.O_RDWR | os.O_CREAT), "r+b", 0) as file:
                 yield PartialDownload(file, size, path.with_suffix(".json"), model_hash.hex())
     except OSError as error:
         raise storage_error(path, error) from error

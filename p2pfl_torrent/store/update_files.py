@@ -228,7 +228,7 @@ class UpdateFiles:
             file = self._files[update]
             if not os.path.exists(file.path):
                 self._reuse_spare(file)
-            descriptor = open_descriptor(file.path, os.O_RDWR | os.O_CREAT, 0o644)
+            descriptor = open_descriptor(file.path, os.O_RDWR | os.O_CREAT)
             opened = self._open[update] = FileIO(descriptor, "r+")
             if len(self._open) > MAX_OPEN_FILES:
                 self._close(next(iter(self._open)))  # the least recently used

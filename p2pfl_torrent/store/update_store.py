@@ -192,7 +192,7 @@ class Store:
     def _write_published(self, manifest: Manifest) -> None:
         path, data = self._dir / PUBLISHED, manifest.encode()
         try:
-            descriptor = open_descriptor(path, os.O_WRONLY | os.O_CREAT, 0o644)
+            descriptor = open_descriptor(path, os.O_WRONLY | os.O_CREAT)
             try:
                 write_all(descriptor, data, 0)  # in place: a partial write was never published
                 os.ftruncate(descriptor, len(data))

@@ -56,6 +56,7 @@ MAX_FREEING = 64
 _FREEING = "p2pfl-torrent freeing"  # the name of those threads
 _USUAL_TEMPORARY, _LARGE_TEMPORARY = "/tmp", "/var/tmp"
 MAX_READ_BYTES = 256 << 20  # far more than any file that is read whole; weights are mapped
+_OTHERS = stat.S_IRWXG | stat.S_IRWXO  # the rights of all users but the owner
 _SYNC_FILE_RANGE_WRITE = 2
 _MOUNTS = Path("/proc/self/mounts")
 _DELETED = "deleted-"  # begins the name of a file that Windows deletes when it is closed
@@ -64,7 +65,7 @@ _DELETED = "deleted-"  # begins the name of a file that Windows deletes when it 
 # --- opening, reading and writing ---------------------------------------------------------------
 
 
-def open_descriptor(path: AnyPath, flags: int, mode: int = 0o666) -> int:
+def open_descriptor(path: AnyPath, flags: int, mode: int = PRIVATE) -> int:
     """Open a binary file, as ``os.open`` does. It can be removed and replaced while it is open.
 
     Args:
@@ -72,12 +73,16 @@ def open_descriptor(path: AnyPath, flags: int, mode: int = 0o666) -> int:
     """
     if sys.platform == "win32":
         name = os.fspath(path)
-        return _when_free(lambda: win32.open_shared(name, flags, is_private=mode == PRIVATE))
+        is_private = mode == PRIVATE and bool(flags & os.O_CREAT)
+        return _when_free(lambda: win32.open_shared(name, flags, is_private=is_private))
     return os.open(path, flags, mode)
 
 
 def open_file(path: AnyPath, mode: str = "r") -> FileIO:
-    """Open a binary file without a buffer. It can be removed and replaced while it is open."""
+    """Open a binary file without a buffer. It can be removed and replaced while it is open.
+
+    Only its owner can read a new file.
+    """
     return FileIO(os.fspath(path), mode, opener=open_descriptor)
 
 
@@ -90,6 +95,25 @@ def read_file(path: AnyPath) -> bytes:
         if os.fstat(file.fileno()).st_size > MAX_READ_BYTES:
             raise OSError(errno.EFBIG, os.strerror(errno.EFBIG), os.fspath(path))
         return file.readall()
+
+
+def write_private_file(path: AnyPath, data: bytes, *, overwrite: bool = False) -> None:
+    """Write a file that only its owner can read, from its first byte on. A failure leaves no file.
+
+    Args:
+        overwrite: replace an existing file, instead of raising FileExistsError.
+    """
+    if overwrite:
+        remove(path)  # other users may have the earlier file open
+    descriptor = open_descriptor(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY)
+    try:
+        with os.fdopen(descriptor, "wb") as file:
+            file.write(data)
+            file.flush()
+            sync_file(descriptor)
+    except BaseException:
+        remove(path)
+        raise
 
 
 def read_at(descriptor: int, size: int, offset: int) -> bytes:
@@ -179,6 +203,23 @@ def make_directory(path: Path) -> None:
         make_directory(path.parent)
         path.mkdir(exist_ok=True)
         sync_directory(path.parent)
+
+
+def make_private_directory(path: Path) -> None:
+    """Create a directory that only its owner can enter, or close an existing one to other users.
+
+    A directory that serves other purposes too keeps its mode: a sticky one such as ``/tmp``, the
+    working directory, and those above it. So does one whose mode this user cannot change.
+    """
+    path.mkdir(0o700, parents=True, exist_ok=True)
+    with suppress(OSError):  # it belongs to another user, or its drive has no modes
+        mode = stat.S_IMODE(path.stat().st_mode)
+        if mode & _OTHERS and not mode & stat.S_ISVTX and not _contains_working_directory(path):
+            path.chmod(mode & ~_OTHERS)
+
+
+def _contains_working_directory(path: Path) -> bool:
+    return Path.cwd().is_relative_to(path.resolve())
 
 
 # --- renaming and removing ----------------------------------------------------------------------
@@ -356,7 +397,7 @@ def command_to_make_private(path: Path) -> str | None:
         if not win32.other_users_with_access(str(path)):
             return None
         return f'icacls "{path}" /reset; icacls "{path}" /inheritance:r /grant *{win32.user_id()}:F'
-    if not path.stat().st_mode & 0o077 or _ignores_modes(path.resolve().parent):
+    if not path.stat().st_mode & _OTHERS or _ignores_modes(path.resolve().parent):
         return None
     return f"chmod 600 {shlex.quote(str(path))}"
 
@@ -375,7 +416,7 @@ def _ignores_modes(directory: Path) -> bool:
     with suppress(OSError), tempfile.NamedTemporaryFile(dir=directory) as probe:
         with suppress(OSError):
             os.chmod(probe.name, PRIVATE)
-        return bool(Path(probe.name).stat().st_mode & 0o077)
+        return bool(Path(probe.name).stat().st_mode & _OTHERS)
     return False
 
 

@@ -6,6 +6,7 @@ from argparse import Namespace
 from pathlib import Path
 
 from p2pfl_torrent.progress.display import create_console
+from p2pfl_torrent.system.files import write_private_file
 from testnet import from_arguments
 from testnet.image import Recipe
 from testnet.render import compose, fleet_objects, kubernetes
@@ -27,7 +28,8 @@ def run(arguments: Namespace) -> int:
     )
     console = create_console()
     for name, text in RENDERERS[arguments.engine](made).items():
-        _write(arguments.out / name, text)
+        # Containers read the mounted files as another user, so these must not contain a secret.
+        _write(arguments.out / name, text, is_private=name not in made.files)
         console.print(arguments.out / name, markup=False, soft_wrap=True)
     if fleet.packages and not arguments.image:
         console.print(f"`{recipe.command}` builds the image", markup=False, soft_wrap=True)
@@ -36,9 +38,12 @@ def run(arguments: Namespace) -> int:
     return 0
 
 
-def _write(path: Path, text: str) -> None:
+def _write(path: Path, text: str, *, is_private: bool) -> None:
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(text, encoding="utf-8")
+        if is_private:
+            write_private_file(path, text.encode(), overwrite=True)
+        else:
+            path.write_text(text, encoding="utf-8")
     except OSError as error:
         raise DescriptionError(f"{path} cannot be written: {error.strerror}.") from error

@@ -34,6 +34,7 @@ from p2pfl_torrent import fleetlog
 from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import quoted
 from p2pfl_torrent.fleetlog import FleetEvent, runs_root
+from p2pfl_torrent.system.files import make_private_directory
 from testnet.backends import BOOTSTRAP
 from testnet.clock import Clock
 from testnet.plans.plan import Plan, key
@@ -245,7 +246,8 @@ def created(name: str, still_there: Callable[[RunDir], str | None]) -> Iterator[
         )
     run = RunDir(runs_root() / name)
     try:
-        run.path.mkdir(parents=True, exist_ok=True)
+        make_private_directory(run.path.parent)  # programs save their models in their runs
+        run.path.mkdir(exist_ok=True)
         if caller := _sudo_caller(run):  # no other user may read the logs
             os.chown(run.path.parent, -1, caller[1])
             run.path.parent.chmod(0o750)

@@ -139,3 +139,13 @@ def test_a_tight_disk_is_awaited_until_removed_files_are_freed(path: Path, monke
     assert (path.exists(), closed) == (False, [])
     files.wait_for_room(path.parent, 1)
     assert closed == [path]
+
+
+def test_a_private_file_replaces_another_only_on_request(path: Path) -> None:
+    with pytest.raises(FileExistsError):
+        files.write_private_file(path, b"secret")
+    with files.open_file(path) as earlier:
+        files.write_private_file(path, b"secret", overwrite=True)
+        assert earlier.read() == DATA
+    assert path.read_bytes() == b"secret"
+    assert files.command_to_make_private(path) is None

@@ -209,3 +209,14 @@ def test_the_command_writes_files_and_prints_warnings(
     (tmp_path / "taken").write_text("")
     assert main([*command, "--out", str(tmp_path / "taken")]) == 1
     assert "cannot be written" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("engine", "name"), [("compose", "compose.yaml"), ("kubernetes", "fleet.yaml")]
+)
+def test_only_the_owner_can_read_the_file_with_keys(engine, name, tmp_path) -> None:
+    (tmp_path / name).write_text("an earlier file")
+    (tmp_path / name).chmod(0o666)
+    assert main(["render", engine, "docker-4", "--out", str(tmp_path)]) == 0
+    assert "CAES" in (tmp_path / name).read_text()
+    assert (tmp_path / name).stat().st_mode & 0o777 == 0o600

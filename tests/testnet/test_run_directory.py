@@ -242,3 +242,10 @@ def test_a_user_finds_a_run_that_was_started_with_sudo(
         run_directory.give_to_caller(run)
     assert run.lock.stat().st_uid == (os.geteuid() or 1234)
     assert tmp_path.stat().st_uid == os.geteuid()
+
+
+def test_other_users_cannot_enter_the_folder_of_runs(tmp_path, monkeypatch) -> None:
+    (root := tmp_path / "open").mkdir(0o755)
+    monkeypatch.setenv("P2PFL_TESTNET_RUNS", str(root))
+    with run_directory.created("first", lambda run: None):
+        assert root.stat().st_mode & 0o777 == 0o700
