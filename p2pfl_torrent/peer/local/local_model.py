@@ -34,6 +34,7 @@ from p2pfl_torrent.learning.moving_averages import outside_average
 from p2pfl_torrent.learning.norm_layers import RUNNING_STATISTICS, recalibrate, unset_ranges
 from p2pfl_torrent.learning.optimizer_reset import GraphWatch, reset_optimizers
 from p2pfl_torrent.learning.optimizers import Optimizers
+from p2pfl_torrent.learning.program_watch import ProgramWatch
 from p2pfl_torrent.learning.state import (
     FINAL_SHAPES,
     Module,
@@ -109,6 +110,7 @@ class LocalModel:
 
     Attributes:
         steps: as the argument.
+        watch: observes the program's training.
         corrections: for unlike data.
         earlier_spec: what a swarm of an earlier version has in place of ``spec``, if that differs.
 
@@ -164,6 +166,7 @@ class LocalModel:
             warn_user(warning)
         if config.bittorrent.enable and "ADALORA" in adapter_kinds(self._trained):
             warn_user(PRUNED)
+        self.watch = ProgramWatch(self._trained)
         self._config = config
         self._has_secure_sums = config.federate.secure_sums
         self._state_dir = config.storage.state_dir
@@ -391,6 +394,7 @@ class LocalModel:
         """Forget the optimizers, and the arguments that may refer to them. No round may follow."""
         self.corrections.close()
         self._graphs.close()
+        self.watch.close()
         self._optimizer = None
         self._evaluate = None
         self._controls = None
@@ -412,6 +416,7 @@ class LocalModel:
     def _start_from(self, arrays: Arrays, *, is_resumed: bool = False) -> None:
         self._given_hash = None
         self._loaded = arrays
+        self.watch.begin_round()
         self.corrections.begin(arrays, is_resumed=is_resumed)
         if self._controls is not None:
             self._controls.begin(arrays, own_part(arrays) or None)

@@ -1,0 +1,170 @@
+"""Observes how a program trains its model. The checks of a program only read these facts."""
+
+from __future__ import annotations
+
+import gc
+import sys
+import threading
+import weakref
+from collections import Counter
+from collections.abc import Callable, Iterable
+from functools import cache
+from typing import Any
+
+import torch
+from torch import nn, optim
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from p2pfl_torrent.learning.tensor_memory import TensorMemory
+
+
+class ProgramWatch:
+    """Sees the steps of torch's optimizers in this process, until ``close``.
+
+    It keeps no optimizer alive. Only an optimizer's first step in a round costs more than a
+    look-up. Steps inside ``torch.compile`` or a replayed CUDA graph are not seen.
+
+    Attributes:
+        on_optimizer: called once with each optimizer of the model, before its first step.
+        on_training: called in each round before the first step of an optimizer of the model.
+    """
+
+    def __init__(self, model: nn.Module) -> None:
+        self.model = model
+        self.on_optimizer: Callable[[optim.Optimizer], object] = _ignore
+        self.on_training: Callable[[], object] = _ignore
+        self._optimizers = _Objects()
+        self._stepped = _Objects()  # in this round, on any tensors
+        self._has_trained = False
+        _install_hook()
+        _watches.add(self)
+
+    @property
+    def optimizers(self) -> list[optim.Optimizer]:
+        """The optimizers that have taken a step with parameters of the model."""
+        return self._optimizers.alive()
+
+    @property
+    def stepped(self) -> list[optim.Optimizer]:
+        """All optimizers of this process that have taken a step in this round."""
+        return self._stepped.alive()
+
+    @property
+    def has_trained(self) -> bool:
+        """Whether an optimizer of the model has taken a step in this round."""
+        return self._has_trained
+
+    def begin_round(self) -> None:
+        """Forget the steps so far."""
+        self._stepped = _Objects()
+        self._has_trained = False
+
+    def close(self) -> None:
+        """Stop watching."""
+        _watches.discard(self)
+        self.on_optimizer = _ignore
+        self.on_training = _ignore
+
+    def record_step(self, optimizer: optim.Optimizer) -> None:
+        """Record that an optimizer is about to take a step."""
+        if optimizer in self._stepped:
+            return
+        self._stepped.add(optimizer)
+        if optimizer not in self._optimizers:
+            own = TensorMemory(self.model.parameters())
+            if not any(tensor in own for tensor in parameters_of([optimizer])):
+                return
+            self._optimizers.add(optimizer)
+            self.on_optimizer(optimizer)
+        if not self._has_trained:
+            self._has_trained = True
+            self.on_training()
+
+
+def parameters_of(optimizers: Iterable[Any]) -> list[torch.Tensor]:
+    """Return the tensors that these optimizers train."""
+    groups = (group for each in optimizers for group in getattr(each, "param_groups", ()))
+    return [parameter for group in groups for parameter in group["params"]]
+
+
+def attached_memory() -> TensorMemory:
+    """Return the parameters of all watched models. One process may run several sites."""
+    return TensorMemory(each for watch in _watches.alive() for each in watch.model.parameters())
+
+
+def instances_of(*bases: type) -> list[Any]:
+    """Return the program's objects of these classes, including garbage that is not collected yet.
+
+    A model has no reference to its copies and optimizers, so this searches the heap, in about 0.1
+    seconds. Each object refers to its class, so the search is repeated only if the number of other
+    references to one of the classes has changed.
+    """
+    with _search_lock:
+        kinds = with_subclasses(bases)
+        counts = _unexplained_references(kinds)
+        if not counts.items() <= _references_at_search.items():
+            _found.add(*(each for each in gc.get_referrers(*kinds) if type(each) in kinds))
+            _references_at_search.update(_unexplained_references(kinds))
+        return [each for each in _found.alive() if type(each) in kinds]
+
+
+def with_subclasses(bases: Iterable[type]) -> list[type]:
+    """Return these classes, and all that derive from them."""
+    kinds = list(bases)
+    for kind in kinds:
+        kinds += kind.__subclasses__()
+    return kinds
+
+
+def _unexplained_references(kinds: Iterable[type]) -> dict[int, int]:
+    known = Counter(id(type(each)) for each in _found.alive())
+    return {id(kind): sys.getrefcount(kind) - known[id(kind)] for kind in kinds}
+
+
+@cache
+def _install_hook() -> None:
+    """Add one hook for good.
+
+    Removing it would make torch compile steps again, and could break another thread's step.
+    """
+    register_optimizer_step_pre_hook(_before_any_step)
+
+
+def _before_any_step(optimizer: optim.Optimizer, args: object, kwargs: object) -> None:
+    if not torch.compiler.is_compiling():  # a side effect would break the graph
+        for watch in _watches.alive():
+            watch.record_step(optimizer)
+
+
+def _ignore(*_: object) -> None:
+    pass
+
+
+class _Objects:
+    """A set by identity that keeps nothing alive. Any thread may use it."""
+
+    def __init__(self) -> None:
+        self._references: dict[int, weakref.ref[Any]] = {}
+
+    def __contains__(self, item: object) -> bool:
+        reference = self._references.get(id(item))
+        return reference is not None and reference() is item
+
+    def add(self, *items: object) -> None:
+        for key, reference in self._references.copy().items():
+            if reference() is None:
+                self._references.pop(key, None)
+        self._references.update({id(item): weakref.ref(item) for item in items})
+
+    def discard(self, item: object) -> None:
+        self._references.pop(id(item), None)
+
+    def alive(self) -> list[Any]:
+        items = (reference() for reference in self._references.copy().values())
+        return [item for item in items if item is not None]
+
+
+_watches = _Objects()
+_found = _Objects()  # by all searches of the heap
+_references_at_search: dict[int, int] = {}  # by the id of a class
+_search_lock = threading.Lock()
