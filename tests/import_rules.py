@@ -22,6 +22,7 @@ UNSAFE_LOADERS = frozenset(
     {"cPickle", "cloudpickle", "dill", "joblib", "marshal", "pickle", "shelve"}
 )
 # Only a file with one of these words can run code from data, so no other needs to be parsed.
+TEST_OF_PICKLES = "tests/compatibility/test_recorded_pickles.py"  # loads files as users do
 UNSAFE_WORDS = re.compile(rf"\b(allow_pickle|eval|exec|load|{'|'.join(UNSAFE_LOADERS)})\b")
 
 # The parts of the standard library without files, clocks, randomness and logging.
@@ -193,7 +194,8 @@ def everywhere_violations(root: Path, folders: tuple[str, ...]) -> list[Violatio
         for part in relative.with_suffix("").parts:
             if VAGUE_NAMES & set(part.lower().split("_")):
                 found.append(Violation(where, 1, f"the name {part} does not say what it contains"))
-        if UNSAFE_WORDS.search(source := path.read_text(encoding="utf-8")):
+        source = path.read_text(encoding="utf-8")
+        if where != TEST_OF_PICKLES and UNSAFE_WORDS.search(source):
             for line, what in _unsafe_loading(source, relative.parent.parts):
                 found.append(Violation(where, line, what))
     return found
