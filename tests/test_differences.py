@@ -82,11 +82,9 @@ def test_what_auto_derives_from_a_difference_is_not_listed(values, expected) -> 
     assert explain_differences(terms(LARGE, **auto), terms(LARGE, **auto | values)) == expected
 
 
-def test_the_older_side_is_the_one_to_upgrade() -> None:
+def test_a_label_that_no_key_sets_is_not_named_as_a_difference() -> None:
     old = terms(federate__mode="auto")
     new = msgspec.structs.replace(old, compression=f"{old.compression}+a later format")
-    assert advise(old, new, "north") == "Upgrade p2pfl-torrent at this site."
-    assert advise(new, old, "north").startswith("Upgrade p2pfl-torrent at north")
     longer = old.with_schedule(msgspec.structs.replace(old.rounds, total=3))
     assert explain_differences(new, longer) == "federate.total_round_num is 10 here and 3 there"
     assert advise(new, longer, "north").startswith("Use the same configuration")

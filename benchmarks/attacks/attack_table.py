@@ -158,7 +158,7 @@ def suggested_peers(rpc: rpc_pb2.RPC, us: stock_attacks.Attacker, target: Target
 
 
 def state_request(target: Target) -> bytes:
-    return add_length(msgspec.msgpack.encode(GetState(target.swarm, send=True)))
+    return add_length(msgspec.msgpack.encode(GetState(target.swarm)))
 
 
 def nothing(target: Target) -> bytes:

@@ -206,7 +206,7 @@ async def unread_answers(target: Target) -> None:
 
 async def drained_state(target: Target) -> None:
     """Download the whole model again and again on eight streams."""
-    question = add_length(msgspec.msgpack.encode(GetState(target.swarm, send=True)))
+    question = add_length(msgspec.msgpack.encode(GetState(target.swarm)))
 
     async def one(us: NonMember) -> None:
         try:

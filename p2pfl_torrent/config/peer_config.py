@@ -251,7 +251,7 @@ class PeerConfig(Sections):
         if may_be_coarse and version and fewer < len(cut.chunks):
             coarse = self._cut(spec, architecture, min(most, fewer), has_limit, is_even)
             if len(coarse.chunks) < len(cut.chunks):
-                # The earliest version with this result lets the most releases join.
+                # Stored runs name the earliest version with this result.
                 same = (v for v in COARSE_CUTS if self._most_layered_chunks(spec, v) == fewer)
                 cut = replace(coarse, coarse_cut=min(same))
         return self.with_stages(cut, has_thresholds=has_thresholds)
@@ -291,7 +291,7 @@ class PeerConfig(Sections):
         block_size = self.chunk.block_size
         chosen = "uniform" if for_members else self.chunk.architecture
         if architecture is None or chosen == "uniform":
-            # In the mode swarm, peers of earlier versions must arrive at the same cut.
+            # Stored runs of the mode swarm have this cut, and their terms do not name it.
             is_limited = has_limit and self.federate.mode not in ("swarm", "distributed")
             cut = cut_with_limit if is_limited else cut_model
             return cut(spec, num_chunks=num_chunks, block_size=block_size)

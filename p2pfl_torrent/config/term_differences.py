@@ -17,9 +17,7 @@ from p2pfl_torrent.core.genesis import (
     RoundTerms,
     Terms,
     coarse_cut_of,
-    compression_without_cut,
     differences,
-    uses_thresholds,
 )
 from p2pfl_torrent.core.meanings import AGREED, FROZEN_HINT, START_AGAIN, adopt_meanings, is_meaning
 from p2pfl_torrent.core.membership.registered_topologies import is_registered
@@ -31,7 +29,7 @@ MAX_OUTLINE = 4096
 """Most bytes for the list of tensors in a genesis: about 100 tensors, which is enough to find the
 first difference between two models. A large model's full list would not fit."""
 
-OTHER_CUT = "chunk.num_chunks differs, or one of the two sites must upgrade p2pfl-torrent"
+OTHER_CUT = "chunk.num_chunks differs"
 OTHER_CLASSES = " (if the head differs, the sites probably have different classes)"
 OTHER_VERSION = "the swarm there was started by another version of p2pfl-torrent"
 _LABELS = {*CODECS, "delta", "zstd"}  # other parts of a label tell versions apart
@@ -144,9 +142,9 @@ def explain_differences(ours: Terms, theirs: Terms) -> str:
         compared=ours.compared,
         rounds=replace(theirs.rounds, written=ours.rounds.written, **timing),
         admission=replace(theirs.admission, allowed=ours.admission.allowed),
-        compression=_as_configured(theirs.compression),
+        compression=as_configured(theirs.compression),
     )
-    configured = _as_configured(ours.compression)
+    configured = as_configured(ours.compression)
     for path, values in differences(replace(ours, compression=configured), alike).items():
         found.append(f"{_key_of(path)} is {values}")
     found += _frozen_differences(dict(ours.compared), dict(theirs.compared))
@@ -270,7 +268,7 @@ def _without_consequences(ours: Terms, theirs: Terms) -> Terms:
             "adam_correction",
         )
     )
-    if {_as_configured(ours.compression), _as_configured(theirs.compression)} == _CHOSEN_CODECS:
+    if {as_configured(ours.compression), as_configured(theirs.compression)} == _CHOSEN_CODECS:
         same |= {"compression"} if has_other_mode or has_other_stages else set()
     if ours.compression != theirs.compression or has_other_stages:
         same |= {"layout"}
@@ -311,25 +309,6 @@ def _protection(terms: Terms) -> tuple[float, ...]:
     )
 
 
-def compare_versions(ours: Terms, theirs: Terms) -> int:
-    """Return 1 if our terms are of a later version of the package, -1 if theirs are, else 0.
-
-    Versions differ in terms that no key sets: the details of a codec's label, and the cut.
-    """
-    if uses_thresholds(ours) != uses_thresholds(theirs) and not _have_same_tensors(
-        ours.model, theirs.model
-    ):
-        return 0  # only models of half precision have thresholds
-    # The model and ``chunk.num_chunks`` decide whether a cut is coarse.
-    here = compression_without_cut(ours)
-    there = compression_without_cut(theirs)
-    if here != there and _as_configured(here) == _as_configured(there):
-        return 1 if (len(here), here) > (len(there), there) else -1
-    if ours.mode != theirs.mode or ours.topology.type != theirs.topology.type:
-        return 0
-    return (ours.architecture == EVEN_CUT) - (theirs.architecture == EVEN_CUT)
-
-
 def advise(ours: Terms, theirs: Terms, other: str) -> str:
     """Say what a peer that a swarm has refused should do; never to give up protection.
 
@@ -345,10 +324,6 @@ def advise(ours: Terms, theirs: Terms, other: str) -> str:
         return "Get the swarm's current file, and start this site again."
     if advice := advise_on_agreement(ours, theirs):
         return advice
-    if compare_versions(ours, theirs) < 0:
-        return "Upgrade p2pfl-torrent at this site."
-    if explain_differences(ours, theirs) == OTHER_VERSION:
-        return f"Upgrade p2pfl-torrent at {other}, and begin a new run."
     if (ours.mode, theirs.mode) == ("swarm", "reduce"):
         return "Set federate.mode: auto here, which follows the swarm."
     unequal = set(adopt_meanings(ours.compared, theirs.compared)) ^ set(theirs.compared)
@@ -395,7 +370,7 @@ def _frozen_differences(ours: dict[str, str], theirs: dict[str, str]) -> list[st
 
 
 def _first_frozen_difference(ours: dict[str, str], theirs: dict[str, str]) -> str:
-    """Return " in NAME"; nothing if either side has no hints, as in an earlier version."""
+    """Return " in NAME"; nothing if either side has no hints, as in some stored runs."""
     here = [key for key in ours if key.startswith(FROZEN_HINT)]
     if not any(key.startswith(FROZEN_HINT) for key in theirs):
         return ""
@@ -406,7 +381,7 @@ def _first_frozen_difference(ours: dict[str, str], theirs: dict[str, str]) -> st
     return ""
 
 
-def _as_configured(compression: str) -> str:
+def as_configured(compression: str) -> str:
     """Return a codec's label without what no key sets, such as the number in ``int8:1024``."""
     parts = [part for part in compression.split("+") if part.partition(":")[0] in _LABELS]
     return re.sub(r"\bint8:\d+", "int8", "+".join(parts) or compression)

@@ -39,15 +39,14 @@ TIMING_DEFAULTS: dict[Timing, float] = {
 _T = TypeVar("_T")
 _S = TypeVar("_S", bound=msgspec.Struct)
 
-EVEN_CUT = "even (version 2 of the mode reduce)"  # versions without it show this to their users
+EVEN_CUT = "even (version 2 of the mode reduce)"
 COARSE_CUTS = {3: "+cut 3", 4: "+cut 4"}
-"""By version. Each ends a codec's label, so that releases without it advise an upgrade."""
+"""By version. Each ends a codec's label."""
 LATEST_CUT = max(COARSE_CUTS)
 THRESHOLDS = "+rounding (upgrade to read)"
 """Replaces ``Codec.genesis_suffix`` in a swarm with thresholds.
 
-It is no field of the terms, since bootstrap nodes of earlier releases refuse unknown fields. It is
-as long as that suffix and sorts after it, so their sites advise an upgrade.
+This text and the labels above are hashed into the ids of stored swarms, so they must not change.
 """
 
 
@@ -162,7 +161,7 @@ class Terms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
         model: fingerprint of the model's tensors. The core does not interpret it.
         layout: digest of the chunk layout.
         compression: ``Compression.name`` of the chunk files; ``none`` is not encoded.
-            ``Codec.genesis_suffix`` keeps out versions that cannot read today's files, and
+            ``Codec.genesis_suffix`` names the format of the files, and
             one of ``COARSE_CUTS`` stands for ``Layout.coarse_cut``. See also ``THRESHOLDS``.
         aggregation: the aggregator's settings; the defaults are not encoded.
         architecture: the structure along which the model is divided into chunks; ``auto`` is not
@@ -312,11 +311,6 @@ def coarse_cut_of(terms: Terms) -> int:
 def uses_thresholds(terms: Terms) -> bool:
     """Whether a swarm rounds averages by thresholds; see ``Layout.has_thresholds``."""
     return THRESHOLDS in terms.compression
-
-
-def compression_without_cut(terms: Terms) -> str:
-    """Return ``Terms.compression`` without the ending that names a coarse cut."""
-    return terms.compression.removesuffix(COARSE_CUTS.get(coarse_cut_of(terms), ""))
 
 
 def encode_terms(terms: Terms) -> bytes:

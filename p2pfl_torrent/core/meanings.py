@@ -8,8 +8,8 @@ Compared = tuple[tuple[str, str], ...]
 
 DECLARED = "same: "  # begins the subject of an entry of the argument ``same``
 FROM_MODEL = "the model's "  # begins the subject of labels that were found in the model
-# Begins the subject of a checksum that only serves to name a frozen tensor in a refusal. Earlier
-# versions take it for a label, and so adopt it.
+# Begins the subject of a checksum that only serves to name a frozen tensor in a refusal. It is
+# adopted like a label.
 FROZEN_HINT = f"{FROM_MODEL}frozen "
 OF_ADAPTER = " of the adapter "  # stands between a setting's key and its adapter's name
 AGREED = "the result of agree"  # the subject of its hash, which no peer adopts or drops
@@ -30,7 +30,7 @@ def adopt_meanings(ours: Compared, theirs: Compared) -> Compared:
 
     Meanings that the swarm began without are dropped, and labels that only the swarm's model has
     are added. What the swarm has declared in ``same``, this peer must declare too. The
-    settings of an adapter that is private at this peer are added, since earlier versions list them.
+    settings of an adapter that is private at this peer are added, since stored runs list them.
     """
     swarm = dict(theirs)
     adopted = {subject: value for subject, value in theirs if subject.startswith(FROM_MODEL)}

@@ -131,8 +131,8 @@ class EdgeTasks:
     def _must_restart(self, peer: PeerId, task: EdgeTask, addrs: Sequence[str]) -> bool:
         """Whether a task dials outdated addresses, or its Hello has misled the neighbour.
 
-        A neighbour that computes another overlay, as older versions do with hidden members, opens
-        its stream only if this peer's Hello says that the edge is wanted.
+        A neighbour that computes another overlay, because it knows other members, opens its stream
+        only if this peer's Hello says that the edge is wanted.
         """
         edge = self._edges.get(peer)
         if edge is None or not edge.open:

@@ -6,11 +6,10 @@ GPT2Attention, LlamaAttention) are found as well as torch's own.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 
 from torch import nn
 
-from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.chunking_by_architecture import (
     LARGE_ABOVE,
     SMALL_BELOW,
@@ -76,34 +75,6 @@ def architecture_of(
         part if isinstance(part, TensorGroup) else TensorGroup("other", (part,)) for part in rest
     ]
     return Architecture(_family(model, spec), tuple(group for group in groups if group.members))
-
-
-def describe_layout(layout: Layout, architecture: Architecture) -> str:
-    """Return a table of the chunks: number, size in MB, kinds of layers, and slices."""
-    kinds: dict[str, str] = {}
-    for group in architecture.groups:
-        for name, kind in _kinds(group):
-            kinds.setdefault(name, kind)
-    canonical = dict(layout.spec.aliases)
-    kinds.update({canonical[name]: kind for name, kind in kinds.items() if name in canonical})
-    lines = []
-    for chunk in layout.chunks:
-        names = [layout.slice_name(part) for part in chunk.slices]
-        found = (kinds.get(layout.spec.tensors[p.tensor].name, "other") for p in chunk.slices)
-        shown_names = names if len(names) <= 4 else [*names[:3], "...", names[-1]]
-        lines.append(
-            f"{chunk.index:4}  {chunk.payload_bytes / 1e6:9.3f} MB  "
-            f"{'+'.join(dict.fromkeys(found))}: {', '.join(shown_names)}"
-        )
-    return "\n".join(lines)
-
-
-def _kinds(group: TensorGroup) -> Iterator[tuple[str, Kind]]:
-    for member in group.members:
-        if isinstance(member, TensorGroup):
-            yield from _kinds(member)
-        else:
-            yield member.name, group.kind
 
 
 def _family(model: nn.Module, spec: ModelSpec) -> Family:

@@ -112,7 +112,7 @@ class AdmissionController:
         self.machine = Admission(terms, config.swarm.name, verify, time.time())
         self.on_refusal: Callable[[PeerId, str], None] = lambda peer, reason: None
         self.on_warning: Callable[[WarningIssued], None] = lambda warning: None
-        self._local = local
+        self.local = local
         self._warnings = InvitationWarnings(local)
         self._bootstrap_nodes = frozenset(bootstrap_nodes)
         self._relay_nodes = frozenset(relay_nodes)
@@ -137,15 +137,15 @@ class AdmissionController:
                 self.machine.receive_revocations(read_file(self._path))
             except (OSError, RemoteProtocolError):
                 pass  # damaged, or of other authorities: the next member sends them again
-        self.machine.present_credential(self._local, load_credential(config, self._local))
-        refusal = self.machine.refusal_reason(self._local)
+        self.machine.present_credential(self.local, load_credential(config, self.local))
+        refusal = self.machine.refusal_reason(self.local)
         if refusal is not None:
             raise CredentialError(refusal)
 
     @property
     def invited_until(self) -> int:
         """The Unix time at which this peer's invitation ends; 0 if its admission has no end."""
-        return self.machine.invitation_ends().get(self._local, 0)
+        return self.machine.invitation_ends().get(self.local, 0)
 
     def attach(self, host: Host, gossip: Gossip) -> None:
         """Start to answer admission requests on this host."""
@@ -185,7 +185,7 @@ class AdmissionController:
         return peer in self._bootstrap_nodes and self.machine.is_unknown(peer)
 
     async def _exchange_credentials(self, peer: PeerId) -> None:
-        request = Present(self.machine.swarm, self.machine.credential(self._local))
+        request = Present(self.machine.swarm, self.machine.credential(self.local))
         answer = await send_admission_request(self._host, peer, request)
         if isinstance(answer, NotAdmitted):
             if answer.proof:
@@ -214,6 +214,10 @@ class AdmissionController:
         self._wake.set()
         return True
 
+    def report_refusal(self, peer: PeerId, reason: str) -> None:
+        """As ``AdmissionHandler.report_refusal``."""
+        self.on_refusal(peer, reason)
+
     def answer(self, request: AdmissionRequest, peer: PeerId) -> AdmissionResponse:
         """Answer an admission request."""
         if request.swarm != self.machine.swarm:
@@ -240,7 +244,7 @@ class AdmissionController:
         if refusal is not None:
             self.on_refusal(peer, refusal)
             return NotAdmitted(refusal[:MAX_REASON], self.machine.revocation_of(peer))
-        return Admitted(self.machine.credential(self._local), self.machine.digest())
+        return Admitted(self.machine.credential(self.local), self.machine.digest())
 
     # --- the background task -------------------------------------------------------------------
 
@@ -258,10 +262,10 @@ class AdmissionController:
             while True:
                 self.machine.tick(time.time())
                 is_due = trio.current_time() >= read_at + RENEWAL_SECONDS
-                if is_due or not self.is_allowed(self._local):  # a new invitation may be there
+                if is_due or not self.is_allowed(self.local):  # a new invitation may be there
                     read_at = trio.current_time()
                     if self._reload_own_credential():
-                        listener.admission_changed(self._local, None)
+                        listener.admission_changed(self.local, None)
                         for peer in self._host.connected_peers():
                             nursery.start_soon(self._present_again, PeerId(peer))
                     self._warn_of_ends()
@@ -279,12 +283,12 @@ class AdmissionController:
 
     def _reload_own_credential(self) -> bool:
         """Read this peer's invitation again; return whether it is a new one."""
-        before = self.machine.credential(self._local)
+        before = self.machine.credential(self.local)
         try:
-            self.machine.present_credential(self._local, load_credential(self._config, self._local))
+            self.machine.present_credential(self.local, load_credential(self._config, self.local))
         except (ConfigError, CredentialError):
             return False  # keep the old one; when it ends, the user gets an error
-        return self.machine.credential(self._local) != before
+        return self.machine.credential(self.local) != before
 
     async def _present_again(self, peer: PeerId) -> None:
         try:
@@ -309,14 +313,14 @@ class AdmissionController:
     def _take_effects(self, nursery: trio.Nursery, listener: AdmissionListener) -> None:
         for effect in self.machine.take_effects():
             if isinstance(effect, AccessGranted):
-                if effect.peer == self._local:
+                if effect.peer == self.local:
                     continue
                 if effect.peer in self._host.connected_peers():
                     self._gossip.connect_peer(effect.peer)
                 listener.admission_changed(effect.peer, None)
             elif isinstance(effect, AccessRevoked):
-                if effect.peer == self._local:
-                    if self.is_allowed(self._local):  # by a new invitation that was ready
+                if effect.peer == self.local:
+                    if self.is_allowed(self.local):  # by a new invitation that was ready
                         continue
                     raise CredentialError(effect.reason)
                 nursery.start_soon(self._host.disconnect, effect.peer)
@@ -392,7 +396,7 @@ async def send_admission_request(
 
 
 async def ask_refusal_reason(host: Host, peer: PeerId, swarm: str) -> str | None:
-    """Ask a peer that does not support our protocols why: its swarm may require an invitation.
+    """Ask a peer why it offers no members protocol: a closed swarm, or another wire revision.
 
     Returns:
         The reason; None if the peer gives none.

@@ -64,7 +64,7 @@ async def serve_bootstrap(
         on_ready: called with the addresses to give to peers.
         announce: those addresses, if they are not the ones on which it listens.
         relay_rate: bytes per second that it relays for members; 0 for none.
-        warn: called with the reason if the node cannot keep its address.
+        warn: called with the reason if the node cannot keep its address, or refuses a version.
 
     Raises:
         HostError: an address cannot be listened on or announced.
@@ -89,7 +89,7 @@ async def serve_bootstrap(
     async with open_host(identity, listen) as host:
         registry = SwarmRegistry(verify, trio.current_time)
         async with trio.open_nursery() as nursery:
-            admission = BootstrapAdmission(registry, host, nursery)
+            admission = BootstrapAdmission(registry, host, nursery, warn)
             host.set_handler(MEMBERS, members_handler(host, registry.answer))
             host.set_handler(ADMISSION, admission_handler(host, admission))
             serve_autonat(host)
@@ -113,7 +113,16 @@ def tls_addresses(addrs: Sequence[str]) -> list[str]:
 class BootstrapAdmission:
     """Answers admission requests: checks credentials, and passes revocations on to members."""
 
-    def __init__(self, registry: SwarmRegistry, host: Host, nursery: trio.Nursery) -> None:
+    def __init__(
+        self,
+        registry: SwarmRegistry,
+        host: Host,
+        nursery: trio.Nursery,
+        warn: Callable[[str], None],
+    ) -> None:
+        self.local = PeerId(host.peer_id)
+        self._warn = warn
+        self._has_warned = False
         self._registry = registry
         self._host = host
         self._nursery = nursery
@@ -121,6 +130,12 @@ class BootstrapAdmission:
     def is_allowed(self, peer: str) -> bool:
         """Whether a peer may send long messages. Every peer may, as in the members protocol."""
         return True
+
+    def report_refusal(self, peer: PeerId, reason: str) -> None:
+        """Report only the first refusal, so that strangers cannot fill the node's output."""
+        if not self._has_warned:
+            self._has_warned = True
+            self._warn(reason)
 
     def answer(self, request: AdmissionRequest, peer: PeerId) -> AdmissionResponse:
         """Answer a request. About a swarm, a stranger learns only which revocations are known."""

@@ -10,11 +10,10 @@ from msgspec.structs import replace
 from p2pfl_torrent.config import PeerConfig, SiteNames
 from p2pfl_torrent.config.auto_mode import adopt_choice
 from p2pfl_torrent.config.open_keys import adopt_join_timeout
-from p2pfl_torrent.config.term_differences import compare_versions, explain_stored_differences
+from p2pfl_torrent.config.term_differences import as_configured, explain_stored_differences
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.genesis import (
     Terms,
-    compression_without_cut,
     decode_terms,
     encode_terms,
     uses_thresholds,
@@ -28,7 +27,6 @@ from p2pfl_torrent.overlay.pubsub.gossip import open_gossip
 from p2pfl_torrent.peer.admission_controller import AdmissionController
 from p2pfl_torrent.peer.joining.refusals import NO_MODEL
 from p2pfl_torrent.peer.joining.swarm_discovery import (
-    NEWER_VERSION,
     NOT_STARTED,
     ask_all,
     mismatch_error,
@@ -107,8 +105,8 @@ def compare_with_members(config: PeerConfig) -> dict[str, str]:
         elif isinstance(answer, Mismatch):
             try:
                 theirs = decode_terms(answer.terms)
-            except RemoteProtocolError:
-                found[where] = f"{where} refuses this site: {NEWER_VERSION}"
+            except RemoteProtocolError as error:
+                found[where] = f"{where} refuses this site: {error}"
                 continue
             ours = adopt_join_timeout(config, _with_model_of(config, theirs), theirs)
             found[where] = "" if ours == theirs else str(mismatch_error(ours, theirs, where))
@@ -138,8 +136,7 @@ def _with_model_of(config: PeerConfig, theirs: Terms) -> Terms:
     """Return the terms of a configuration, with a swarm's values where the model decides."""
     model = _ANY_HALF_MODEL if uses_thresholds(theirs) else _ANY_MODEL
     ours = _terms(adopt_choice(config, theirs), model)
-    has_same_codec = ours.compression == compression_without_cut(theirs)
-    is_adopted = has_same_codec or compare_versions(ours, theirs) > 0
+    is_adopted = as_configured(ours.compression) == as_configured(theirs.compression)
     return replace(
         ours,
         model=theirs.model,

@@ -1,7 +1,8 @@
 """The admission protocol: two peers exchange their credentials (docs/specs/admission.md).
 
 It is the only protocol that members of a closed swarm use with peers that are not admitted. A
-stream carries one request and its response.
+stream carries one request and its response. Each message ends with the sender's wire revision,
+which this module adds and checks.
 """
 
 from __future__ import annotations
@@ -10,12 +11,14 @@ from typing import Annotated, Protocol
 
 import msgspec
 import trio
+from msgspec.structs import replace
 
 from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.membership.admission import MAX_REVOCATION_BYTES
 from p2pfl_torrent.core.membership.credentials import MAX_CREDENTIAL_BYTES, SwarmName
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.revision import REVISION, Revision, other_revision
 from p2pfl_torrent.core.transfer.manifest import Hash
 from p2pfl_torrent.drivers.interfaces import ByteStream, EdgeClosedError
 from p2pfl_torrent.protocols.framing import Framing
@@ -37,6 +40,7 @@ class Present(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
     swarm: SwarmName
     credential: Credential
+    revision: Revision = 0
 
 
 class Admitted(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -48,6 +52,7 @@ class Admitted(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
     credential: Credential
     digest: Hash
+    revision: Revision = 0
 
 
 class NotAdmitted(msgspec.Struct, frozen=True, array_like=True, tag=3):
@@ -60,6 +65,7 @@ class NotAdmitted(msgspec.Struct, frozen=True, array_like=True, tag=3):
 
     reason: Annotated[str, msgspec.Meta(max_length=MAX_REASON)]
     proof: Revocations
+    revision: Revision = 0
 
 
 class Revoked(msgspec.Struct, frozen=True, array_like=True, tag=4):
@@ -67,6 +73,7 @@ class Revoked(msgspec.Struct, frozen=True, array_like=True, tag=4):
 
     swarm: SwarmName
     revocations: Revocations
+    revision: Revision = 0
 
 
 AdmissionRequest = Present | Revoked
@@ -77,7 +84,17 @@ _decode_response = msgspec.msgpack.Decoder(prepared(AdmissionResponse)).decode
 
 
 class AdmissionHandler(Protocol):
-    """Answers admission requests."""
+    """Answers admission requests.
+
+    Attributes:
+        local: the answering peer.
+    """
+
+    local: PeerId
+
+    def report_refusal(self, peer: PeerId, reason: str) -> None:
+        """Report to the user that a peer is not admitted."""
+        ...
 
     def is_allowed(self, peer: str) -> bool:
         """Whether a peer is admitted and may therefore send long messages."""
@@ -102,21 +119,33 @@ async def serve_admission(stream: ByteStream, handler: AdmissionHandler) -> None
     framing = _FRAMING if handler.is_allowed(stream.remote) else _NON_MEMBER_FRAMING
     request: AdmissionRequest = await framing.receive(stream, _decode_request)
     try:
-        await framing.send(stream, handler.answer(request, stream.remote))
+        response = _answer(handler, request, stream.remote)
+        await framing.send(stream, replace(response, revision=REVISION))
     except RemoteProtocolError as error:
         raise error.with_peer(stream.remote) from error
     await stream.close()
 
 
+def _answer(
+    handler: AdmissionHandler, request: AdmissionRequest, peer: PeerId
+) -> AdmissionResponse:
+    if request.revision == REVISION:
+        return handler.answer(request, peer)
+    handler.report_refusal(peer, other_revision(peer))
+    return NotAdmitted(other_revision(handler.local), b"")
+
+
 async def request_admission(stream: ByteStream, request: AdmissionRequest) -> AdmissionResponse:
-    """Send a request and return its response.
+    """Send a request and return its response; a refusal if the peer has another revision.
 
     Raises:
         RemoteProtocolError: the response is malformed.
         EdgeClosedError: the other peer closed the stream, or did not respond in time.
     """
     with trio.move_on_after(TIMEOUT):
-        await _FRAMING.send(stream, request)
+        await _FRAMING.send(stream, replace(request, revision=REVISION))
         response: AdmissionResponse = await _FRAMING.receive(stream, _decode_response)
+        if response.revision != REVISION:
+            return NotAdmitted(other_revision(stream.remote), b"")
         return response
     raise EdgeClosedError(f"no response about admission within {TIMEOUT:g} s")

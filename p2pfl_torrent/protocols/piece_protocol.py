@@ -31,16 +31,14 @@ from p2pfl_torrent.core.transfer.checkpoint_pieces import (
 )
 from p2pfl_torrent.core.transfer.manifest import Hash
 from p2pfl_torrent.drivers.interfaces import ByteStream
+from p2pfl_torrent.protocols.download_rate import RateLimit
 from p2pfl_torrent.protocols.framing import read_in_parts
-from p2pfl_torrent.protocols.state_protocol import (
-    FRAMING,
-    PART_BYTES,
-    PART_TIMEOUT,
-    READ_BYTES,
-    RateLimit,
-)
+from p2pfl_torrent.protocols.state_protocol import FRAMING
 
 PROTOCOL_ID = "/p2pfl-torrent/pieces/1.0.0"
+PART_BYTES = 256 << 10  # read and sent at a time
+READ_BYTES = 64 << 10  # received at a time; a slow link takes seconds for this much
+PART_TIMEOUT = 60.0  # seconds for one part: 256 KiB at 64 kbit/s take 33
 LEAST_HASH_RATE = 20e6  # bytes a second at which a holder reads a file for its piece list
 MAX_IDLE = 600.0  # seconds until the next request; the pieces before it may be on a slow link
 

@@ -106,12 +106,10 @@ def test_units_may_be_written_out(text, seconds):
 
 
 @pytest.mark.parametrize("variable", ["$PLACE", "${PLACE}", "%PLACE%"])
-def test_variables_are_expanded_unless_a_directory_has_that_name(variable, tmp_path, monkeypatch):
+def test_variables_are_expanded(variable, tmp_path, monkeypatch):
     monkeypatch.setenv("PLACE", str(tmp_path / "home"))
     keys = {"storage.state_dir": f"{variable}/state"}
     assert Path(PeerConfig.from_mapping(keys).storage.state_dir) == tmp_path / "home" / "state"
-    Path(variable, "state").mkdir(parents=True)
-    assert Path(PeerConfig.from_mapping(keys).storage.state_dir) == tmp_path / variable / "state"
 
 
 def test_names_replace_peer_ids_except_in_addresses():

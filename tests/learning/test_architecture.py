@@ -13,7 +13,7 @@ from p2pfl_torrent.core.model.chunking_by_architecture import (
     cut_by_architecture,
 )
 from p2pfl_torrent.core.model.tensors import model_hash
-from p2pfl_torrent.learning.architecture import architecture_of, describe_layout
+from p2pfl_torrent.learning.architecture import architecture_of
 from p2pfl_torrent.learning.state import describe, to_arrays
 from tests.core.small_models import same_bits
 from tests.learning.test_between_peers import exchanged
@@ -39,12 +39,11 @@ def test_embeddings_come_first_heads_stay_together_and_tied_weights_are_sent_onc
     assert [group.kind for group in made_of.groups[:2]] == ["position", "embedding"]
     made_of = Architecture("transformer", made_of.groups)
     layout = cut_by_architecture(spec, made_of, num_chunks=16, block_size=1024)
-    table = describe_layout(layout, made_of).splitlines()
-    assert table[0] == "   0      0.002 MB  position: position.weight"
-    assert table[1].endswith("embedding: lm_head.weight[0:16]")
-    attention = [line for line in table if "in_proj_weight" in line]
+    table = [[layout.slice_name(part) for part in chunk.slices] for chunk in layout.chunks]
+    assert table[:2] == [["position.weight"], ["lm_head.weight[0:16]"]]
+    attention = [names for names in table if "in_proj_weight" in names[0]]
     stacks = [[(32 * stack + 8 * head) for stack in range(3)] for head in range(4)]
-    assert [line.split(": ")[1].split(", ")[:3] for line in attention] == [
+    assert [names[:3] for names in attention] == [
         [f"block.self_attn.in_proj_weight[{row}:{row + 8}]" for row in rows] for rows in stacks
     ]
     arrays = to_arrays(model, spec)

@@ -11,7 +11,7 @@ from torch import nn
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.model.chunking import decode_plain_chunk, encode_plain_chunk, slice_of
 from p2pfl_torrent.core.model.chunking_by_architecture import CHUNK_SIZE_RANGES
-from p2pfl_torrent.learning.architecture import architecture_of, describe_layout
+from p2pfl_torrent.learning.architecture import architecture_of
 from p2pfl_torrent.learning.state import describe, to_arrays
 from tests.core.small_models import same_bits
 from tests.learning.real_models import ResNet18, bert, gpt2, torchvision_resnet18
@@ -23,7 +23,7 @@ from tests.learning.real_models import ResNet18, bert, gpt2, torchvision_resnet1
     [
         (ResNet18, "cnn", "conv"),
         (bert, "large", "position"),
-        (gpt2, "large", "position"),
+        (gpt2, "large", "wpe"),
     ],
 )
 def test_model_survives_in_chunks_of_its_family(
@@ -35,7 +35,7 @@ def test_model_survives_in_chunks_of_its_family(
     made_of = architecture_of(model, spec)
     assert made_of.family == family
     layout = PeerConfig().plan_layout(spec, made_of)
-    assert first in describe_layout(layout, made_of).splitlines()[0]
+    assert first in " ".join(map(layout.slice_name, layout.chunks[0].slices))
     low, high = CHUNK_SIZE_RANGES[made_of.family]
     sizes = [chunk.payload_bytes for chunk in layout.chunks]
     assert max(sizes) <= high

@@ -19,6 +19,7 @@ from p2pfl_torrent.core.membership.member_messages import (
     Sync,
     encode_member_message,
 )
+from p2pfl_torrent.core.revision import REVISION
 from p2pfl_torrent.core.transfer import messages as m
 from p2pfl_torrent.core.transfer.messages import PROTOCOL_ID as CHUNK
 from p2pfl_torrent.core.transfer.messages import Message
@@ -77,7 +78,7 @@ def packed(message: msgspec.Struct) -> bytes:
 
 
 def hello(about: Facts, *, wanted: bool = False, record: bytes = b"") -> bytes:
-    return frame(m.Hello(about.swarm, 1, wanted, record, m.REVISION))
+    return frame(m.Hello(about.swarm, 1, wanted, record, REVISION))
 
 
 def after_hello(message: Message) -> MakeData:
@@ -142,7 +143,7 @@ FAULTS: dict[str, tuple[str, MakeData]] = {
         STATE,
         lambda about: counted(b"\x95\x01\xc4\x20" + about.swarm + b"\xc2\xc4\x00" + NESTED[:4000]),
     ),
-    "a claim": (STATE, lambda about: packed(State(1, about.swarm, 10, follows=True))),
+    "a claim": (STATE, lambda about: packed(State(1, about.swarm, 10))),
 }
 """Messages that break a protocol. Their sender is disconnected."""
 
@@ -181,7 +182,7 @@ FLOODS: dict[str, tuple[str, MakeData, MakeData]] = {
         lambda _: b"",
         lambda a: counted(encode_member_message(Sync(a.swarm, UNKNOWN, b"", b""))),
     ),
-    "state": (STATE, lambda _: b"", lambda about: packed(GetState(about.swarm, send=True))),
+    "state": (STATE, lambda _: b"", lambda about: packed(GetState(about.swarm))),
 }
 """Valid requests, repeated endlessly by a peer that does not read the answers."""
 
@@ -195,7 +196,7 @@ HALVES: dict[str, tuple[str, MakeData]] = {
         lambda about: counted(encode_member_message(Probe(about.swarm, b"")))[:-2],
     ),
     "half a length of state": (STATE, lambda _: b"\x00"),
-    "half a question of state": (STATE, lambda about: packed(GetState(about.swarm, True))[:-2]),
+    "half a question of state": (STATE, lambda about: packed(GetState(about.swarm))[:-2]),
     "nothing": (CHUNK, lambda _: b""),
     "nothing about members": (MEMBERS, lambda _: b""),
     "nothing about state": (STATE, lambda _: b""),
@@ -225,7 +226,7 @@ REFUSED: dict[str, tuple[str, MakeData, bytes]] = {
     ),
     "state of another swarm": (
         STATE,
-        lambda _: packed(GetState(OTHER_SWARM, send=True)),
+        lambda _: packed(GetState(OTHER_SWARM)),
         msgspec.msgpack.encode(NoState("another swarm")),
     ),
 }

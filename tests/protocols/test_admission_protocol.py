@@ -12,6 +12,7 @@ import trio
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.revision import REVISION, other_revision
 from p2pfl_torrent.drivers.interfaces import EdgeClosedError
 from p2pfl_torrent.protocols import admission_protocol as protocol
 from p2pfl_torrent.protocols.admission_protocol import (
@@ -19,6 +20,7 @@ from p2pfl_torrent.protocols.admission_protocol import (
     AdmissionRequest,
     AdmissionResponse,
     Admitted,
+    NotAdmitted,
     Present,
     Revoked,
     request_admission,
@@ -34,9 +36,15 @@ VECTORS: dict[str, Any] = json.loads(
 class Handler:
     """Gives the same response to every peer."""
 
+    local = PeerId("member")
+
     def __init__(self, knows: str = "") -> None:
+        self.refusals: list[tuple[str, str]] = []
         self._knows = knows
         self.requests: list[AdmissionRequest] = []
+
+    def report_refusal(self, peer: PeerId, reason: str) -> None:
+        self.refusals.append((peer, reason))
 
     def is_allowed(self, peer: str) -> bool:
         return peer == self._knows
@@ -52,12 +60,33 @@ async def test_a_request_gets_its_response() -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(serve_admission, server, handler)
         answer = await request_admission(client, Present("digits", b"mine"))
-    assert answer == Admitted(b"me", bytes(32))
-    assert handler.requests == [Present("digits", b"mine")]
+    assert answer == Admitted(b"me", bytes(32), REVISION)
+    assert handler.requests == [Present("digits", b"mine", REVISION)]
+
+
+def framed(message: list[object]) -> bytes:
+    body = msgspec.msgpack.encode(message)
+    return len(body).to_bytes(4, "big") + body
+
+
+@pytest.mark.parametrize("revision", [[], [REVISION + 1]], ids=["earlier", "later"])
+async def test_a_peer_of_another_revision_is_refused_at_both_ends(revision: list[int]) -> None:
+    client, server = pair()
+    handler = Handler()
+    await client.write(framed([1, "digits", b"mine", *revision]))
+    await serve_admission(server, handler)
+    assert (handler.requests, handler.refusals) == ([], [("client", other_revision("client"))])
+    refusal = framed([3, other_revision("member"), b"", REVISION])
+    assert await client.read_exactly(len(refusal)) == refusal
+
+    client, server = pair()
+    await server.write(framed([2, b"", bytes(32), *revision]))
+    answer = await request_admission(client, Present("digits", b"mine"))
+    assert answer == NotAdmitted(other_revision("member"), b"")
 
 
 async def test_only_admitted_peers_may_send_long_messages() -> None:
-    long = Revoked("digits", bytes(MAX_NON_MEMBER_BYTES))
+    long = Revoked("digits", bytes(MAX_NON_MEMBER_BYTES), REVISION)
     for known in ("client", "another peer"):
         client, server = pair()
         handler = Handler(known)

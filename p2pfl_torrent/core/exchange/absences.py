@@ -172,7 +172,7 @@ class Absences:
             is_away = member in facts.away
             if not facts.round:  # no stances are announced yet
                 is_over = absence.is_waived
-            elif ahead:  # earlier versions go on without announcing a stance
+            elif ahead:  # members that joined after it was lost have no stance on it
                 is_over = is_away and not any(each.stance_on(member) for each in ahead)
             elif facts.has_too_few or not seconds:
                 is_over = False

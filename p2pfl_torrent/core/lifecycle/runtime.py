@@ -189,6 +189,6 @@ class Runtime(Protocol):
 def contained_at(runtime: Runtime, holders: Iterable[PeerId]) -> tuple[bytes, ...]:
     """Return the short ids of the recent updates in the weights that these members have claimed.
 
-    A holder may list more than those, and one of an older version lists none.
+    A holder may list more than those, or none.
     """
     return min(filter(None, map(runtime.contained_at, holders)), key=len, default=())

@@ -28,10 +28,13 @@ from p2pfl_torrent.core.membership.statements import (
     MAX_BATCH_BYTES,
 )
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.revision import REVISION
 from p2pfl_torrent.core.transfer.manifest import Hash
 from p2pfl_torrent.core.transfer.messages import MAX_RECORD_BYTES
 
-PROTOCOL_ID = "/p2pfl-torrent/members/1.0.0"
+PROTOCOL_ID = f"/p2pfl-torrent/members/{REVISION}.0.0"
+"""A peer of another revision cannot begin to join, and asks for the reason by the admission
+protocol."""
 MAX_FINGERPRINTS = MAX_MEMBERS * (1 + MAX_WITNESSES) * FINGERPRINT_BYTES
 """Bytes of fingerprints in one request."""
 MAX_REFUSAL = 512  # characters

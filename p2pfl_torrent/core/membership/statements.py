@@ -169,7 +169,7 @@ def read_farewell(addrs: Sequence[str]) -> Farewell | None:
 def result_entry(last_round: int, model_hash: bytes = b"") -> str:
     """Return the entry that names a member's final model; without a hash, how it begins.
 
-    It stands among the addresses, because older versions refuse a record with another field.
+    It stands among the addresses, like the other entries of a record.
     """
     return f"{RESULT}{last_round}/{model_hash.hex()}"
 

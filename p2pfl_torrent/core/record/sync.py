@@ -33,7 +33,7 @@ class Span(msgspec.Struct, frozen=True, array_like=True):
     """The digest of the sender's signatures from round ``start`` up to, but without, ``stop``.
 
     Attributes:
-        marks: ``Record.marks`` of a single round, joined. Earlier versions ignore them.
+        marks: ``Record.marks`` of a single round, joined.
     """
 
     start: _Round

@@ -208,8 +208,8 @@ class EverybodyRoute(Route):
     def _skip_if_merged(self, update: UpdateId) -> list[TransferEffect]:
         """Do not merge an update that the weights taken from other members already contain.
 
-        Those members list what they contain, except members of older versions. So it also counts
-        if some member merged the update before the round in which this peer took its weights.
+        Those members list what they contain, but the list has a limit. So it also counts if some
+        member merged the update before the round in which this peer took its weights.
         """
         exchange = self.exchange
         known = self.registry.get(update)

@@ -186,7 +186,7 @@ class Pair:
         return Wish(self._rule.is_wanted, self._owner.allowed(self._main), lost_slots, self.token)
 
     async def _request(self) -> None:
-        """Send this side's wish. A peer of an earlier release refuses the stream."""
+        """Send this side's wish. A relay of another project refuses the stream."""
         lost_slots = frozenset(self.group.lost_slots)
         self.group.lost_slots.clear()
         async with self._requesting:

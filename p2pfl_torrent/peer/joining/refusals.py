@@ -10,7 +10,6 @@ import trio
 from p2pfl_torrent.config import PeerConfig, SiteNames, explain_differences
 from p2pfl_torrent.config.term_differences import (
     advise_on_agreement,
-    compare_versions,
     protects_more,
 )
 from p2pfl_torrent.core.agreement.meeting_terms import is_meeting
@@ -159,8 +158,6 @@ class Refusals:
                     "replace them."
                 )
             return ""
-        if compare_versions(ours, theirs) > 0:
-            return "it runs an older version of p2pfl-torrent, and must upgrade."
         differences = explain_differences(ours, theirs)
         if protects_more(theirs, ours):
             return (

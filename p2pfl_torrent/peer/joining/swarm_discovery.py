@@ -72,7 +72,6 @@ NOT_STARTED = "no peer has started"  # begins the refusals of peers and of boots
 IS_AGREEING = f"{NOT_STARTED} the run there, since that site is still in agree"
 # A refusal has only a text. These begin that of a peer whose swarm has another name.
 OTHER_SWARM = ("this peer is in the swarm ", "This peer is not in the swarm ", "It runs the swarm ")
-NEWER_VERSION = "its swarm needs a newer version of p2pfl-torrent: upgrade this site."
 
 
 class BootstrapUnreachableError(JoinError):
@@ -513,8 +512,7 @@ def _swarms_in(
             else:
                 raise RemoteProtocolError(f"{type(answer).__name__} as answer to a Join", peer)
         except RemoteProtocolError as error:
-            is_newer = "unknown field" in str(error)
-            failures[address] = NEWER_VERSION if is_newer else str(error)
+            failures[address] = str(error)
     if mismatch is not None and not found:
         raise mismatch
     return found

@@ -281,11 +281,9 @@ class SwarmSearch:
         if not self._has_rounds:
             listed = (a for a in self._config.network.bootstrap if a.endswith(f"/{swarm.via}"))
             raise self._mismatch(theirs, next(listed, str(swarm.via)))
-        # Members of older versions answer with the first number of rounds, whatever they have.
-        theirs = theirs.with_schedule(replace(theirs.rounds, total=ours.rounds.total))
         if theirs != ours:
             message = (
-                f"Other members have other time-outs: {explain_differences(ours, theirs)}. Rounds "
+                f"Other members have another schedule: {explain_differences(ours, theirs)}. Rounds "
                 "can then end with different models. Start all peers with the same values."
             )
             local.feed.emit(WarningIssued("time-outs", message))

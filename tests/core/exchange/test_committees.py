@@ -88,8 +88,8 @@ def test_with_a_small_model_hardly_a_member_leads_two_chunks(count):
 def test_with_a_chunk_for_each_member_nearly_always_each_leads_one_and_checks_one():
     candidates = rate_candidates(dict.fromkeys(peers(6), 1), ROUND, {}, ())
 
-    def even_rounds(place, balances_roles):
-        rounds = (Committees(7, k, 6, candidates, True, balances_roles) for k in range(100))
+    def even_rounds(place, is_balanced):
+        rounds = (Committees(7, k, 6, candidates, is_balanced) for k in range(100))
         return sum(len({each.of(chunk)[place] for chunk in range(6)}) == 6 for each in rounds)
 
     assert even_rounds(0, False) < 99 <= even_rounds(0, True)

@@ -38,27 +38,10 @@ async def rebased_in(chooser, registry, round, base_hash, updates, **links):
     ]
     close = SimpleNamespace(round=round, contributions=contributions, missing=())
     plan = SimpleNamespace(sources={0: [(m.owner, m.update, 1.0) for m in updates]}, recycled=())
-    usual = {"was_slow": False, "can_all_fetch_bases": True, "has_earlier_members": False}
+    usual = {"was_slow": False, "can_all_fetch_bases": True}
     downloads = SimpleNamespace(**usual | links)
     bases = await chooser.choose(close, plan, base_hash, None, downloads, lambda start: set())
     return bases.rebased
-
-
-@pytest.mark.parametrize(
-    ("links", "rebased"),
-    [({}, set()), ({"was_slow": True}, {"c 2"}), ({"can_all_fetch_bases": False}, {"c 2"})],
-    ids=["fast links", "a slow download", "a slow member"],
-)
-async def test_a_slow_peer_rebases_its_own_late_update_as_the_others_do(links, rebased):
-    """Those of an earlier version use every base that they can get."""
-    chooser, registry = make_chooser()
-    in_time = [update("a", 2, COMMON), update("b", 2, COMMON)]
-    await rebased_in(chooser, registry, 2, OWN, in_time, **links)
-    later = [update("a", 3, b"next"), update("b", 3, b"next"), update("c", 2, OWN)]
-
-    assert (
-        await rebased_in(chooser, registry, 3, b"next", later, has_earlier_members=True) == rebased
-    )
 
 
 @pytest.mark.parametrize(

@@ -87,11 +87,8 @@ def test_the_committees_have_these_members():
     candidates = rate_candidates(case["live"], round, case["uplinks"], case["punctual"])
     chosen = Committees(case["seed"], round, len(members), candidates)
     assert [list(chosen.of(chunk)) for chunk in range(len(members))] == members
-    leads = case["balanced_leads"]
-    balanced = Committees(case["seed"], round, len(leads), candidates, is_balanced=True)
-    assert [balanced.of(chunk)[0] for chunk in range(len(leads))] == leads
     roles = case["balanced_roles"]
-    balanced = Committees(case["seed"], round, len(roles), candidates, True, balances_roles=True)
+    balanced = Committees(case["seed"], round, len(roles), candidates, is_balanced=True)
     assert [list(balanced.of(chunk)) for chunk in range(len(roles))] == roles
 
 

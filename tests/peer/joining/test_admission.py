@@ -32,6 +32,7 @@ from p2pfl_torrent.core.membership.member_messages import PROTOCOL_ID as MEMBERS
 from p2pfl_torrent.core.membership.member_messages import Join, Probe, Sync, encode_member_message
 from p2pfl_torrent.core.membership.statements import ACTIVE, encode_batch, sign_record
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.revision import REVISION
 from p2pfl_torrent.core.transfer import messages as m
 from p2pfl_torrent.core.transfer.messages import PROTOCOL_ID as CHUNK
 from p2pfl_torrent.core.user_events import Joined, WarningIssued
@@ -150,7 +151,7 @@ class Spy:
         record = sign_record(
             me, about.swarm, 1, ACTIVE, 1, self.host.addrs(), self.identity.sign, credential
         )
-        hello = frame(m.Hello(about.swarm, 2, True, b"", m.REVISION))
+        hello = frame(m.Hello(about.swarm, 2, True, b"", REVISION))
         terms, known = encode_terms(node.member.genesis.terms), victim.id.encode()
         return {
             "a manifest": (CHUNK, hello + frame(m.GetManifest(about.update)), manifest.wire),
@@ -167,7 +168,7 @@ class Spy:
                 counted(encode_member_message(Probe(about.swarm, encode_batch([record])))),
                 known,
             ),
-            "the state": (STATE, packed(GetState(about.swarm, True)), node.member.rounds.base_hash),
+            "the state": (STATE, packed(GetState(about.swarm)), node.member.rounds.base_hash),
         }
 
 

@@ -73,9 +73,8 @@ class Committees:
     """The committees of all chunks in one round.
 
     Args:
-        is_balanced: whether earlier chunks get other leads where that evens out the work.
-        balances_roles: whether any member of a committee may lead, and checkers are chosen in the
-            same way as leads.
+        is_balanced: whether any member of a committee may lead or check, and earlier chunks get
+            other leads and checkers where that evens out the work.
 
     Attributes:
         candidates: by id.
@@ -88,7 +87,6 @@ class Committees:
         num_chunks: int,
         candidates: tuple[Candidate, ...],
         is_balanced: bool = False,
-        balances_roles: bool = False,
     ) -> None:
         self.candidates = {candidate.peer: candidate for candidate in candidates}
         self._salt = f"committee {seed} {round}"
@@ -96,14 +94,14 @@ class Committees:
             sorted(candidates, key=functools.partial(self._rank, chunk))[:COMMITTEE_SIZE]
             for chunk in range(num_chunks)
         ]
-        is_balanced &= num_chunks <= MAX_BALANCED_CHUNKS
-        choices = COMMITTEE_SIZE if balances_roles else LEAD_CHOICES
-        leads = _share_out([ranked[:choices] for ranked in self._ranked], is_balanced)
+        may_reassign = is_balanced and num_chunks <= MAX_BALANCED_CHUNKS
+        choices = COMMITTEE_SIZE if is_balanced else LEAD_CHOICES
+        leads = _share_out([ranked[:choices] for ranked in self._ranked], may_reassign)
         rest = [
             [each for each in ranked if each != leads[k]] for k, ranked in enumerate(self._ranked)
         ]
-        if balances_roles:
-            for chunk, checker in _share_out(rest, is_balanced).items():
+        if is_balanced:
+            for chunk, checker in _share_out(rest, may_reassign).items():
                 rest[chunk].sort(key=checker.__ne__)
         self._members = [
             tuple(each.peer for each in (leads[chunk], *others)) if chunk in leads else ()
