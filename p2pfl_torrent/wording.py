@@ -12,6 +12,8 @@ MAX_NAMED = 5  # most peers to name; of more, only their number is given
 MAX_EQUAL_ROWS = 6  # of a table; more become a sentence
 MAX_RANGES = 8  # most ranges of numbers to list
 _PEER_ID = re.compile(r"(?<![\w/])12D3KooW\w{44}")  # except in an address, which users copy
+# Control characters except the tab, separators of lines, and marks that reorder a line.
+_CONTROL = re.compile(r"[\x00-\x08\x0a-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]")
 
 _Id = TypeVar("_Id", bound=str)
 
@@ -19,6 +21,13 @@ _Id = TypeVar("_Id", bound=str)
 def printable(text: str) -> str:
     """Escape control characters, as the text may come from other peers."""
     return "".join(c if c.isprintable() else repr(c)[1:-1] for c in text)
+
+
+def escape_controls(text: str, *, keeps_lines: bool = False) -> str:
+    """Escape only the characters that a terminal obeys, so that a path can still be copied."""
+    if keeps_lines:
+        return "\n".join(map(escape_controls, text.split("\n")))
+    return _CONTROL.sub(lambda found: ascii(found[0])[1:-1], text)
 
 
 def counted(count: int, thing: str) -> str:

@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+import hashlib
+import json
 import os
+import shlex
 import socket
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
+from pathlib import Path
 from typing import Any
 
 from p2pfl_torrent.core.extras import install_command
+from p2pfl_torrent.system.files import read_file
 from testnet.testnet_errors import BackendError, Unavailable, first_line
 
 UNIX = "unix://"
 API_SECONDS = 120.0  # for one call: a busy machine takes a minute to start its fiftieth container
+PING_SECONDS = 10.0  # for the first answer, which costs an engine nothing
 
 
 def connect() -> Any:
@@ -30,19 +36,30 @@ def connect() -> Any:
         ) from error
     address = _chosen_engine()
     host = address["base_url"]
-    client = None
     try:
         _ping_engine(host)
-        client = docker.DockerClient(**address, timeout=API_SECONDS)
-        client.ping()
+        with closing(docker.DockerClient(**address, timeout=PING_SECONDS)) as impatient:
+            impatient.ping()
+            version = impatient.api.api_version
+        return docker.DockerClient(**address, version=version, timeout=API_SECONDS)
     except (docker.errors.DockerException, OSError) as error:
-        if client is not None:
-            client.close()
         raise Unavailable(
             f"No Docker engine answers at {host} ({_first_line(error)}): start one, or let this "
             "user reach it, or take another back end, such as `--backend netns`."
         ) from error
-    return client
+
+
+def chosen_host() -> str:
+    """Return the address of the engine that ``connect`` uses, as ``DOCKER_HOST`` takes it."""
+    return str(_chosen_engine()["base_url"])
+
+
+def wrong_engine_error(run: str, host: str) -> BackendError:
+    """Return the error for a run whose containers are on another engine than the chosen one."""
+    return BackendError(
+        f"Run {run} has its containers on the Docker engine at {host}, which this command has not "
+        f"reached, so nothing was removed. Repeat it with DOCKER_HOST={shlex.quote(host)}."
+    )
 
 
 def _chosen_engine() -> dict[str, Any]:
@@ -53,19 +70,38 @@ def _chosen_engine() -> dict[str, Any]:
     """
     import docker
 
-    name = os.environ.get("DOCKER_CONTEXT")
     try:
         from_variables = docker.utils.kwargs_from_env()
         if "base_url" in from_variables:
             return dict(from_variables)
-        context = docker.ContextAPI.get_context(name)
-    except Exception as error:  # the package raises this class itself for a damaged context
-        raise Unavailable(f"Docker's settings cannot be read: {first_line(error)}") from error
-    if context is None:
+        name = os.environ.get("DOCKER_CONTEXT") or docker.context.config.get_current_context_name()
+        if name in ("", "default"):
+            return {"base_url": docker.ContextAPI.DEFAULT_CONTEXT.Host}
+        return dict(docker.utils.kwargs_from_env(environment=_variables_of_context(name)))
+    except FileNotFoundError:
         raise Unavailable(
             "The chosen Docker context does not exist: choose one that `docker context ls` lists."
-        )
-    return {"base_url": context.Host, "tls": context.TLSConfig}
+        ) from None
+    except (docker.errors.DockerException, OSError, ValueError, LookupError, TypeError) as error:
+        raise Unavailable(f"Docker's settings cannot be read: {first_line(error)}") from error
+
+
+def _variables_of_context(name: str) -> dict[str, str]:
+    """Return the variables that choose a context's engine.
+
+    The package finds contexts only beside a config.json, which ``docker context create`` does not
+    write.
+    """
+    contexts = Path(os.environ.get("DOCKER_CONFIG") or Path.home() / ".docker") / "contexts"
+    digest = hashlib.sha256(os.fsencode(name)).hexdigest()
+    meta = json.loads(read_file(contexts / "meta" / digest / "meta.json"))
+    endpoint = meta["Endpoints"]["docker"]
+    variables = {"DOCKER_HOST": endpoint["Host"]}
+    certificates = contexts / "tls" / digest / "docker"
+    if certificates.is_dir():
+        variables["DOCKER_CERT_PATH"] = str(certificates)
+        variables["DOCKER_TLS_VERIFY"] = "" if endpoint.get("SkipTLSVerify") else "1"
+    return variables
 
 
 def is_rootless(info: Mapping[str, Any]) -> bool:
@@ -96,7 +132,7 @@ def _ping_engine(host: str) -> None:
     """Raise OSError if nothing listens at a socket. The package would leave its own end open."""
     if host.startswith(UNIX):
         with socket.socket(socket.AF_UNIX) as end:
-            end.settimeout(API_SECONDS)
+            end.settimeout(PING_SECONDS)
             end.connect(host[len(UNIX) :])
 
 

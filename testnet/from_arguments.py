@@ -65,7 +65,9 @@ def machine_for(fleet: Fleet, known: Machine | None = None) -> Machine:
     if not RUNS_TESTNETS:
         raise Unavailable("Only virtual fleets run on this system: add --backend virtual.")
     is_complete = known is not None and known.why_no_namespaces != machines.NOT_TRIED
-    return known if known and is_complete else machines.inspect_machine()
+    machine = known if known and is_complete else machines.inspect_machine()
+    may_use_docker = fleet.backend == "docker" or (not fleet.backend and machine.why_no_namespaces)
+    return machines.with_engine(machine) if may_use_docker else machine
 
 
 def with_cluster(machine: Machine, fleet: Fleet) -> Machine:

@@ -52,7 +52,7 @@ class Machine:
         rates, netem, queue: whether links can have rates (htb), delay and loss from the kernel
             (netem), or delay and loss from a queue in user space.
         engine_limits: whether the engine can limit cores and memory.
-        engine_cores, engine_memory: of the engine's machine, which may be another one.
+        engine_cores, engine_memory: of the engine's machine, which may be a virtual one.
         congestion: TCP congestion controls that a network namespace may use.
         own_congestion: the system's default, "" if it is none of these.
         gpus: those in CUDA_VISIBLE_DEVICES, or all that ``nvidia-smi`` lists.
@@ -91,12 +91,14 @@ class Machine:
 
 
 def inspect_machine() -> Machine:
-    """Inspect this machine. What is created to try it is removed again."""
+    """Inspect this machine. What is created to try it is removed again.
+
+    The Docker engine is not asked, since it may be slow to answer: see ``with_engine``.
+    """
     linux = sys.platform == "linux"
     root = linux and os.geteuid() == 0
     no_namespaces = why_no_namespaces()
     tries = not no_namespaces
-    why_no_engine, engine = _engine()
     congestion = tuple(_read(f"{TCP}_allowed_congestion_control").split())
     own = _read(f"{TCP}_congestion_control").strip()
     return Machine(
@@ -106,21 +108,32 @@ def inspect_machine() -> Machine:
         memory=_memory(),
         why_no_namespaces=no_namespaces,
         why_no_limits=_why_no_limits() if linux else "Control groups need Linux.",
-        why_no_engine=why_no_engine,
+        why_no_engine=NOT_TRIED,
         rates=tries and _succeeds(TRY_RATES),
         netem=tries and _succeeds(TRY_NETEM),
         queue=tries and shutil.which("iptables") is not None and _succeeds(TRY_QUEUE),
         shapes_containers=root and all(shutil.which(tool) for tool in CONTAINER_TOOLS),
         ray=find_spec("ray") is not None,
-        engine_cores=float(engine.get("NCPU", 0)),
-        engine_memory=int(engine.get("MemTotal", 0)),
-        engine_limits=all(engine.get(limit, True) for limit in ("CpuCfsQuota", "MemoryLimit")),
         congestion=congestion,
         own_congestion=own if own in congestion else "",
         gpus=_gpus(),
         mps=_mps(),
         subnets=_subnets(),
         why_no_sites=no_namespaces or why_no_sites(),
+    )
+
+
+def with_engine(machine: Machine) -> Machine:
+    """Add the capabilities of the Docker engine, unless it was asked before."""
+    if machine.why_no_engine != NOT_TRIED:
+        return machine
+    why_no_engine, engine = _engine()
+    return replace(
+        machine,
+        why_no_engine=why_no_engine,
+        engine_cores=float(engine.get("NCPU", 0)),
+        engine_memory=int(engine.get("MemTotal", 0)),
+        engine_limits=all(engine.get(limit, True) for limit in ("CpuCfsQuota", "MemoryLimit")),
     )
 
 
@@ -314,4 +327,4 @@ def _mps() -> bool:
 
 
 if __name__ == "__main__":  # for `p2pfl-torrent doctor`: the package may not import the testnet
-    sys.stdout.buffer.write(msgspec.json.encode(inspect_machine()))
+    sys.stdout.buffer.write(msgspec.json.encode(with_engine(inspect_machine())))

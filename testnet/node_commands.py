@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 
 from p2pfl_torrent.cli.child_processes import error_message
@@ -129,7 +130,7 @@ def has_found_no_gpu(log: Path) -> bool:
     sentence = NO_GPU_FOUND.encode()
     try:
         with log.open("rb") as file:
-            return any(sentence in line for line in file)
+            return any(sentence in line for line in iter(partial(file.readline, HEAD), b""))
     except OSError:
         return False
 

@@ -21,11 +21,12 @@ PACKAGE = "p2pfl_torrent."
 
 def value_of(name: str) -> object:
     """Return the value of ``package.module.NAME``, or the default of ``...Class.field``."""
+    name = name if name.startswith("testnet.") else PACKAGE + name
     owner, _, field = name.rpartition(".")
-    value = pkgutil.resolve_name(PACKAGE + owner)
+    value = pkgutil.resolve_name(owner)
     if dataclasses.is_dataclass(value):
         return {f.name: f.default for f in dataclasses.fields(value)}[field]
-    return pkgutil.resolve_name(PACKAGE + name)
+    return pkgutil.resolve_name(name)
 
 
 @pytest.mark.parametrize("name", ROWS)

@@ -11,6 +11,7 @@ from typing import Any, NoReturn
 
 from p2pfl_torrent.core.errors import quoted, shorten
 from p2pfl_torrent.core.user_input import match_word
+from p2pfl_torrent.wording import escape_controls
 
 USAGE_ERROR = 2  # exit code for wrong arguments, as argparse has it
 MAX_LISTED = 12  # most choices to list in an error message
@@ -22,6 +23,7 @@ class CommandParser(argparse.ArgumentParser):
 
     def error(self, message: str) -> NoReturn:
         """Print the error and how to get help; SystemExit with 2."""
+        message = escape_controls(message)
         self.exit(USAGE_ERROR, f"{self.prog}: {message}; `{self.prog} --help` tells more.\n")
 
     def _get_value(self, action: argparse.Action, arg_string: str) -> Any:

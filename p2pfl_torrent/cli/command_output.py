@@ -13,12 +13,18 @@ import msgspec
 
 from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.core.user_input import repair_texts
+from p2pfl_torrent.wording import escape_controls
 
 STDOUT = "-"
 
 
 class OutputError(P2PFLError):
     """The result cannot be written; the text names the file."""
+
+
+def print_lines(*lines: object, file: TextIO | None = None) -> None:
+    """Print each line at once, with control characters escaped: names and paths can have any."""
+    print(*(escape_controls(str(line)) for line in lines), sep="\n", file=file, flush=True)
 
 
 def write_json(target: str | None, result: Any) -> None:

@@ -15,7 +15,7 @@ from p2pfl_torrent.config.key_texts import HEADER, yaml_with_comments
 from p2pfl_torrent.config.open_keys import Settings
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.membership.credentials import DAY, MAX_DATE, format_date
-from p2pfl_torrent.wording import some_of
+from p2pfl_torrent.wording import printable, some_of
 
 SITE_HEADER = "# Only {site} needs this file. Its settings replace those in {common}.\n"
 SECURE_SUMS = {
@@ -118,7 +118,7 @@ class RunFiles:
             own = {**keys, "swarm.name": config.swarm.name}  # so that runs cannot be mixed up
             if self._invites:
                 own["security.invitation"] = self._invitation(site).name
-            header = SITE_HEADER.format(site=site.name, common=self.path.name)
+            header = SITE_HEADER.format(site=site.name, common=printable(self.path.name))
             texts[self._site_file(site)] = yaml_with_comments(header, own, {})
         invited = list(self.sites) if self._invites else []
         for path in (*texts, *map(self._invitation, invited)):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -55,5 +56,5 @@ def open_run_directories(
         finally:
             if run_dir:
                 console.print(f"Logs are in {path}", markup=False, soft_wrap=True)
-                hint = f"`p2pfl-torrent report {path}` draws them"
+                hint = f"`p2pfl-torrent report {shlex.quote(str(path))}` draws them"
                 console.print(hint, markup=False, soft_wrap=True)

@@ -8,7 +8,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from p2pfl_torrent.config import MAX_BOOTSTRAP
+from p2pfl_torrent.config.key_texts import yaml_value
 from p2pfl_torrent.core.errors import ConfigError
+from p2pfl_torrent.wording import printable
 
 HOUR = 3600.0
 SITE_TIMEOUTS = {
@@ -25,7 +27,7 @@ MAX_PORT = 65_535
 SITE = """\
 # Only site {site} needs this file. Its settings replace those in {common}.
 network:
-  listen: [{listen}]
+  listen: {listen}
   # The address that others connect to, if it differs, as behind a router (NAT):
   # announce: [/ip4/203.0.113.7/tcp/4001]
 storage:
@@ -52,9 +54,10 @@ def site_files(
     """
     for site in range(1, count + 1):
         text = SITE + (INVITATION if is_closed else "")
+        addresses = yaml_value([_address_of(site, listen)])
         yield (
             common.with_name(f"site-{site}.yaml"),
-            text.format(site=site, common=common.name, listen=_address_of(site, listen)),
+            text.format(site=site, common=printable(common.name), listen=addresses),
         )
 
 

@@ -91,12 +91,12 @@ def yaml_with_comments(header: str, written: Settings, commented: Settings) -> s
             subsequent_indent=f"{margin}#   ",  # deeper, so that it does not look like a key
         )
         if path not in written:
-            value = unset_word(path) if path in PACE_KEYS else _yaml_value(commented[path])
+            value = unset_word(path) if path in PACE_KEYS else yaml_value(commented[path])
             lines.append(f"{margin}# {name}: {value}")
-        elif len(line := f"{margin}{name}: {_yaml_value(written[path])}") <= WIDTH:
+        elif len(line := f"{margin}{name}: {yaml_value(written[path])}") <= WIDTH:
             lines.append(line)
         else:  # an entry on each line
-            block = yaml.safe_dump({name: written[path]}, sort_keys=False, allow_unicode=True)
+            block = _dump({name: written[path]}, sort_keys=False)
             lines += textwrap.indent(block.replace("\n- ", "\n  - "), margin).splitlines()
     return "\n".join(lines) + "\n"
 
@@ -112,9 +112,26 @@ def _headings(opened: list[str], groups: list[str]) -> Iterator[str]:
         yield f"{'  ' * depth}{group}:"
 
 
-def _yaml_value(value: Any) -> str:
-    text = yaml.safe_dump(value, default_flow_style=True, width=1 << 20, allow_unicode=True)
+def yaml_value(value: Any) -> str:
+    """Return a value as one line of YAML."""
+    text = _dump(value, default_flow_style=True)
     return text.removesuffix("\n").removesuffix("\n...")
+
+
+class _Dumper(yaml.SafeDumper):
+    """Escapes line breaks, which would end a comment or lose their indentation."""
+
+    def represent_str(self, data: str) -> yaml.ScalarNode:
+        """Return a text's node."""
+        style = None if data.isprintable() else '"'
+        return self.represent_scalar("tag:yaml.org,2002:str", data, style=style)
+
+
+_Dumper.add_representer(str, _Dumper.represent_str)
+
+
+def _dump(value: Any, **options: Any) -> str:
+    return str(yaml.dump(value, Dumper=_Dumper, width=1 << 20, allow_unicode=True, **options))
 
 
 @dataclass(frozen=True, slots=True)

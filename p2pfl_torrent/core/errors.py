@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from p2pfl_torrent.wording import escape_controls
+
 MAX_QUOTED = 80  # characters of a wrong value in a message: enough to find it
 
 
@@ -19,9 +21,15 @@ def shorten(text: str) -> str:
 class P2PFLError(Exception):
     """Base of all errors that are shown to the user. Their message says what to do."""
 
+    def __str__(self) -> str:
+        return escape_controls(super().__str__(), keeps_lines=True)  # it may quote other peers
+
 
 class P2PFLWarning(UserWarning):
     """The result is worse than the user may expect. The message has the cause and what to do."""
+
+    def __str__(self) -> str:
+        return escape_controls(super().__str__(), keeps_lines=True)
 
 
 class ConfigError(P2PFLError):

@@ -7,6 +7,8 @@ import unicodedata
 from collections.abc import Iterable, Sequence
 from typing import Any, TypeGuard
 
+MAX_DIGITS = 100  # of a whole number; Python cannot print thousands, or make a float of them
+
 _BEFORE_ADDRESS = re.compile(
     r"(^|=)[A-Za-z]:/[^=:]*?(?=/(?:ip[46]|dns[46]?)/[^/]+/(?:tcp/\d|(?:wss?|tls)/)|/dnsaddr/)"
 )
@@ -74,6 +76,8 @@ def parse_float(text: str) -> float | None:
 
 def parse_int(text: str) -> int | None:
     """Parse a whole number such as ``10_000``, ``1e6``, ``7.0`` or ``0x1F``; None for others."""
+    if len(text.strip()) > MAX_DIGITS:
+        return None
     for base in (10, 0):  # 0: the base is given by a prefix such as 0x
         try:
             return int(_clean_number(text), base)

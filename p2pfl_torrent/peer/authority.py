@@ -35,6 +35,7 @@ from p2pfl_torrent.overlay.virtual_keys import refuse_virtual_keys
 from p2pfl_torrent.peer.adapters import CONNECT_TIMEOUT
 from p2pfl_torrent.peer.admission_controller import send_admission_request
 from p2pfl_torrent.protocols.admission_protocol import Revoked
+from p2pfl_torrent.system.files import read_file
 
 
 class IssuedCredential(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -168,7 +169,7 @@ class Authority:
     def _read_log(self, swarm: str | None = None) -> list[IssuedCredential]:
         """Return the entries of one swarm, or of all, in the order in which they were issued."""
         try:
-            content = self._log_path.read_bytes()
+            content = read_file(self._log_path)
             lines = content.removeprefix(codecs.BOM_UTF8)  # an editor may have added one
             records = msgspec.json.Decoder(prepared(IssuedCredential)).decode_lines(lines)
         except FileNotFoundError:

@@ -9,13 +9,15 @@ from collections.abc import Iterable
 from contextlib import ExitStack
 from typing import TextIO
 
-from rich.console import Console, ConsoleDimensions, RenderableType
+from rich.console import Console, ConsoleDimensions, ConsoleOptions, RenderableType
 from rich.live import Live
+from rich.segment import Segment
 
 from p2pfl_torrent.progress import frame
 from p2pfl_torrent.progress.swarm_state import SwarmState
 from p2pfl_torrent.statistics import PeerEvent, PeerStatistics
 from p2pfl_torrent.system.processes import around_suspension
+from p2pfl_torrent.wording import escape_controls
 
 REFRESH_INTERVAL = 0.25  # seconds between two frames
 PAUSE_FACTOR = 50  # wait this many times a frame's processor time: the view uses 2% of a core
@@ -134,6 +136,16 @@ class Display:
 
 
 class _Console(Console):
+    def render(
+        self, renderable: RenderableType, options: ConsoleOptions | None = None
+    ) -> Iterable[Segment]:
+        # Rich would pass the escape codes in a name or a path on to the terminal.
+        for segment in super().render(renderable, options):
+            if segment.control or segment.text.isprintable():
+                yield segment
+            else:
+                yield Segment(escape_controls(segment.text, keeps_lines=True), segment.style)
+
     def on_broken_pipe(self) -> None:
         # Rich would exit the process here, without the command's own cleaning up.
         raise BrokenPipeError("the reader of the output is gone")
@@ -152,6 +164,7 @@ def create_console(stream: TextIO | None = None, *, plain: bool = False) -> Cons
         force_terminal=False if plain else None,
         force_jupyter=False,
         highlight=False,
+        markup=False,  # a name may contain [red]
         emoji=False,  # a name may contain :smile:
     )
     if not console.is_terminal:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import heapq
 import os
 import time
+from collections.abc import Callable, Iterable, Iterator
+from operator import attrgetter, itemgetter
 from pathlib import Path
 
 from p2pfl_torrent.fleetlog import (
@@ -19,7 +22,10 @@ from p2pfl_torrent.fleetlog import (
 from p2pfl_torrent.progress.display import Display
 from p2pfl_torrent.progress.fleet_state import FleetState
 from p2pfl_torrent.runlog import STATISTICS, EventTail, read_statistics
+from p2pfl_torrent.runlog.log_reader import MAX_BATCH
 from p2pfl_torrent.statistics import Joined, Left, PeerEvent, SitesChanged
+
+_Timed = tuple[float, str, FleetEvent | PeerEvent]  # with its time, and its peer's label
 
 
 class RunFollower:
@@ -64,26 +70,37 @@ class RunFollower:
         Raises:
             RunLogError: a log cannot be read or is not valid.
         """
-        events: list[tuple[float, str, FleetEvent | PeerEvent]] = [
-            (event.t, "", event) for event in self._new_fleet_events()
-        ]
-        for label, tail in list(self._tails.items()):
-            new = tail.poll()
-            if any(isinstance(logged.event, Joined | SitesChanged) for logged in new):
-                label = self._name_after_site(label)
-            events.extend((logged.t, label, logged.event) for logged in new)
         found: list[tuple[str, PeerEvent]] = []
-        for t, label, event in sorted(events, key=lambda each: each[0]):
+        self.show_new(found.append)
+        return found
+
+    def show_new(self, on_event: Callable[[tuple[str, PeerEvent]], None] | None = None) -> None:
+        """As ``poll``, but without keeping the events, which may not fit into the memory."""
+        fleet_events = [(event.t, "", event) for event in self._new_fleet_events()]
+        logs: list[Iterable[_Timed]] = [fleet_events, *map(self._new_events, list(self._tails))]
+        has_left = False
+        for t, label, event in heapq.merge(*logs, key=itemgetter(0)):
             if isinstance(event, FleetEvent):
                 self._display.show_lines(self._handle_fleet_event(event))
-            else:
-                self._display.show_event(label, event, t)
-                found.append((label, event))
-        if self._display.is_due or any(isinstance(each, Left) for _, each in found):
+                continue
+            self._display.show_event(label, event, t)
+            has_left |= isinstance(event, Left)
+            if on_event is not None:
+                on_event((label, event))
+        if self._display.is_due or has_left:
             for label in self._tails:
                 self._mark_if_silent(label, self._update_statistics(label))
             self._display.refresh()
-        return found
+
+    def _new_events(self, label: str) -> Iterator[_Timed]:
+        tail = self._tails[label]
+        while True:
+            batch = sorted(tail.poll(), key=attrgetter("t"))
+            if any(isinstance(logged.event, Joined | SitesChanged) for logged in batch):
+                label = self._name_after_site(label)
+            yield from ((logged.t, label, logged.event) for logged in batch)
+            if len(batch) < MAX_BATCH:
+                return
 
     def _name_after_site(self, label: str) -> str:
         """Rename a peer whose log has just named its site, and return its label."""

@@ -23,6 +23,7 @@ from p2pfl_torrent.runlog.resource_samples import Sample
 from p2pfl_torrent.system.files import read_file
 
 MAX_LINE = 16 << 20  # bytes; enough for a round report with 50,000 owners
+MAX_BATCH = 2000  # events that are returned at a time, since a log may be larger than memory
 
 OnUnreadable = Callable[[RunLogError], object]
 """Called with the error of each line that cannot be read; the line is skipped."""
@@ -64,26 +65,16 @@ def _read_lines(
     path: Path, decode: Callable[[bytes], T], on_unreadable: OnUnreadable | None
 ) -> Iterator[T]:
     """Yield the decoded lines of a file, except an incomplete last one; none if it is missing."""
-    try:
-        with path.open("rb") as file:
-            number = 0
-            while (line := file.readline(MAX_LINE)).endswith(b"\n"):
-                number += 1
-                try:
-                    decoded = decode(line)
-                except RunLogError as error:
-                    named = type(error)(f"{path}, line {number}: {error}")
-                    if on_unreadable is None or isinstance(error, NewerLogError):
-                        raise named from error
-                    on_unreadable(named)
-                else:
-                    yield decoded
-            if len(line) == MAX_LINE:
-                raise RunLogError(f"{path} is not a log: line {number + 1} is too long.")
-    except FileNotFoundError:
-        return
-    except OSError as error:
-        raise RunLogError(f"{path} cannot be read: {error.strerror}.") from error
+    for number, line in LineTail(path).poll():
+        try:
+            decoded = decode(line)
+        except RunLogError as error:
+            named = type(error)(f"{path}, line {number}: {error}")
+            if on_unreadable is None or isinstance(error, NewerLogError):
+                raise named from error
+            on_unreadable(named)
+        else:
+            yield decoded
 
 
 def read_statistics(run_dir: Path) -> PeerStatistics | None:
@@ -113,8 +104,8 @@ class LineTail:
         self._offset = 0  # start of the first line that was not complete
         self._line = 0  # number of lines read
 
-    def poll(self) -> list[tuple[int, bytes]]:
-        """Return the lines completed since the last call, with their numbers.
+    def poll(self) -> Iterator[tuple[int, bytes]]:
+        """Yield the lines completed since the last one that was yielded, with their numbers.
 
         Raises:
             RunLogError: the file cannot be read, or a line is too long.
@@ -122,19 +113,17 @@ class LineTail:
         try:
             with self.path.open("rb") as file:
                 file.seek(self._offset)
-                data = file.read()
+                # An incomplete line is read again next time, as a restarting peer may remove it.
+                while (line := file.readline(MAX_LINE)).endswith(b"\n"):
+                    self._offset += len(line)
+                    self._line += 1
+                    yield self._line, line[:-1]
         except FileNotFoundError:
-            return []
+            return
         except OSError as error:
             raise RunLogError(f"{self.path} cannot be read: {error.strerror}.") from error
-        *lines, rest = data.split(b"\n")
-        if len(rest) > MAX_LINE:
-            raise RunLogError(f"{self.path} is not a log: it has a line that is too long.")
-        # Read an incomplete line again next time, as a restarting peer may remove it.
-        self._offset += len(data) - len(rest)
-        first = self._line + 1
-        self._line += len(lines)
-        return list(enumerate(lines, first))
+        if len(line) == MAX_LINE:
+            raise RunLogError(f"{self.path} is not a log: line {self._line + 1} is too long.")
 
 
 class EventTail:
@@ -144,7 +133,7 @@ class EventTail:
         self._tail = LineTail(run_dir / EVENTS)
 
     def poll(self) -> list[LoggedEvent]:
-        """Return the events since the last call; none if the file does not exist yet.
+        """Return the next events, at most ``MAX_BATCH``; none if the file does not exist yet.
 
         Raises:
             RunLogError: a line is not an event; the text names the file and line.
@@ -157,4 +146,6 @@ class EventTail:
                 raise RunLogError(f"{self._tail.path}, line {number}: {error}") from error
             if event is not None:
                 found.append(event)
+            if len(found) == MAX_BATCH:
+                break
         return found

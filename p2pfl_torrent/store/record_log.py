@@ -20,6 +20,7 @@ from p2pfl_torrent.core.record.entries import SignedEntry
 from p2pfl_torrent.core.record.record import Record
 from p2pfl_torrent.system.files import open_file
 
+MAX_LINE = 16 << 20  # bytes; far more than an entry of the largest swarm
 CHECKSUM_BYTES = 8
 
 _decoder = msgspec.msgpack.Decoder(prepared(SignedEntry))
@@ -35,7 +36,7 @@ class RecordLog:
     def read(self) -> Iterator[SignedEntry]:
         """Yield all entries that can be read."""
         with suppress(OSError), BufferedReader(open_file(self._path)) as file:
-            for line in file:
+            while line := file.readline(MAX_LINE):
                 with suppress(ValueError, *MALFORMED):
                     data = base64.b64decode(line)
                     if data[:CHECKSUM_BYTES] == self._checksum(data[CHECKSUM_BYTES:]):

@@ -13,7 +13,7 @@ from p2pfl_torrent.core.model.tensors import NUMPY_DTYPES, Arrays, ModelSpec, Te
 from p2pfl_torrent.store.atomic_files import replace_file
 from p2pfl_torrent.store.checkpoints import hash_path, read_checkpoint, save_hash, saved_hash
 from p2pfl_torrent.store.store_errors import StoreError
-from p2pfl_torrent.system.files import read_file, remove
+from p2pfl_torrent.system.files import MAX_READ_BYTES, read_file, remove
 
 
 class StoredModel(msgspec.Struct, frozen=True):
@@ -64,7 +64,7 @@ def spec_of_file(path: Path) -> ModelSpec:
     """
     try:
         with path.open("rb") as file:
-            size = min(int.from_bytes(file.read(8), "little"), path.stat().st_size)
+            size = min(int.from_bytes(file.read(8), "little"), path.stat().st_size, MAX_READ_BYTES)
             entries = msgspec.json.decode(file.read(size), type=prepared(dict[str, _Entry]))
         if not all(entry.dtype in NUMPY_DTYPES for entry in entries.values()):
             raise ValueError("it has an unknown dtype")

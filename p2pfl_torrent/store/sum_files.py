@@ -15,7 +15,7 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.value_sums.places import Place, Stage
 from p2pfl_torrent.store.atomic_files import replace_file
 from p2pfl_torrent.store.store_errors import StoreError, storage_error
-from p2pfl_torrent.system.files import make_directory, open_file, remove
+from p2pfl_torrent.system.files import make_directory, read_file, remove
 
 _HASH_BYTES = 32
 
@@ -72,8 +72,7 @@ class SumFiles:
         return hashlib.sha256(self._swarm + contents).digest()
 
     def _read(self, path: Path) -> bytes:
-        with open_file(path) as file:
-            data: bytes = file.read()
+        data = read_file(path)
         if data[:_HASH_BYTES] != self._hash(data[_HASH_BYTES:]):
             raise ValueError("it is damaged, or belongs to another run")
         return data[_HASH_BYTES:]

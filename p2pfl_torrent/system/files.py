@@ -90,9 +90,11 @@ def read_file(path: AnyPath) -> bytes:
     """Return the content of a file that another process may replace at any moment.
 
     A file of more than ``MAX_READ_BYTES`` counts as unreadable, so that it cannot fill the memory.
+    So does a device, which may have no end.
     """
     with open_file(path) as file:
-        if os.fstat(file.fileno()).st_size > MAX_READ_BYTES:
+        status = os.fstat(file.fileno())
+        if status.st_size > MAX_READ_BYTES or not stat.S_ISREG(status.st_mode):
             raise OSError(errno.EFBIG, os.strerror(errno.EFBIG), os.fspath(path))
         return file.readall()
 

@@ -25,6 +25,9 @@ PROBE = "probe"
 RUN_VARIABLE = "P2PFL_TESTNET_RUN"
 """Environment variable of all processes of a run, with the run's key; see ``Plan.key``."""
 
+ENGINE_VARIABLE = "P2PFL_TESTNET_ENGINE"
+"""In a container, the address of its engine."""
+
 NODE_VARIABLE = "P2PFL_TESTNET_PLACE"
 """Environment variable of a node's processes, with the node's name."""
 

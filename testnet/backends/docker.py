@@ -11,22 +11,38 @@ import os
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path
+from tempfile import NamedTemporaryFile
 from threading import Thread
 from typing import Any
 
 from p2pfl_torrent.store.absence_files import MOUNT_VARIABLE
-from testnet.backends import BOOTSTRAP, PROBE, ProcessSpec, ProcessStatus, docker_labels
+from testnet.backends import (
+    BOOTSTRAP,
+    ENGINE_VARIABLE,
+    PROBE,
+    ProcessSpec,
+    ProcessStatus,
+    docker_labels,
+)
 from testnet.backends import containers as made
 from testnet.backends.container_links import ContainerLinks
 from testnet.backends.docker_labels import for_each_parallel, ignore_if_done
 from testnet.backends.gpu_devices import gpu_settings
-from testnet.engine import connect, engine_errors, is_rootless, why_unusable
+from testnet.engine import (
+    chosen_host,
+    connect,
+    engine_errors,
+    is_rootless,
+    why_unusable,
+    wrong_engine_error,
+)
 from testnet.image import find
 from testnet.plans.plan import GpuShare, Limits, LinkShape, Plan
 from testnet.programs.inputs import container_groups, container_user
 from testnet.testnet_errors import BackendError, Unavailable
 
 CONGESTION = Path("/proc/sys/net/ipv4/tcp_allowed_congestion_control")
+ENGINE_FILE = "engine"
 
 
 class DockerBackend:
@@ -40,6 +56,7 @@ class DockerBackend:
         self.plan = plan
         self.run_dir = run_dir.absolute()
         self._client = connect()
+        self._host = chosen_host()
         self._events: Any = None
         self._links = ContainerLinks(plan, self.run_dir / made.SCRIPTS, self._first_process)
 
@@ -64,10 +81,12 @@ class DockerBackend:
                 "There is no image of this version of the package: build it with "
                 "`python -m testnet image build`."
             )
+        self._check_shared_disk(image)
         self._links.check()
         self.remove()
-        self._make_network()
         user = self._prepare_directories()
+        _write(self._engine_file, self._host)
+        self._make_network()
         groups = container_groups(self.plan)
         if is_rootless(info):  # this user is root in its containers, and has no other groups there
             user = "0:0"
@@ -191,8 +210,45 @@ class DockerBackend:
     def remove(self) -> None:
         """See ``Backend``."""
         self._stop_following()
+        host = _content(self._engine_file) or self._host
+        if host != self._host and self.plan.key not in docker_labels.runs():
+            raise wrong_engine_error(self.plan.run, host)
         docker_labels.remove(self._client, self.plan.key)
         self._links.delete_requests()
+
+    @property
+    def _engine_file(self) -> Path:
+        """The file with the address of the engine that has the run's containers."""
+        return self.run_dir / made.SCRIPTS / ENGINE_FILE
+
+    def _check_shared_disk(self, image: str) -> None:
+        """Raise Unavailable unless the engine sees the run directory, from which nodes start.
+
+        An address does not show that: a socket may be forwarded, and Docker Desktop shares only
+        some folders. So the engine has to mount a new file, in a container that is never started.
+        """
+        import docker
+
+        self.run_dir.mkdir(parents=True, exist_ok=True)
+        with (
+            NamedTemporaryFile(dir=self.run_dir) as file,
+            engine_errors("No container is made"),
+        ):
+            try:
+                self._client.containers.create(
+                    image,
+                    ["sh"],
+                    labels=made.docker_labels(self.plan.key),
+                    mounts=[{"Type": "bind", "Source": file.name, "Target": made.RUN_DIR_MOUNT}],
+                ).remove(v=True)
+            except docker.errors.APIError as error:
+                if Path(file.name).name not in str(error.explanation):
+                    raise
+                raise Unavailable(
+                    f"The Docker engine at {self._host} does not see the run directory, probably "
+                    "because it runs on another machine. Run the testnet on that machine, or use "
+                    "`--backend netns`. In Docker Desktop, share the folder of runs."
+                ) from error
 
     def _start_following(self) -> None:
         """Restore links whenever the engine creates them again.
@@ -229,6 +285,7 @@ class DockerBackend:
         name = made.container_name(self.plan.key, "")
         address = made.node_addresses(self.plan)[node]
         settings = made.settings(self.plan, node, image=image, user=user, congestion=congestion)
+        settings["environment"][ENGINE_VARIABLE] = self._host
         own = self._writable_folder(node)
         mounts = () if node in (BOOTSTRAP, PROBE) else self.plan.peer(node).mounts
         volumes = {

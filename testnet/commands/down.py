@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from argparse import Namespace
 
+from p2pfl_torrent.cli.command_output import print_lines
 from p2pfl_torrent.fleetlog import ENDED_EVENT, runs_root
 from testnet.backends import docker_labels
 from testnet.backends.factory import open_backend
+from testnet.engine import wrong_engine_error
 from testnet.faults import limited_disks
 from testnet.launcher import describe_remains
 from testnet.processes import process_tags
@@ -33,7 +35,7 @@ def run(arguments: Namespace) -> int:
     seen = process_tags.runs() | in_containers()
     others = sorted(seen - {each.key for each in run_directory.runs()})
     if others:
-        print(f"left alone, since they do not belong to {runs_root()}: {', '.join(others)}")
+        print_lines(f"left alone, since they do not belong to {runs_root()}: {', '.join(others)}")
     if failed:
         raise RunError(" ".join(failed))
     return 0
@@ -50,10 +52,13 @@ def _remove_by_name(name: str) -> int:
             raise
         for key in containers:
             docker_labels.remove_run(key)
-            print(f"{name}: removed its containers and networks")
+            print_lines(f"{name}: removed its containers and networks")
         for key in processes - containers:
+            for process in process_tags.find_processes(key):
+                if process.engine:  # killing it would leave its container behind
+                    raise wrong_engine_error(name, process.engine) from None
             process_tags.kill_processes(key)
-            print(f"{name}: ended its processes")
+            print_lines(f"{name}: ended its processes")
         return 0
     take_down(found)
     return 0
@@ -75,10 +80,10 @@ def take_down(run: RunDir) -> None:
     """
     killed = run_directory.stop_lock_holder(run, PATIENCE)
     if not run.plan.exists():
-        print(f"{run.name}: was never started")
+        print_lines(f"{run.name}: was never started")
         return
     if run.removed():
-        print(f"{run.name}: nothing is left of it")
+        print_lines(f"{run.name}: nothing is left of it")
         return
     with run_directory.lock_run(run, ending=True):
         left = describe_remains(run)
@@ -94,4 +99,6 @@ def take_down(run: RunDir) -> None:
             run.log_event(ENDED_EVENT, "the run was taken down")
         run_directory.give_to_caller(run)
     how = " (its launcher had to be killed)" if killed else ""
-    print(f"{run.name}: removed {left}{how}" if left else f"{run.name}: nothing is left of it{how}")
+    print_lines(
+        f"{run.name}: removed {left}{how}" if left else f"{run.name}: nothing is left of it{how}"
+    )

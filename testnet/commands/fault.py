@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
+from p2pfl_torrent.cli.command_output import print_lines
 from testnet.backends.factory import open_backend
 from testnet.faults import timeline
 from testnet.faults.fault_effects import active_faults
@@ -111,7 +112,7 @@ def _apply_limits(run: RunDir, limiter: LimitEnforcer) -> bool:
             raise TestnetError(f"{peer} did not start: see `logs {run.name} {peer}`.")
         time.sleep(POLL)
     for sentence in wrong:
-        print(sentence, flush=True)
+        print_lines(sentence)
     return not wrong
 
 
@@ -131,7 +132,7 @@ def _clear_actions(run: RunDir, plan: Plan, peers: str | None) -> list[Action]:
 
 def _print_records(records: Sequence[FaultRecord]) -> int:
     for record in records:
-        print(record.text, flush=True)
+        print_lines(record.text)
     return 0 if all(record.ok for record in records) else 1
 
 

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import time
 from argparse import Namespace
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from datetime import datetime, timezone
 
 from p2pfl_torrent.fleetlog import FleetEvent, FleetEventTail
 from p2pfl_torrent.runlog import LineTail
+from p2pfl_torrent.wording import escape_controls
 from testnet.backends import BOOTSTRAP
 from testnet.runs import run_directory
 from testnet.runs.run_directory import RunDir, RunError
@@ -39,10 +40,10 @@ def _events(run: RunDir) -> Iterator[list[str]]:
 
 def _line(note: FleetEvent) -> str:
     when = datetime.fromtimestamp(note.t, timezone.utc).isoformat(" ", "milliseconds")
-    return f"{when[:-6]} {note.text}"
+    return f"{when[:-6]} {escape_controls(note.text)}"
 
 
-def _node_log(run: RunDir, node: str) -> Iterator[list[str]]:
+def _node_log(run: RunDir, node: str) -> Iterator[Iterable[str]]:
     """Yield again and again what a node has printed since."""
     nodes = [BOOTSTRAP, *(peer.name for peer in run.read_plan().peers)]
     name = f"peer-{node}" if node.isdigit() else node
@@ -51,4 +52,4 @@ def _node_log(run: RunDir, node: str) -> Iterator[list[str]]:
                        f"{nodes[-1]}.")  # fmt: skip
     tail = LineTail(run.log(name))
     while True:
-        yield [line.decode(errors="replace") for _, line in tail.poll()]
+        yield (line.decode(errors="replace") for _, line in tail.poll())

@@ -66,7 +66,7 @@ def _print_one(run: RunDir, console: Console) -> int:
     )  # fmt: skip
     state = FleetState(fleet.name, fleet.topology, fleet.rounds, fleet.seats)
     quiet = Console(quiet=True)
-    RunFollower(run.path, fleet, Display(state, quiet)).poll()
+    RunFollower(run.path, fleet, Display(state, quiet)).show_new()
     for label, peer in state.peers.items():
         if label not in life.alive and not peer.has_ended:
             peer.phase = "gone"

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from p2pfl_torrent.cli.arguments import parse_arguments
+from p2pfl_torrent.cli.command_output import print_lines
 from p2pfl_torrent.cli.exit_with_parent import exit_with_parent
 from p2pfl_torrent.fleetlog import write_sweep, write_varied
 from p2pfl_torrent.progress.display import create_console
@@ -47,7 +48,7 @@ def run(arguments: Namespace) -> int:
     if virtual and not virtual[0].has_virtual_keys and not arguments.rehearsal_keys:
         warnings.append(KEEPS_ITS_KEYS)
     for warning in warnings:
-        print(warning, flush=True)
+        print_lines(warning)
     run_all = _run_in_turn if arguments.jobs is None else _run_side_by_side
     problems = run_all(trials, arguments)
     if len(problems) < len(trials):
@@ -67,7 +68,7 @@ def _check_plots(arguments: Namespace) -> None:
     except PlotsMissingError as error:
         if arguments.report or arguments.targets:
             raise
-        print(error, flush=True)
+        print_lines(error)
 
 
 def _run_in_turn(trials: Sequence[Trial], arguments: Namespace) -> list[str]:
@@ -77,14 +78,14 @@ def _run_in_turn(trials: Sequence[Trial], arguments: Namespace) -> list[str]:
     for number, trial in enumerate(trials, 1):
         is_done = trial.has_finished()
         state = "has finished before" if is_done else "starts"
-        print(f"Run {number} of {len(trials)} {state}: {trial.title}", flush=True)
+        print_lines(f"Run {number} of {len(trials)} {state}: {trial.title}")
         if is_done:
             continue
         links = trial.job.plan.backend, *(peer.link for peer in trial.job.plan.peers)
         try:
             problem = _run_trial(trial, arguments, are_links_checked=links in checked_links)
         except KeyboardInterrupt:
-            print(f"The same command continues with run {number}.")
+            print_lines(f"The same command continues with run {number}.")
             raise
         if trial.job.checks_links:
             checked_links.add(links)
@@ -103,7 +104,7 @@ def _run_side_by_side(trials: Sequence[Trial], arguments: Namespace) -> list[str
     for number, trial in enumerate(trials, 1):
         title = f"Run {number} of {len(trials)}"
         if trial.has_finished():
-            print(f"{title} has finished before: {trial.title}", flush=True)
+            print_lines(f"{title} has finished before: {trial.title}")
         else:
             up.prepare(trial.job, yes=arguments.yes, stream=sys.stdout)
             pending[PendingRun(trial.run, title, trial.title)] = trial.job.plan
@@ -113,7 +114,7 @@ def _run_side_by_side(trials: Sequence[Trial], arguments: Namespace) -> list[str
     jobs = min(arguments.jobs, len(pending))
     notes = (note for plan in pending.values() for note in plan.not_enforced)
     for note in dict.fromkeys(note for note in notes if "GPU" in note):
-        print(note, flush=True)  # the workers' own output is not shown
+        print_lines(note)  # the workers' own output is not shown
     with ray_cluster.named_cluster() as cluster:
         if cluster:
             check_memory(largest, max(machine.memory for machine in cluster) or sys.maxsize)
@@ -127,7 +128,7 @@ def _run_side_by_side(trials: Sequence[Trial], arguments: Namespace) -> list[str
         try:
             problems = run_side_by_side(list(pending), jobs, start)
         except KeyboardInterrupt:
-            print("The same command continues with the runs that have not finished.")
+            print_lines("The same command continues with the runs that have not finished.")
             raise
     return [f"{each.run.name} ({each.values}): {why}" for each, why in problems.items() if why]
 
@@ -146,7 +147,7 @@ def _run_only(trials: Sequence[Trial], arguments: Namespace) -> int:
 def _report(name: str, arguments: Namespace) -> None:
     """Compare the runs if the command asks for that, and else say how to."""
     if not (arguments.report or arguments.targets):
-        print(f"`p2pfl-torrent report {name}` compares the runs")
+        print_lines(f"`p2pfl-torrent report {name}` compares the runs")
         return
     from p2pfl_torrent.cli.commands import report_command  # slow to import
 

@@ -11,7 +11,12 @@ from typing import TextIO
 import psutil
 from rich.console import Console
 
-from p2pfl_torrent.cli.command_output import check_writable, progress_stream, write_json
+from p2pfl_torrent.cli.command_output import (
+    check_writable,
+    print_lines,
+    progress_stream,
+    write_json,
+)
 from p2pfl_torrent.cli.demo_swarm import topology_name
 from p2pfl_torrent.cli.training_task import prepare_data
 from p2pfl_torrent.fleetlog import runs_root
@@ -45,7 +50,7 @@ def run(arguments: Namespace) -> int:
     prepare(job, yes=arguments.yes, stream=progress_stream(arguments.json))
     # Only now, so that a mistake gets its one sentence and no advice beside it.
     if not job.plan.is_virtual and (advice := suggest_virtual(fleet, job.plan, here.cores, load)):
-        print(advice, file=progress_stream(arguments.json))
+        print_lines(advice, file=progress_stream(arguments.json))
     if arguments.detach and not arguments.detached:
         return _detach(arguments, job.plan)
     signal.signal(signal.SIGHUP, interrupt)  # handle a closed terminal like Ctrl-C
@@ -102,9 +107,9 @@ def _detach(arguments: Namespace, plan: Plan) -> int:
     pid = start_in_background(
         _background_arguments(arguments, plan), RunDir(runs_root() / plan.run)
     )
-    print(f"run {plan.run} continues in the background, as process {pid}")
-    print(f"  p2pfl-torrent watch {plan.run}            shows it")
-    print(f"  python -m testnet down {plan.run}         ends it")
+    print_lines(f"run {plan.run} continues in the background, as process {pid}")
+    print_lines(f"  p2pfl-torrent watch {plan.run}            shows it")
+    print_lines(f"  python -m testnet down {plan.run}         ends it")
     return 0
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import difflib
+import re
 import sys
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
@@ -12,7 +13,7 @@ from p2pfl_torrent.config import coerce, read_text
 from p2pfl_torrent.core import quantities
 from p2pfl_torrent.core.errors import ConfigError, quoted
 from p2pfl_torrent.core.quantities import QuantityKind
-from p2pfl_torrent.core.user_input import match_word
+from p2pfl_torrent.core.user_input import MAX_DIGITS, match_word
 from testnet import units
 from testnet.testnet_errors import DescriptionError
 
@@ -23,6 +24,11 @@ else:
 
 T = TypeVar("T")
 MAX_FILE_BYTES = 1 << 20  # a custom graph of 1,000 peers with 200 neighbours each
+MAX_KEY_PARTS = 32  # a fleet's keys have 4; the parser's memory grows with the square of the parts
+
+_KEY_PART = r"""(?:[\w-]+|'[^'\n]*'|"(?:[^"\\\n]|\\.)*")"""
+_LONG_KEY = re.compile(rf"(?:\.[ \t]*{_KEY_PART}[ \t]*){{{MAX_KEY_PARTS}}}")
+_LONG_NUMBER = re.compile(rf"[=,\[\n][ \t]*[+-]?(?:0[xob]|\d)[\da-fA-F_]{{{MAX_DIGITS}}}")
 
 
 def read_toml(file: Path) -> dict[str, Any]:
@@ -32,7 +38,9 @@ def read_toml(file: Path) -> dict[str, Any]:
         DescriptionError: the file cannot be read or is not valid TOML.
     """
     try:
-        return tomllib.loads(read_text(file, MAX_FILE_BYTES))
+        text = read_text(file, MAX_FILE_BYTES)
+        _check_lengths(file, text)
+        return tomllib.loads(text)
     except OSError as error:
         reason = error.strerror or "cannot be read"
         raise DescriptionError(f"{file}: {reason}; give the path of a TOML file.") from error
@@ -40,6 +48,17 @@ def read_toml(file: Path) -> dict[str, Any]:
         raise DescriptionError(str(error)) from error
     except (tomllib.TOMLDecodeError, RecursionError) as error:
         raise DescriptionError(f"{file}: not valid TOML: {error}.") from error
+
+
+def _check_lengths(file: Path, text: str) -> None:
+    """Raise DescriptionError for a key or a number that is too long for the parser."""
+    for pattern, problem in (
+        (_LONG_KEY, f"a key of more than {MAX_KEY_PARTS} parts"),
+        (_LONG_NUMBER, f"a number of more than {MAX_DIGITS} digits"),
+    ):
+        if found := pattern.search(text):
+            line = text.count("\n", 0, found.end()) + 1
+            raise DescriptionError(f"{file}: line {line} has {problem}; is it the right file?")
 
 
 class FleetTable:

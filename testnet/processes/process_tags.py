@@ -18,7 +18,7 @@ from pathlib import Path
 
 from p2pfl_torrent.cli.child_processes import ChildProcess, ProcessFailedError
 from p2pfl_torrent.system.processes import RUNS_TESTNETS
-from testnet.backends import NODE_VARIABLE, RUN_VARIABLE
+from testnet.backends import ENGINE_VARIABLE, NODE_VARIABLE, RUN_VARIABLE
 from testnet.testnet_errors import BackendError
 
 PROC = Path("/proc")
@@ -39,6 +39,7 @@ class TaggedProcess:
         start_ticks: in clock ticks since boot. It identifies the process, since ids are reused.
         node: the node in its tag; helper processes of a node have ``NODE/WHAT``.
         state: the kernel's letter; "T" is stopped.
+        engine: the address of the Docker engine in whose container it runs; else "".
     """
 
     pid: int
@@ -46,6 +47,7 @@ class TaggedProcess:
     run: str
     node: str
     state: str
+    engine: str = ""
 
 
 def tag_variables(run: str, node: str) -> dict[str, str]:
@@ -190,8 +192,9 @@ def _parse_process(pid: int, words: Sequence[bytes], fields: Sequence[str]) -> T
     if run is None:
         return None
     node = values.get(NODE_VARIABLE.encode(), b"").decode(errors="replace")
+    engine = values.get(ENGINE_VARIABLE.encode(), b"").decode(errors="replace")
     return TaggedProcess(
-        pid, int(fields[STARTED]), run.decode(errors="replace"), node, fields[STATE]
+        pid, int(fields[STARTED]), run.decode(errors="replace"), node, fields[STATE], engine
     )
 
 

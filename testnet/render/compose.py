@@ -43,7 +43,7 @@ def render(fleet: RenderedFleet) -> dict[str, str]:
         "configs": {Path(name).stem: {"file": f"./{name}"} for name in fleet.files},
     }
     return {
-        "compose.yaml": fleet.comment(HOW) + fleet_objects.to_yaml(file),
+        "compose.yaml": fleet.comment(HOW) + fleet_objects.to_yaml(_without_variables(file)),
         **fleet.files,
     }
 
@@ -76,9 +76,9 @@ def _peer(fleet: RenderedFleet, peer: PeerPlan) -> dict[str, Any]:
     if peer.name in fleet.peer_keys:
         service["environment"][fleet_objects.PEER_KEY_VARIABLE] = fleet.peer_keys[peer.name]
     if peer.mounts:
-        paths = [path.replace("$", "$$") for path in peer.mounts]
         service["volumes"] = [
-            {"type": "bind", "source": path, "target": path, "read_only": True} for path in paths
+            {"type": "bind", "source": path, "target": path, "read_only": True}
+            for path in peer.mounts
         ]
     if fleet.runs_program:
         service["shm_size"] = SHARED_MEMORY
@@ -174,7 +174,16 @@ def _labels(fleet: RenderedFleet, node: str) -> dict[str, str]:
 
 
 def _shell(script: str) -> list[str]:
-    return ["sh", "-c", script.replace("$", "$$")]  # Compose replaces variables after a single $
+    return ["sh", "-c", script]
+
+
+def _without_variables(value: Any) -> Any:
+    """Double each ``$`` in all values, since Compose replaces the variable after a single one."""
+    if isinstance(value, dict):
+        return {key: _without_variables(each) for key, each in value.items()}
+    if isinstance(value, list):
+        return list(map(_without_variables, value))
+    return value.replace("$", "$$") if isinstance(value, str) else value
 
 
 def _link_name(peer: PeerPlan) -> str:

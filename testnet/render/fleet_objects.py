@@ -127,11 +127,11 @@ class RenderedFleet:
             lines.append("The peers' keys were made for this fleet only.")
         if mounts := dict.fromkeys(path for peer in self.plan.peers for path in peer.mounts):
             lines += ["", "The machines need these paths, which are mounted read-only:"]
-            lines += [f"- {printable(path)}" for path in mounts]
+            lines += [f"- {path}" for path in mounts]
         if self.plan.not_enforced:
             lines += ["", "Different from what the fleet asks for:"]
             lines += [f"- {each}" for each in self.plan.not_enforced]
-        return "".join(f"# {line}".rstrip() + "\n" for line in lines)
+        return "".join(f"# {printable(line)}".rstrip() + "\n" for line in lines)
 
 
 def plan_for_engine(

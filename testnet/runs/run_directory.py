@@ -34,7 +34,7 @@ from p2pfl_torrent import fleetlog
 from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import quoted
 from p2pfl_torrent.fleetlog import FleetEvent, runs_root
-from p2pfl_torrent.system.files import make_private_directory
+from p2pfl_torrent.system.files import make_private_directory, read_file
 from testnet.backends import BOOTSTRAP
 from testnet.clock import Clock
 from testnet.plans.plan import Plan, key
@@ -137,7 +137,7 @@ class RunDir:
             RunError: there is none, or it cannot be read.
         """
         try:
-            return msgspec.json.decode(self.plan.read_bytes(), type=prepared(Plan))
+            return msgspec.json.decode(read_file(self.plan), type=prepared(Plan))
         except FileNotFoundError:
             raise RunError(f"Run {self.name} has no plan: nothing of it was started.") from None
         except (OSError, msgspec.MsgspecError) as error:

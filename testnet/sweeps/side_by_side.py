@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
+from p2pfl_torrent.cli.command_output import print_lines
 from p2pfl_torrent.runlog import RunLogError, read_statistics
 from p2pfl_torrent.wording import duration
 from testnet.processes.signal_mask import ignore_interrupts
@@ -76,7 +77,7 @@ def run_side_by_side(
             while waiting and len(active) < jobs:
                 pending = waiting.popleft()
                 active[pending] = start(pending.run)
-                print(f"{pending.title} starts: {pending.values}", flush=True)
+                print_lines(f"{pending.title} starts: {pending.values}")
             time.sleep(POLL)
             for pending, worker in list(active.items()):
                 if (problem := worker.result()) is not None:
@@ -85,14 +86,14 @@ def run_side_by_side(
                     pending.has_ended = True
                     problems[pending] = problem
                     how = f"has failed: {problem}" if problem else "has finished"
-                    print(f"{pending.title} {how}", flush=True)
+                    print_lines(f"{pending.title} {how}")
             if active and (now := time.monotonic()) >= printed_at + PROGRESS_INTERVAL:
                 printed_at = now
                 for pending in active:
                     pending.read_progress(earlier[pending])
                 if (rounds := sum(each.done for each in runs)) > printed_rounds:
                     printed_rounds = rounds
-                    print(describe_progress(runs, now - began), flush=True)
+                    print_lines(describe_progress(runs, now - began))
     finally:
         with ignore_interrupts():
             for worker in active.values():

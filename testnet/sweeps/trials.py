@@ -12,6 +12,7 @@ from itertools import product
 
 from p2pfl_torrent.fleetlog import ALONE, POOLED, SERVER, runs_root
 from p2pfl_torrent.fleetlog.round_costs import SERVER_FILE
+from p2pfl_torrent.system.files import read_file
 from testnet import from_arguments
 from testnet.commands import up
 from testnet.launcher import FleetJob
@@ -58,13 +59,13 @@ class Trial:
         if self.changed_files or (self.server and not (self.run.path / SERVER_FILE).exists()):
             return False
         try:
-            return not json.loads(self.run.summary.read_bytes())["problem"]
+            return not json.loads(read_file(self.run.summary))["problem"]
         except (OSError, ValueError, KeyError):
             return False
 
     def peer_ids(self) -> dict[int, str]:
         """Return the PeerIds of a finished trial by number, without peers that never joined."""
-        peers = json.loads(self.run.summary.read_bytes()).get("by_peer", [])
+        peers = json.loads(read_file(self.run.summary)).get("by_peer", [])
         return {number: peer["peer_id"] for number, peer in enumerate(peers, 1) if peer["peer_id"]}
 
 

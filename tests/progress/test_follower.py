@@ -11,7 +11,8 @@ from rich.console import Console
 from p2pfl_torrent.cli import main
 from p2pfl_torrent.cli.commands.watch_command import create_view
 from p2pfl_torrent.core.user_events import MemberChanged
-from p2pfl_torrent.runlog import STATISTICS, RunLogWriter
+from p2pfl_torrent.runlog import STATISTICS, EventTail, RunLogWriter
+from p2pfl_torrent.runlog.log_reader import MAX_BATCH
 from tests.progress.swarms import snapshot
 from tests.report.written_runs import BEGAN, Written, peer_id, write_demo
 
@@ -40,3 +41,14 @@ def test_the_others_word_counts_unless_a_peer_has_written_since(tmp_path, second
     assert display.swarm.peers["peer-3"].phase == phase
     if phase == "silent":
         assert main(["watch", str(tmp_path), "--plain"]) == 0
+
+
+def test_long_logs_are_read_in_parts_and_shown_in_order(tmp_path):
+    count = MAX_BATCH + 5
+    for number in (1, 2):
+        with RunLogWriter(tmp_path / f"peer-{number}") as log:
+            for step in range(count):
+                log.write(MemberChanged(peer_id(3), "alive"), BEGAN + 2 * step + number)
+    assert len(EventTail(tmp_path / "peer-1").poll()) == MAX_BATCH
+    _, follower = create_view(tmp_path, Console(file=io.StringIO()))
+    assert [label for label, _ in follower.poll()] == ["peer-1", "peer-2"] * count

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+import socket
 import socketserver
 import tempfile
 import threading
@@ -14,12 +15,14 @@ from http.server import BaseHTTPRequestHandler
 
 import pytest
 
-from testnet import machine
+from testnet import from_arguments, machine
 from testnet.backends.docker import DockerBackend
 from testnet.engine import connect, why_unusable
+from testnet.plans import description
 from testnet.plans.plan import LinkShape
-from testnet.testnet_errors import Unavailable
+from testnet.testnet_errors import BackendError, Unavailable
 from tests.testnet import fleets
+from tests.testnet.machines import a_machine
 
 GONE = {"message": "No such container"}
 
@@ -32,6 +35,14 @@ class Engine(BaseHTTPRequestHandler):
         status = b"404 Not Found" if body is GONE else b"200 OK"
         body = body if isinstance(body, bytes) else json.dumps(body).encode()
         self.wfile.write(b"HTTP/1.0 %s\r\n\r\n%s" % (status, body))
+
+    def do_POST(self) -> None:
+        """Refuse a container, as an engine does that lacks the source of a mount."""
+        (mount,) = json.loads(self.rfile.read(int(self.headers["Content-Length"])))["HostConfig"][
+            "Mounts"
+        ]
+        body = {"message": f"bind source path does not exist: {mount['Source']}"}
+        self.wfile.write(b"HTTP/1.0 400 Bad Request\r\n\r\n" + json.dumps(body).encode())
 
 
 @pytest.fixture
@@ -70,6 +81,14 @@ def test_the_chosen_engine_is_reached(current, variable, has_host, engine, tmp_p
     monkeypatch.setenv("DOCKER_CONTEXT", variable)
     if not has_host:
         monkeypatch.delenv("DOCKER_HOST")
+    with closing(connect()) as client:
+        assert client.api.api_version == "1.41"
+
+
+def test_a_context_is_found_without_a_file_of_settings(engine, tmp_path, monkeypatch):
+    add_context(tmp_path, "mine", os.environ["DOCKER_HOST"])
+    monkeypatch.delenv("DOCKER_HOST")
+    monkeypatch.setenv("DOCKER_CONTEXT", "mine")
     with closing(connect()) as client:
         assert client.api.api_version == "1.41"
 
@@ -113,3 +132,44 @@ def test_a_container_that_fails_before_its_command_has_a_reason(output, engine, 
         status = backend.status()["peer-1"]
     assert status.exit_code == 2
     assert status.problem.endswith("Permission denied") if output else not status.problem
+
+
+def test_an_engine_that_does_not_see_the_run_directory_is_refused(engine, tmp_path, monkeypatch):
+    engine.answers["info"] = {}
+    monkeypatch.setattr("testnet.backends.docker.find", lambda *_, **__: "image")
+    backend = DockerBackend(fleets.plan("run", [LinkShape()]), tmp_path / "run")
+    with closing(backend._client), pytest.raises(Unavailable, match="on another machine"):
+        backend.build()
+    assert not list((tmp_path / "run").iterdir())
+
+
+def test_a_run_is_not_taken_for_removed_on_another_engine(engine, tmp_path):
+    engine.answers |= {"/containers/json": [], "/networks": []}
+    (tmp_path / "containers").mkdir()
+    (tmp_path / "containers/engine").write_text("unix:///other.sock")
+    backend = DockerBackend(fleets.plan("run", [LinkShape()]), tmp_path)
+    with closing(backend._client), pytest.raises(BackendError, match=r"HOST=unix:///other"):
+        backend.remove()
+
+
+def test_a_silent_engine_is_given_up(engine, monkeypatch):
+    monkeypatch.setattr("testnet.engine.PING_SECONDS", 0.05)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        monkeypatch.setenv("DOCKER_HOST", f"tcp://127.0.0.1:{silent.getsockname()[1]}")
+        monkeypatch.setenv("no_proxy", "127.0.0.1")
+        with pytest.raises(Unavailable, match=r"No Docker engine answers.*timed out"):
+            connect()
+
+
+@pytest.mark.parametrize(
+    ("backend", "why_no_namespaces", "is_asked"),
+    [("process", "no", False), ("ray", "", False), (None, "", False), (None, "no", True),
+     ("docker", "", True)],
+)  # fmt: skip
+def test_only_fleets_that_may_use_docker_ask_it(backend, why_no_namespaces, is_asked, engine):
+    engine.answers["info"] = {"NCPU": 3}
+    known = a_machine(why_no_engine=machine.NOT_TRIED, why_no_namespaces=why_no_namespaces)
+    fleet = description.from_mapping(
+        {"devices": {"raspberry_pi": 2}} | ({"backend": backend} if backend else {})
+    )
+    assert (from_arguments.machine_for(fleet, known).engine_cores == 3) == is_asked

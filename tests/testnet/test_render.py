@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import re
 import subprocess
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -220,3 +221,19 @@ def test_only_the_owner_can_read_the_file_with_keys(engine, name, tmp_path) -> N
     assert main(["render", engine, "docker-4", "--out", str(tmp_path)]) == 0
     assert "CAES" in (tmp_path / name).read_text()
     assert (tmp_path / name).stat().st_mode & 0o777 == 0o600
+
+
+def test_compose_takes_no_given_text_for_a_variable() -> None:
+    fleet = replace(made(link_image="li$nk"), image="im${age}")
+    text = compose.render(fleet)["compose.yaml"]
+    assert {each["image"] for each in yaml.safe_load(text)["services"].values()} == {
+        "im$${age}",
+        "li$$nk",
+    }
+    assert "$" not in text.replace("$$", "")
+
+
+def test_a_line_break_does_not_end_the_comment() -> None:
+    fleet = made()
+    fleet = replace(fleet, plan=replace(fleet.plan, not_enforced=("a\nb: 1\u2028c: 2\x1b",)))
+    assert yaml.safe_load(fleet.comment("")) is None

@@ -6,7 +6,7 @@ import sys
 from argparse import Namespace
 from pathlib import Path
 
-from p2pfl_torrent.cli.command_output import STDOUT, check_writable, write_json
+from p2pfl_torrent.cli.command_output import STDOUT, check_writable, print_lines, write_json
 
 DEFAULT_LISTEN = ("/ip4/127.0.0.1/tcp/0",)  # reachable from this machine only
 BYTES_PER_MEGABIT = 125_000
@@ -40,6 +40,6 @@ def run(arguments: Namespace) -> int:
         ready,
         tuple(arguments.announce or ()),
         arguments.relay_rate * BYTES_PER_MEGABIT,
-        lambda text: print(f"warning: {text}", file=sys.stderr),
+        lambda text: print_lines(f"warning: {text}", file=sys.stderr),
     )
     return 0

@@ -7,6 +7,7 @@ import sys
 from argparse import Namespace
 from pathlib import Path
 
+from p2pfl_torrent.cli.command_output import print_lines
 from p2pfl_torrent.cli.run_states import find_state
 from p2pfl_torrent.peer.export.model_export import export_model
 
@@ -17,11 +18,11 @@ def run(arguments: Namespace) -> int:
     output = Path(os.path.expanduser(arguments.output))
     base = Path(os.path.expanduser(arguments.base)) if arguments.base else None
     model = export_model(state_dir, output, best=arguments.best, prefix=arguments.prefix, base=base)
-    print(f"{output} has the model of round {model.round}.")
+    print_lines(f"{output} has the model of round {model.round}.")
     if model.record is None:
-        print(f"It has no signed record: {model.no_record}")
+        print_lines(f"It has no signed record: {model.no_record}")
     else:
-        print(f"{model.record} has its signed record, which p2pfl-torrent verify checks.")
+        print_lines(f"{model.record} has its signed record, which p2pfl-torrent verify checks.")
     for note in filter(None, [whose, *model.notes]):
-        print(note, file=sys.stderr)
+        print_lines(note, file=sys.stderr)
     return 0

@@ -11,7 +11,7 @@ from importlib import resources
 from operator import attrgetter
 from pathlib import Path
 
-from p2pfl_torrent.cli.command_output import STDOUT
+from p2pfl_torrent.cli.command_output import STDOUT, print_lines
 from p2pfl_torrent.cli.consortium_files import SECURE_SUMS, RunFiles, first_site_keys, member_keys
 from p2pfl_torrent.cli.named_sites import NamedSite, check_distinct, parse_site, with_local_keys
 from p2pfl_torrent.cli.site_files import FIRST_ADDRESS, SITE_TIMEOUTS, next_steps, site_files
@@ -130,7 +130,7 @@ def run(arguments: Namespace) -> int:
     if sites:
         return _write_for_named_sites(arguments, config, keys, offered, sites)
     if choice := describe_choice(config):
-        print(choice, file=sys.stderr)
+        print_lines(choice, file=sys.stderr)
     if arguments.sites or arguments.all:
         # Whoever turns on secure sums in this file gets the setting that protects best.
         offered = [*offered, *SECURE_SUMS_KEYS]
@@ -142,11 +142,10 @@ def run(arguments: Namespace) -> int:
         print(text, end="")
         return 0
     _write_new(target, text)
-    print(
+    print_lines(
         f"Wrote {target}.",
         *_write_program(Path(target), config),
         *_next_steps(target, config),
-        sep="\n",
     )
     return 0
 
@@ -196,7 +195,7 @@ def _write_for_named_sites(
     authority = arguments.authority and Path(arguments.authority)
     notes = files.write(commented, authority, arguments.days, named)
     instructions = files.instructions(PROGRAM, arguments.days)
-    print(*notes, *instructions, *_write_program(path, config), sep="\n")
+    print_lines(*notes, *instructions, *_write_program(path, config))
     return 0
 
 
@@ -254,7 +253,7 @@ def _write_for_sites(
     for path, text in [(common, annotated_yaml(config, shared, offered)), *files]:
         _write_new(str(path), text)
     steps = next_steps(common, count, listen, arguments.authority)
-    print(*steps, *_write_program(common, config), sep="\n")
+    print_lines(*steps, *_write_program(common, config))
     return 0
 
 
@@ -317,7 +316,7 @@ def _ask(config: PeerConfig, question: Question) -> PeerConfig:
         try:
             return _with_answer(config, question.key, answer)
         except ConfigError as error:
-            print(error, file=sys.stderr)
+            print_lines(error, file=sys.stderr)
 
 
 def _with_answer(config: PeerConfig, key: str, given: float | str) -> PeerConfig:

@@ -9,7 +9,7 @@ from datetime import datetime, timezone
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from p2pfl_torrent.cli.command_output import STDOUT, write_json, write_text
+from p2pfl_torrent.cli.command_output import STDOUT, print_lines, write_json, write_text
 from p2pfl_torrent.config import PeerConfig, SiteNames
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.wording import some_of
@@ -30,7 +30,7 @@ def show_id(arguments: Namespace) -> int:
         ) from error
     write_json(arguments.json, {"peer_id": peer_id})
     if arguments.json != STDOUT:
-        print(peer_id)
+        print_lines(peer_id)
     return 0
 
 
@@ -53,12 +53,12 @@ def run(arguments: Namespace) -> int:
         revoked_at = authority.revoked_at(arguments.peer)
         text = authority.invite(arguments.peer, arguments.days)
         if revoked_at:
-            print(describe_lifting(names.of(arguments.peer), revoked_at), file=sys.stderr)
+            print_lines(describe_lifting(names.of(arguments.peer), revoked_at), file=sys.stderr)
         write_json(arguments.json, {"peer_id": arguments.peer, "invitation": text})
         if arguments.output is not None:
             write_text(arguments.output, text + "\n")
         elif arguments.json != STDOUT:
-            print(text)
+            print_lines(text)
         return 0
     addresses = arguments.bootstrap or config.network.bootstrap
     if not addresses:
@@ -71,9 +71,9 @@ def run(arguments: Namespace) -> int:
     write_json(arguments.json, {"peer_id": arguments.peer, "told": reached})
     if arguments.json != STDOUT:
         told = ", ".join(map(names.at, reached))
-        print(f"{names.of(arguments.peer)} is revoked. The revocation was sent to {told}")
+        print_lines(f"{names.of(arguments.peer)} is revoked. The revocation was sent to {told}")
     if others := authority.other_swarms_of(arguments.peer):
-        print(
+        print_lines(
             f"Note: its invitation to {some_of(others)} is still valid. If such a run is yet to "
             "come or still goes on, repeat this command with that run's file.",
             file=sys.stderr,
@@ -87,5 +87,5 @@ def _print_invitees(invitees: Sequence[Invitee], target: str | None, names: Site
         for invitee in invitees:
             until = datetime.fromtimestamp(invitee.until, timezone.utc)
             dated = f" until {until:%Y-%m-%d %H:%M} UTC" if invitee.until else ""
-            print(names.in_text(f"{invitee.peer} {invitee.state}{dated}", keep_ids=True))
+            print_lines(names.in_text(f"{invitee.peer} {invitee.state}{dated}", keep_ids=True))
     return 0

@@ -10,6 +10,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
+from p2pfl_torrent.cli.command_output import print_lines
 from p2pfl_torrent.cli.consortium_files import (
     SECURE_SUMS,
     RunFiles,
@@ -72,21 +73,21 @@ def run(arguments: Namespace) -> int:
     authority = arguments.authority and Path(arguments.authority)
     named = [parse_site(each).peer for each in arguments.add or ()]
     notes = files.write({}, authority, arguments.days, named)
-    print(*notes, *files.instructions("train.py", arguments.days), sep="\n")
-    print("If the current run is not over, all sites stop it first.")
+    print_lines(*notes, *files.instructions("train.py", arguments.days))
+    print_lines("If the current run is not over, all sites stop it first.")
     _print_start(arguments, [site.name for site in sites if site.peer not in before])
     if arguments.drop and common.get("security.admission", "open") == "open":
-        print("Note: the swarm is open, so a dropped site can still join.")
+        print_lines("Note: the swarm is open, so a dropped site can still join.")
     changed = {site.peer for site in sites} ^ before.keys()
     if changed and common.get("federate.secure_sums"):
         names = joined([site.name for site in (*old, *sites) if site.peer in changed])
-        print(
+        print_lines(
             f"Note: the sums of the two runs differ by the values of {names}. If both runs pass "
             "the same statistics to peer.sum, comparing them reveals those values, despite secure "
             "sums. To avoid that, reuse the earlier results."
         )
     if arguments.fresh and common.get("federate.secure_sums"):
-        print(
+        print_lines(
             "Note: if both runs call agree, comparing its results reveals what has changed, such "
             "as one site's correction, despite secure sums."
         )
@@ -96,14 +97,14 @@ def run(arguments: Namespace) -> int:
 def _print_start(arguments: Namespace, added: Sequence[str]) -> None:
     """Print what the next run begins with."""
     if arguments.fresh:
-        print("The run starts from the program's weights, so let it load no old checkpoint.")
-        print("The sites that stay keep their keys and their privacy accounts.")
+        print_lines("The run starts from the program's weights, so let it load no old checkpoint.")
+        print_lines("The sites that stay keep their keys and their privacy accounts.")
         return
     back = arguments.before_round
     model = f"model from before round {back}" if back else "last model"
-    print(f"The sites that stay keep its {model}, their keys and their privacy accounts.")
+    print_lines(f"The sites that stay keep its {model}, their keys and their privacy accounts.")
     if added:
-        print(f"The others send that model to {joined(added)}.")
+        print_lines(f"The others send that model to {joined(added)}.")
 
 
 def _read_keys(path: Path) -> Keys:

@@ -9,11 +9,15 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from rich.console import Console
-from rich.markup import escape
 from rich.table import Column, Table
 from rich.text import Text
 
-from p2pfl_torrent.cli.command_output import check_writable, progress_stream, write_json
+from p2pfl_torrent.cli.command_output import (
+    check_writable,
+    print_lines,
+    progress_stream,
+    write_json,
+)
 from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.fleetlog import find_run, find_sweep
 from p2pfl_torrent.progress.display import create_console
@@ -82,12 +86,12 @@ def _compare(arguments: Namespace, directories: Sequence[Path], sweeps: Mapping[
         page = comparison_page(name, comparison, drawn, targets)
     _write_all(out, {**plots, **tables, PAGE: page.encode()})
     view = progress_stream(arguments.json)
-    print(comparison.headline, *(f"- {note}" for note in comparison.notes), sep="\n", file=view)
+    print_lines(comparison.headline, *(f"- {note}" for note in comparison.notes), file=view)
     heads, rows = result_table(comparison)
     further_scores = heads[3:-2]
     shown = FittedTable([*reversed(further_scores), "runs"])
     for head in heads:
-        shown.add_column(escape(head), no_wrap=head != heads[0], overflow="fold")
+        shown.add_column(Text(head), no_wrap=head != heads[0], overflow="fold")
     for row in rows:
         shown.add_row(*map(Text, row))
     console = create_console(view)
@@ -99,9 +103,9 @@ def _compare(arguments: Namespace, directories: Sequence[Path], sweeps: Mapping[
         *target_tables(comparison, targets),
     ):
         _print_table([title, *heads[1:]], rows, console)
-        print(caption, file=view)
+        print_lines(caption, file=view)
     console.print()
-    print(f"The report is in {out / PAGE}, beside its SVG and CSV files", file=view)
+    print_lines(f"The report is in {out / PAGE}, beside its SVG and CSV files", file=view)
     written = {"page": str(out / PAGE), "plots": list(plots), "tables": list(tables)}
     write_json(
         arguments.json, {"headline": comparison.headline, "sentences": comparison.notes, **written}
@@ -119,12 +123,12 @@ def _report(arguments: Namespace, directory: Path) -> Path:
         _write_all(out, {**plots, PAGE: html_page(summary, drawn).encode()})
     first, more = headline(summary), highlights(summary)
     view = progress_stream(arguments.json)
-    print(opening(summary), first, *(f"- {sentence}" for sentence in more), sep="\n", file=view)
+    print_lines(opening(summary), first, *(f"- {sentence}" for sentence in more), file=view)
     updates = rounds_by_member(summary)
     if updates:
         _print_table(HEADS, attendance_rows(updates), create_console(view), TITLE)
-        print(file=view)
-    print(f"The report is in {out / PAGE}", file=view)
+        print_lines(file=view)
+    print_lines(f"The report is in {out / PAGE}", file=view)
     written = {"page": str(out / PAGE), "plots": list(plots)}
     write_json(
         arguments.json, {"headline": first, "sentences": more, "updates": updates, **written}

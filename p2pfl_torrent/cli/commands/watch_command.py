@@ -68,7 +68,7 @@ def _follow(follower: RunFollower, display: Display, directory: Path) -> None:
             is_abandoned = isinstance(state, FleetState) and launcher_pid(directory) is None
             if not isinstance(state, FleetState):
                 follower.add_new_peers()
-            follower.poll()
+            follower.show_new()
             if _ended(state):
                 return
             if is_abandoned:

@@ -13,10 +13,13 @@ from p2pfl_torrent.core.errors import ConfigError, shorten
 from p2pfl_torrent.core.model.tensors import Array
 from p2pfl_torrent.learning.state import DTYPES, tensor_to_array
 from p2pfl_torrent.learning.tensor_bytes import checksum
+from p2pfl_torrent.system.files import read_file
 
 WHOLE_FILE, INDEX_FILE = "model.safetensors", "model.safetensors.index.json"  # of transformers
 
 _TORCH_DTYPES = {name: dtype for dtype, name in DTYPES.items()}
+
+_WRONG_INDEX = (ValueError, LookupError, TypeError, AttributeError, RecursionError)
 
 
 class BaseFiles:
@@ -40,7 +43,7 @@ class BaseFiles:
                     for name in list(opened.keys()):
                         self.shapes[name] = tuple(opened.get_slice(name).get_shape())
                         self._files[name] = file
-        except (OSError, SafetensorError, ValueError, LookupError) as error:
+        except (OSError, SafetensorError, *_WRONG_INDEX) as error:
             raise ConfigError(
                 f"{path} cannot be read ({shorten(str(error))}): give a safetensors file, or a "
                 f"directory with {WHOLE_FILE} or its shards."
@@ -92,5 +95,5 @@ def _files_of(path: Path) -> list[Path]:
         return [path]
     if (path / WHOLE_FILE).exists() or not (path / INDEX_FILE).exists():
         return [path / WHOLE_FILE]
-    shards = json.loads((path / INDEX_FILE).read_text(encoding="utf-8"))["weight_map"]
+    shards = json.loads(read_file(path / INDEX_FILE))["weight_map"]
     return [path / name for name in sorted(set(shards.values()))]

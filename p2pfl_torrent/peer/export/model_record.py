@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
@@ -34,6 +35,7 @@ from p2pfl_torrent.store.record_log import RecordLog
 from p2pfl_torrent.wording import short_id
 
 SUFFIX = ".record"
+MAX_RECORD_BYTES = 1 << 30  # 100 sites sign 18 MB in 1,000 rounds
 BLOCK_BYTES = 1 << 20
 
 
@@ -126,7 +128,10 @@ def verify_files(model: Path, record: Path) -> Verified:
     """Return what a record proves of a model; VerificationError if they do not fit."""
     with _opened(record) as file:
         sealed = file.read(len(MAGIC))
-        sealed += file.read() if sealed in (MAGIC, CHAIN_MAGIC) else b""
+        if sealed in (MAGIC, CHAIN_MAGIC):
+            if os.fstat(file.fileno()).st_size > MAX_RECORD_BYTES:
+                raise VerificationError(f"{record} is too large for a record: copy it again.")
+            sealed += file.read()
     contents, exporter = open_sealed(sealed, is_signed_by)
     with _opened(model) as file:
         data = file.read() if _may_have_hash(file, contents.file_hash) else b""

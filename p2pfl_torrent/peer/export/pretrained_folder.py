@@ -10,6 +10,7 @@ from typing import Any
 from p2pfl_torrent.learning.export.transformers_models import EmptyModel, Shapes, build_empty
 from p2pfl_torrent.peer.export.exported_tensors import ADAPTER_FILE, SAVE_IT_YOURSELF, ExportError
 from p2pfl_torrent.store.unshared_tensors import TransformersModel, Unshared
+from p2pfl_torrent.system.files import read_file
 from p2pfl_torrent.wording import some_of
 
 OWN_CONFIG = "write the trained model's own there, with model.config.save_pretrained"
@@ -99,7 +100,7 @@ def has_adapter(unshared: Unshared, prefix: str) -> bool:
 def _read_config(folder: Path) -> dict[str, Any] | None:
     """Return the folder's ``config.json`` if it is one of transformers."""
     try:
-        config = json.loads((folder / "config.json").read_bytes())
+        config = json.loads(read_file(folder / "config.json"))
     except (OSError, ValueError, RecursionError):
         return None
     return config if isinstance(config, dict) and "model_type" in config else None

@@ -32,6 +32,7 @@ from p2pfl_torrent.core.user_events import (
 )
 from p2pfl_torrent.progress.event_text import describe_event
 from p2pfl_torrent.runlog import exchange_line
+from p2pfl_torrent.wording import escape_controls
 
 log = logging.getLogger("p2pfl_torrent.peer")
 # Without a handler, Python would print warnings to stderr, also in programs that set up no logging.
@@ -73,7 +74,7 @@ def log_event(event: PeerEvent, with_names: Callable[[str], str] = str) -> None:
         level = logging.WARNING
     if log.isEnabledFor(level):
         sentence = describe_event(event, with_names) if level > logging.DEBUG else None
-        log.log(level, "%s", with_names(sentence or event_line(event)))
+        log.log(level, "%s", escape_controls(with_names(sentence or event_line(event))))
 
 
 def event_line(event: PeerEvent) -> str:

@@ -13,6 +13,7 @@ import msgspec
 import pytest
 
 from p2pfl_torrent.fleetlog import RUNS_VARIABLE
+from testnet.backends import ENGINE_VARIABLE
 from testnet.entry import main
 from testnet.launcher import describe_remains
 from testnet.processes import process_tags
@@ -33,14 +34,14 @@ class Left:
     process: subprocess.Popen[bytes]
 
 
-def left(root: Path) -> Left:
+def left(root: Path, **variables: str) -> Left:
     run = RunDir(root / NAME)
     run.path.mkdir(parents=True)
     plan = replace(a_plan(1, run=NAME), home=run_directory.root_id(root))
     run.write(run.plan, msgspec.json.encode(plan))
     process = subprocess.Popen(
         [sys.executable, "-c", ENDLESS],
-        env={**os.environ, **process_tags.tag_variables(plan.key, "peer-1")},
+        env={**os.environ, **process_tags.tag_variables(plan.key, "peer-1"), **variables},
         stdout=subprocess.PIPE,
     )
     assert process.stdout is not None
@@ -93,3 +94,21 @@ def test_a_run_without_a_directory_is_removed_by_name_or_key(
     assert other.process.wait(30) == -9
     assert main(["down", NAME]) == 1
     assert "There is no run" in capsys.readouterr().err
+
+
+def test_containers_of_an_engine_that_is_not_reached_are_not_reported_as_removed(
+    tmp_path, monkeypatch, capsys
+) -> None:
+    one = left(tmp_path, **{ENGINE_VARIABLE: "unix:///other.sock"})
+    try:
+        one.run.plan.unlink()
+        one.run.path.rmdir()
+        monkeypatch.setenv(RUNS_VARIABLE, str(tmp_path))
+        monkeypatch.delenv("DOCKER_HOST", raising=False)
+        monkeypatch.setenv("DOCKER_CONTEXT", "unknown")
+        assert main(["down", NAME]) == 1
+        assert "DOCKER_HOST=unix:///other.sock" in capsys.readouterr().err
+        assert one.process.poll() is None
+    finally:
+        one.process.kill()
+        one.process.communicate()
