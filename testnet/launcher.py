@@ -416,6 +416,7 @@ class FleetLauncher:
 
     def _start_bootstrap(self) -> str:
         fleet_keys.store_bootstrap_key(self.job.plan, self.run.state)
+        fleet_keys.store_secret(self.job.plan, self.run.state)
         self.backend.start(BOOTSTRAP, node_commands.bootstrap_process(self.run, self.backend))
         deadline = self.run.clock.monotonic() + BOOTSTRAP_TIMEOUT
         while (address := node_commands.address(self.run.log(BOOTSTRAP))) is None:

@@ -11,7 +11,7 @@ from p2pfl_torrent.runlog import EVENTS
 from testnet import sites
 from testnet.backends import BOOTSTRAP, Backend, ProcessSpec
 from testnet.faults import clocks
-from testnet.plans import gpu
+from testnet.plans import fleet_keys, gpu
 from testnet.plans.plan import PeerPlan, Plan
 from testnet.programs import node, overlays, peer_files
 from testnet.runs.run_directory import RunDir
@@ -27,7 +27,10 @@ def bootstrap_process(run: RunDir, backend: Backend) -> ProcessSpec:
     listen = ["--listen", f"/ip4/{plan.bootstrap}/tcp/{plan.bootstrap_port}"]
     if plan.has_ipv6:
         listen += ["--listen", _bootstrap_ipv6(plan)]
-    return ProcessSpec(MODULE, ["bootstrap", *listen, "--state", state], {}, run.log(BOOTSTRAP))
+    environment = fleet_keys.secret_variable(run.state)
+    return ProcessSpec(
+        MODULE, ["bootstrap", *listen, "--state", state], environment, run.log(BOOTSTRAP)
+    )
 
 
 def peer_process(run: RunDir, backend: Backend, name: str) -> ProcessSpec:
@@ -49,6 +52,7 @@ def peer_process(run: RunDir, backend: Backend, name: str) -> ProcessSpec:
         ),
     ]
     environment = {**gpu.environment(who.gpu), **clocks.environment(run, name, backend)}
+    environment |= fleet_keys.secret_variable(run.state)
     if who.site and not plan.is_virtual:  # no cable leads to this machine's proxy
         environment["no_proxy"] = "*"
     if (program := _program_file(run, name)).exists():

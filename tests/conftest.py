@@ -38,6 +38,9 @@ for variable in ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"):
 # Kernels that one test's peer has loaded would stay for all later tests. tests/kernels loads them.
 os.environ.setdefault("P2PFL_TORRENT_KERNELS", "off")
 
+# A developer's own secret would replace those in the addresses.
+os.environ.pop("P2PFL_TORRENT_SECRET", None)
+
 # Many container images set this variable. Each program that a test starts would then compile the
 # whole package again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)

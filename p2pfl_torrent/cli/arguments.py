@@ -337,7 +337,7 @@ def _bootstrap(commands: Any) -> None:
     command.add_argument(
         "--state",
         metavar="DIR",
-        help="keep the key and the port here, so that the address stays the same",
+        help="keep the key, the port and the secret here, so that the address stays the same",
     )
     _add_json_option(command, "the addresses")
 

@@ -13,6 +13,7 @@ import msgspec
 
 from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.core.user_input import repair_texts
+from p2pfl_torrent.system.files import write_private_file
 from p2pfl_torrent.wording import escape_controls
 
 STDOUT = "-"
@@ -27,8 +28,11 @@ def print_lines(*lines: object, file: TextIO | None = None) -> None:
     print(*(escape_controls(str(line)) for line in lines), sep="\n", file=file, flush=True)
 
 
-def write_json(target: str | None, result: Any) -> None:
+def write_json(target: str | None, result: Any, *, is_private: bool = False) -> None:
     """Write a result as JSON to a file, or to standard output for ``-``; None writes nothing.
+
+    Args:
+        is_private: whether only its owner may read the file.
 
     Raises:
         OutputError: the file cannot be written.
@@ -41,7 +45,7 @@ def write_json(target: str | None, result: Any) -> None:
         sys.stdout.write(_escaped(text, sys.stdout.encoding))
         sys.stdout.flush()
         return
-    write_text(target, text)
+    write_text(target, text, is_private=is_private)
 
 
 def _escaped(text: str, encoding: str | None) -> str:
@@ -53,12 +57,29 @@ def _escaped(text: str, encoding: str | None) -> str:
     return text
 
 
-def write_text(target: str, text: str) -> None:
+def write_text(target: str, text: str, *, is_private: bool = False) -> None:
     """Write a text file; OutputError if that fails."""
     try:
-        Path(target).write_text(text, encoding="utf-8")
+        path = Path(target)
+        if is_private and (path.is_file() or not path.exists()):  # but not a pipe or a device
+            write_private_file(path, text.encode(), overwrite=True)
+        else:
+            path.write_text(text, encoding="utf-8")
     except OSError as error:
         raise OutputError(f"{target} cannot be written: {error.strerror}.") from error
+
+
+def create_text_file(path: Path, text: str, *, is_private: bool) -> None:
+    """Write a new text file; OSError if it exists. A failure leaves no file."""
+    if is_private:
+        write_private_file(path, text.encode())
+    else:
+        path.touch(exist_ok=False)
+        try:
+            path.write_text(text, encoding="utf-8")
+        except OSError:
+            path.unlink()
+            raise
 
 
 def check_writable(target: str | None) -> None:

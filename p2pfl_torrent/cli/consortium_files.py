@@ -8,11 +8,12 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from p2pfl_torrent.cli.command_output import OutputError
+from p2pfl_torrent.cli.command_output import OutputError, create_text_file
 from p2pfl_torrent.cli.named_sites import NamedSite
 from p2pfl_torrent.config import MAX_BOOTSTRAP, PeerConfig, privacy_warnings
 from p2pfl_torrent.config.key_texts import HEADER, yaml_with_comments
 from p2pfl_torrent.config.open_keys import Settings
+from p2pfl_torrent.config.swarm_secret import without_secret
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.membership.credentials import DAY, MAX_DATE, format_date
 from p2pfl_torrent.wording import printable, some_of
@@ -46,7 +47,7 @@ def member_keys(
         )
     keys: dict[str, object] = {
         "swarm.sites": {site.name: site.peer for site in sites},
-        "network.bootstrap": [*nodes, *addresses][:MAX_BOOTSTRAP],
+        "network.bootstrap": [*map(without_secret, nodes), *addresses][:MAX_BOOTSTRAP],
     }
     if common.get("federate.secure_sums") or common.get("security.admission") == "allowlist":
         keys["security.allow"] = [site.peer for site in sites]
@@ -140,7 +141,7 @@ class RunFiles:
                         raise self._revoked_error(site, revoked_at)
                     notes.append(describe_lifting(site.name, revoked_at))
             texts |= {self._invitation(s): f"{inviter.invite(s.peer, days)}\n" for s in invited}
-        _write_all(texts)
+        _write_all(texts, private=[self.path] if config.security.secret else [])
         return notes
 
     def _revoked_error(self, site: NamedSite, revoked_at: int) -> ConfigError:
@@ -189,13 +190,12 @@ class RunFiles:
         yield "With the same two files, `p2pfl-torrent doctor` checks a site before it starts."
 
 
-def _write_all(texts: Mapping[Path, str]) -> None:
+def _write_all(texts: Mapping[Path, str], private: Collection[Path]) -> None:
     written: list[Path] = []
     try:
         for path, text in texts.items():
-            with path.open("x", encoding="utf-8") as file:
-                written.append(path)
-                file.write(text)
+            create_text_file(path, text, is_private=path in private)
+            written.append(path)
     except OSError as error:
         for each in written:
             each.unlink()

@@ -79,7 +79,7 @@ def common_keys(sites: Mapping[str, str]) -> dict[str, Any]:
         "network.announce": [], "network.relay_nodes": [], "network.lan": False,
         "network.upnp": False,
         "security.admission": "allowlist", "security.allow": list(sites.values()),
-        "security.authorities": [], "security.invitation": "",
+        "security.authorities": [], "security.invitation": "", "security.secret": "",
         "storage.previous_dir": "", "metrics.prometheus_port": 0, "task.parts": len(sites),
     }  # fmt: skip
 

@@ -24,15 +24,18 @@ def is_site_running(config: PeerConfig) -> bool:
 def check_site(config: PeerConfig) -> Iterator[CheckResult]:
     """Check the key, the invitation and the stored runs, and compare settings with members."""
     try:
-        from p2pfl_torrent.peer import site_check
+        from p2pfl_torrent.peer import site_check, stored_open_run
     except (ImportError, OSError):
         return  # libp2p cannot be imported; ``check_system`` reports that
     for warning in config_warnings(config):
         yield CheckResult("settings", "missing", warning)
     names, step = SiteNames(config), "key"
     try:
+        if stored_open_run.continues_open_run(config):
+            config = stored_open_run.with_stored_admission(config)
+            yield CheckResult("settings", "missing", stored_open_run.IS_OPEN)
         if peer := site_check.check_admission(config):
-            admitted = ", and admitted" if config.security.admission != "open" else ""
+            admitted = "" if config.admission_terms().admits_new_keys else ", and admitted"
             yield CheckResult(
                 step, "works", names.in_text(f"this site is {peer}{admitted}", keep_ids=True)
             )

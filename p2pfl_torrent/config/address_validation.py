@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterable
 
 from p2pfl_torrent.config.sections import Sections
+from p2pfl_torrent.config.swarm_secret import MARK, secret_in, without_secret
 from p2pfl_torrent.core.errors import ConfigError, quoted
 
 _PEER_ID = "[1-9A-HJ-NP-Za-km-z]{40,64}"  # base58
@@ -13,6 +14,8 @@ _PEER_ID_AS_CID = "k[0-9a-z]{50,70}|b[2-7a-z]{50,70}"  # base36 and base32
 _PART = r"/[A-Za-z0-9._:%~-]+"
 _ADDRESS = re.compile(rf"({_PART}){{2,}}")
 _ADDRESS_OF_PEER = re.compile(rf"({_PART}){{2,}}/p2p/({_PEER_ID}|{_PEER_ID_AS_CID})")
+
+_DRAWN_SECRET = re.compile("[a-z2-7]{32}")
 
 _LONGEST_SHOWN = 200  # characters of a wrong address that is quoted whole
 
@@ -27,11 +30,13 @@ def check_addresses(config: Sections) -> None:
     network, security, peer_id = config.network, config.security, re.compile(_PEER_ID)
     _check_form("network.listen", network.listen, _ADDRESS, "/ip4/0.0.0.0/tcp/4001")
     _check_form("network.announce", network.announce, _ADDRESS, "/ip4/192.0.2.1/tcp/4001")
+    _check_secrets(config)
     of_peer = "/ip4/192.0.2.1/tcp/4001/p2p/12D3KooW..."
     for name, values, form, example in (
-        ("network.bootstrap", network.bootstrap, _ADDRESS_OF_PEER,
+        ("network.bootstrap", list(map(without_secret, network.bootstrap)), _ADDRESS_OF_PEER,
          f"{of_peer}, as that peer printed it"),
-        ("network.relay_nodes", network.relay_nodes, _ADDRESS_OF_PEER, of_peer),
+        ("network.relay_nodes", list(map(without_secret, network.relay_nodes)), _ADDRESS_OF_PEER,
+         of_peer),
         ("security.allow", security.allow, peer_id, "12D3KooW..."),
         ("security.authorities", security.authorities, peer_id, "12D3KooW..."),
         ("swarm.sites", list(config.swarm.sites.values()), peer_id, "12D3KooW..."),
@@ -44,6 +49,19 @@ def check_addresses(config: Sections) -> None:
                     f"{name}: {text} is not a whole PeerId: copy it again, as "
                     "`p2pfl-torrent id DIR` or that peer prints it."
                 )
+
+
+def _check_secrets(config: Sections) -> None:
+    network = config.network
+    for address in network.bootstrap:
+        if MARK in address and not _DRAWN_SECRET.fullmatch(secret_in(address)):
+            raise ConfigError(
+                f"network.bootstrap: the secret at the end of {without_secret(address)} is not "
+                "whole: copy the address again, as that peer printed it."
+            )
+    for name, addresses in (("listen", network.listen), ("announce", network.announce)):
+        if any(MARK in address for address in addresses):
+            raise ConfigError(f"network.{name} must not contain a secret: end it before /p2p/.")
 
 
 def _check_form(name: str, values: Iterable[str], form: re.Pattern[str], example: str) -> None:

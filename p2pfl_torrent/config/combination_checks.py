@@ -134,9 +134,14 @@ def _check_admission(config: Sections) -> None:
             "security.admission is invitation, but security.authorities is empty: list the "
             "PeerIds of the keys that may invite ('p2pfl-torrent id DIR' makes one)."
         )
+    if policy == "open" and security.secret:
+        raise ConfigError(
+            "security.secret is given, but security.admission is open, which admits everybody: "
+            "remove one of them."
+        )
     unread = {
         "allow": security.allow and policy != "allowlist" and not config.federate.secure_sums,
-        "authorities": security.authorities and policy == "open",
+        "authorities": security.authorities and policy in ("secret", "open"),
         "invitation": security.invitation and policy != "invitation",
     }
     for name, is_unread in unread.items():

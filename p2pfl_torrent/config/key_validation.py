@@ -169,7 +169,7 @@ def readable_error(root: type[Any], message: str, data: Mapping[str, Any]) -> st
     for code, words in _WORDS.items():
         what = what.replace(code, words)
     wanted, _, got = what.partition(", got ")
-    found = _look_up(data, path)
+    found = None if path == "security.secret" else _look_up(data, path)
     if got == "nothing":
         return f"{path} has no value: give it one, or leave the key out."
     wanted = wanted.replace("Expected ", "must be ", 1)

@@ -302,6 +302,7 @@ def _protection(terms: Terms) -> tuple[float, ...]:
     is_protected = sums is not None or privacy is not None
     return (
         terms.admission.policy != "open",
+        not terms.admission.admits_new_keys,
         sums.needed if sums else 0,
         privacy is not None,
         privacy.noise_multiplier if privacy else 0,

@@ -2,9 +2,23 @@
 
 from __future__ import annotations
 
+import re
+
 from p2pfl_torrent.wording import escape_controls
 
 MAX_QUOTED = 80  # characters of a wrong value in a message: enough to find it
+
+_BEFORE_SECRET = (
+    r"/secret/",
+    r"/p2p/\w{40,}/(?!p2p/)\w+/",  # the word before the secret may be mistyped
+    r"secret['\"]?[:=] ?['\"]?(?=[\w-]{12})",  # a key with its value
+)
+_SECRET = re.compile(rf"({'|'.join(_BEFORE_SECRET)})[\w-]+")
+
+
+def hide_secrets(text: str) -> str:
+    """Replace the secrets in a text by dots, in addresses and after their key."""
+    return _SECRET.sub(r"\1...", text)
 
 
 def quoted(value: object) -> str:
@@ -20,6 +34,9 @@ def shorten(text: str) -> str:
 
 class P2PFLError(Exception):
     """Base of all errors that are shown to the user. Their message says what to do."""
+
+    def __init__(self, *args: object) -> None:
+        super().__init__(*(hide_secrets(each) if isinstance(each, str) else each for each in args))
 
     def __str__(self) -> str:
         return escape_controls(super().__str__(), keeps_lines=True)  # it may quote other peers

@@ -2,6 +2,9 @@
 
 The node itself is not a member: it does not judge whether peers are alive, no peer waits for it,
 and peers that have met do not need it any more.
+
+A swarm with a secret is filed under the authority that its secret seeds. Peers with other secrets
+cannot see it, and can use the same name.
 """
 
 from __future__ import annotations
@@ -9,11 +12,17 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.genesis import Genesis, decode_genesis, decode_terms, encode_terms
 from p2pfl_torrent.core.membership.admission import Admission
-from p2pfl_torrent.core.membership.credentials import CredentialError
+from p2pfl_torrent.core.membership.credentials import (
+    OTHER_SECRET,
+    CredentialError,
+    holds_secret,
+    secret_terms,
+)
 from p2pfl_torrent.core.membership.member_messages import (
     MAX_REFUSAL,
     Join,
@@ -46,10 +55,18 @@ since the members of a small swarm may choose other bootstrap nodes for minutes.
 class _Swarm:
     """One swarm, and when one of its members last made contact."""
 
+    authority: str  # empty unless the swarm has a secret
     genesis: Genesis
     member_table: MemberTable  # what the members have published about each other
     admission: Admission
     last_contact: float
+
+
+class _Presented(NamedTuple):
+    """A peer's credential, and the authority of the secret that it has proved to hold, if any."""
+
+    credential: bytes = b""
+    authority: str = ""
 
 
 class SwarmRegistry:
@@ -66,21 +83,21 @@ class SwarmRegistry:
         self._verify = verify
         self._clock = clock
         self._wall_clock = wall_clock
-        self._credentials: dict[PeerId, bytes] = {}
+        self._credentials: dict[PeerId, _Presented] = {}
         self._max_swarms = max_swarms
-        self._swarms: dict[str, _Swarm] = {}
-        self._by_id: dict[bytes, _Swarm] = {}
+        self._swarms: dict[tuple[str, str], _Swarm] = {}  # by authority and name
+        self._by_id: dict[tuple[str, bytes], _Swarm] = {}  # by authority and swarm id
 
     def swarms(self) -> dict[str, int]:
         """The number of members of each swarm, by its name, without those that have left."""
         return {
             name: sum(record.status != LEFT for record in swarm.member_table)
-            for name, swarm in self._swarms.items()
+            for (_, name), swarm in self._swarms.items()
         }
 
     def admission_of(self, name: str) -> Admission | None:
-        """Who may take part in the swarm with this name, or None if there is no such swarm."""
-        swarm = self._swarms.get(name)
+        """Who may take part in the swarm with this name and no secret; None if there is none."""
+        swarm = self._swarms.get(("", name))
         return None if swarm is None else swarm.admission
 
     def are_in_one_swarm(self, *peers: str) -> bool:
@@ -99,22 +116,31 @@ class SwarmRegistry:
         swarm.admission.tick(self._wall_clock())
         return swarm.admission.is_allowed(peer)
 
-    def store_credential(self, peer: PeerId, credential: bytes) -> None:
-        """Store the credential that a peer presented.
+    def store_credential(self, peer: PeerId, credential: bytes, authority: str = "") -> None:
+        """Store the credential that a peer presented, and the authority that it has named.
 
-        It is checked when the peer asks about a swarm.
+        An invitation or a list's proof is checked when the peer asks about a swarm.
         """
+        is_proved = bool(authority) and holds_secret(authority, peer, credential, self._verify)
         self._credentials.pop(peer, None)
-        self._credentials[peer] = credential
+        self._credentials[peer] = _Presented(credential, authority if is_proved else "")
         if len(self._credentials) > MAX_CREDENTIALS:
             del self._credentials[next(iter(self._credentials))]
+
+    def _authority_of(self, peer: PeerId) -> str:
+        """Return the authority of the secret that a peer holds; empty if it has proved none."""
+        if peer in self._credentials:
+            return self._credentials[peer].authority
+        # Strangers can push a member's credential out, but its swarm still has it.
+        admitting = (each for each in self._swarms.values() if not each.admission.is_unknown(peer))
+        return next((swarm.authority for swarm in admitting), "")
 
     def _refusal(self, admission: Admission, peer: PeerId) -> Refused | None:
         """The reason why a peer may not ask about this swarm, or None if it may."""
         admission.tick(self._wall_clock())
         reason: str | None = None
         try:
-            admission.present_credential(peer, self._credentials.get(peer, b""))
+            admission.present_credential(peer, self._credentials.get(peer, _Presented()).credential)
         except CredentialError as error:
             reason = str(error)
         admission.take_effects()  # can be ignored, since the check is repeated for each request
@@ -130,7 +156,7 @@ class SwarmRegistry:
         """
         if isinstance(request, Join):
             return self._join(request, sender)
-        swarm = self._by_id.get(request.swarm)
+        swarm = self._by_id.get((self._authority_of(sender), request.swarm))
         if swarm is None:
             return Refused("this bootstrap node does not know this swarm")
         if not isinstance(request, Sync):
@@ -143,16 +169,20 @@ class SwarmRegistry:
 
     def _join(self, join: Join, sender: PeerId) -> MemberResponse:
         terms = decode_terms(join.terms)
-        swarm = self._swarms.get(terms.name)
+        authority = self._authority_of(sender)
+        if bool(authority) != (terms.admission.policy == "secret"):
+            return Refused(OTHER_SECRET)
+        swarm = self._swarms.get((authority, terms.name))
         if swarm is None or self._has_ended(swarm):
             if not join.genesis:
                 return Refused("no peer has started this swarm yet")
             proposed = decode_genesis(join.genesis)
             if proposed.terms != terms:
                 raise RemoteProtocolError("the proposed genesis has other terms than the request")
-            if (refusal := self._refusal(self._admission_for(proposed), sender)) is not None:
+            admission = self._admission_for(authority, proposed)
+            if (refusal := self._refusal(admission, sender)) is not None:
                 return refusal
-            swarm = self._start_swarm(proposed, swarm)
+            swarm = self._start_swarm(authority, proposed, swarm)
             if swarm is None:
                 return Refused("this bootstrap node cannot hold more swarms")
         elif (refusal := self._refusal(swarm.admission, sender)) is not None:
@@ -181,10 +211,10 @@ class SwarmRegistry:
         member_table.merge(join.record)
         known_rank = swarm_rank(swarm.genesis, swarm.member_table)
         if replaces(other, swarm_rank(other, member_table), swarm.genesis, known_rank):
-            return self._register(other)
+            return self._register(swarm.authority, other)
         return swarm
 
-    def _start_swarm(self, genesis: Genesis, old: _Swarm | None) -> _Swarm | None:
+    def _start_swarm(self, authority: str, genesis: Genesis, old: _Swarm | None) -> _Swarm | None:
         if old is not None and old.genesis == genesis:
             old.last_contact = self._clock()
             return old
@@ -193,30 +223,31 @@ class SwarmRegistry:
             if not expired:
                 return None
             self._remove_swarm(min(expired, key=lambda swarm: swarm.last_contact))
-        return self._register(genesis)
+        return self._register(authority, genesis)
 
-    def _admission_for(self, genesis: Genesis) -> Admission:
+    def _admission_for(self, authority: str, genesis: Genesis) -> Admission:
         """The admission check of the name's earlier swarm, with its revocations, or a new one."""
         terms = genesis.terms
-        old = self._swarms.get(terms.name)
+        old = self._swarms.get((authority, terms.name))
         if old is not None and old.genesis.terms.admission == terms.admission:
             return old.admission
-        return Admission(terms.admission, terms.name, self._verify, self._wall_clock())
+        checked = secret_terms(authority) if authority else terms.admission
+        return Admission(checked, terms.name, self._verify, self._wall_clock())
 
-    def _register(self, genesis: Genesis) -> _Swarm:
+    def _register(self, authority: str, genesis: Genesis) -> _Swarm:
         """Register a new swarm, which replaces an old one of the same name."""
-        admission = self._admission_for(genesis)
-        if (old := self._swarms.get(genesis.terms.name)) is not None:
+        admission = self._admission_for(authority, genesis)
+        if (old := self._swarms.get((authority, genesis.terms.name))) is not None:
             self._remove_swarm(old)
         member_table = MemberTable(genesis.swarm_id, self._verify, admission.verify_member)
-        swarm = _Swarm(genesis, member_table, admission, self._clock())
-        self._swarms[genesis.terms.name] = swarm
-        self._by_id[genesis.swarm_id] = swarm
+        swarm = _Swarm(authority, genesis, member_table, admission, self._clock())
+        self._swarms[authority, genesis.terms.name] = swarm
+        self._by_id[authority, genesis.swarm_id] = swarm
         return swarm
 
     def _remove_swarm(self, swarm: _Swarm) -> None:
-        del self._swarms[swarm.genesis.terms.name]
-        del self._by_id[swarm.genesis.swarm_id]
+        del self._swarms[swarm.authority, swarm.genesis.terms.name]
+        del self._by_id[swarm.authority, swarm.genesis.swarm_id]
 
     def _note_contact(self, swarm: _Swarm, sender: PeerId) -> None:
         """Record the contact if the sender is a member.

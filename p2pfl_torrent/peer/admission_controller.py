@@ -1,4 +1,4 @@
-"""Controls which peers may take part in a closed swarm, by invitation or allowlist.
+"""Controls which peers may take part in a closed swarm, by secret, list or invitation.
 
 A peer that is not admitted can use the admission protocol only. In an open swarm, no admission
 streams are opened.
@@ -28,10 +28,13 @@ from p2pfl_torrent.core.membership.admission import (
     Admission,
 )
 from p2pfl_torrent.core.membership.credentials import (
+    OTHER_SECRET,
     TEXT_PREFIX,
     CredentialError,
     invitation_from_text,
     prove_listed,
+    prove_secret,
+    secret_terms,
 )
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import WarningIssued
@@ -44,9 +47,11 @@ from p2pfl_torrent.overlay.virtual_keys import is_refused, refuse_virtual_keys
 from p2pfl_torrent.peer.adapters import STREAM_TIMEOUT, StreamAdapter
 from p2pfl_torrent.peer.invitation_warnings import InvitationWarnings
 from p2pfl_torrent.peer.joining.refusals import other_swarm_reason
+from p2pfl_torrent.peer.site_secret import SwarmSecret
 from p2pfl_torrent.protocols.admission_protocol import (
     MAX_REASON,
     PROTOCOL_ID,
+    UNNAMED,
     AdmissionHandler,
     AdmissionRequest,
     AdmissionResponse,
@@ -84,6 +89,7 @@ class AdmissionController:
             they are not admitted: whoever configured them trusts them with the members' addresses.
         state_dir: where revocations are stored, so that they survive a restart.
         relay_nodes: those of the configuration. They may stay connected without being admitted.
+        secret: needed if the configuration admits by a secret.
 
     Attributes:
         on_refusal: called with each peer that is not admitted, and the reason.
@@ -101,6 +107,7 @@ class AdmissionController:
         bootstrap_nodes: Collection[PeerId],
         state_dir: Path,
         relay_nodes: Collection[PeerId] = (),
+        secret: SwarmSecret | None = None,
     ) -> None:
         refuse_virtual_keys(config.swarm.sites.values(), "swarm.sites")
         refuse_virtual_keys(config.security.allow, "security.allow")
@@ -108,8 +115,14 @@ class AdmissionController:
         refuse_virtual_keys(config.topology.members, "topology.members")
         refuse_virtual_keys(bootstrap_nodes, "network.bootstrap")
         refuse_virtual_keys(relay_nodes, "network.relay_nodes")
-        terms = config.admission_terms()
-        self.machine = Admission(terms, config.swarm.name, verify, time.time())
+        self._secret = secret
+        if secret is None:
+            self.machine = Admission(
+                config.admission_terms(), config.swarm.name, verify, time.time()
+            )
+        else:
+            terms = secret_terms(secret.authority.peer_id)
+            self.machine = Admission(terms, UNNAMED, verify, time.time())
         self.on_refusal: Callable[[PeerId, str], None] = lambda peer, reason: None
         self.on_warning: Callable[[WarningIssued], None] = lambda warning: None
         self.local = local
@@ -122,7 +135,9 @@ class AdmissionController:
         self._wake = trio.Event()
         self._is_saved = True  # whether all known revocations are on the disk
         self._config = config
-        if not self.machine.is_open:
+        if secret is not None:
+            self.machine.present_credential(local, prove_secret(local, secret.authority.sign))
+        elif not self.machine.is_open:
             self._load_own_credential(config)
 
     def _load_own_credential(self, config: PeerConfig) -> None:
@@ -176,8 +191,9 @@ class AdmissionController:
             protocol == MEMBERS and self._is_bootstrap_node(peer)
         ):
             await self._host.disconnect(peer)
+            swarm = self._config.swarm.name
             raise NotAdmittedError(
-                f"{peer} has presented no valid credential for the swarm {self.machine.swarm!r}"
+                f"{peer} has presented no valid credential for the swarm {swarm!r}"
             )
 
     def _is_bootstrap_node(self, peer: PeerId) -> bool:
@@ -185,7 +201,9 @@ class AdmissionController:
         return peer in self._bootstrap_nodes and self.machine.is_unknown(peer)
 
     async def _exchange_credentials(self, peer: PeerId) -> None:
-        request = Present(self.machine.swarm, self.machine.credential(self.local))
+        authority = "" if self._secret is None else self._secret.authority.peer_id
+        credential = self.machine.credential(self.local)
+        request = Present(self.machine.swarm, credential, authority=authority)
         answer = await send_admission_request(self._host, peer, request)
         if isinstance(answer, NotAdmitted):
             if answer.proof:
@@ -220,7 +238,10 @@ class AdmissionController:
 
     def answer(self, request: AdmissionRequest, peer: PeerId) -> AdmissionResponse:
         """Answer an admission request."""
-        if request.swarm != self.machine.swarm:
+        has_secret = isinstance(request, Present) and bool(request.authority)
+        if has_secret != (self._secret is not None):
+            return self._refuse_other_policy(peer)
+        if not has_secret and request.swarm != self.machine.swarm:
             ours = self.machine.swarm
             self.on_refusal(peer, other_swarm_reason(ours, request.swarm))
             reason = f"This peer is not in the swarm {request.swarm!r}."
@@ -245,6 +266,16 @@ class AdmissionController:
             self.on_refusal(peer, refusal)
             return NotAdmitted(refusal[:MAX_REASON], self.machine.revocation_of(peer))
         return Admitted(self.machine.credential(self.local), self.machine.digest())
+
+    def _refuse_other_policy(self, peer: PeerId) -> NotAdmitted:
+        """Refuse a peer that has a secret although this swarm has none, or the reverse."""
+        policy = self.machine.terms.policy
+        if policy == "secret":
+            self.on_refusal(peer, OTHER_SECRET)
+            return NotAdmitted(OTHER_SECRET, b"")
+        self.on_refusal(peer, f"security.admission is {policy} here and secret there.")
+        reason = f"Its swarm has security.admission: {policy}, and no secret: use the swarm's file."
+        return NotAdmitted(reason, b"")
 
     # --- the background task -------------------------------------------------------------------
 
@@ -283,6 +314,8 @@ class AdmissionController:
 
     def _reload_own_credential(self) -> bool:
         """Read this peer's invitation again; return whether it is a new one."""
+        if self._secret is not None:
+            return False
         before = self.machine.credential(self.local)
         try:
             self.machine.present_credential(self.local, load_credential(self._config, self.local))

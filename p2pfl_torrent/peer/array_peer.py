@@ -156,8 +156,8 @@ class ArrayPeer:
 
     @property
     def addrs(self) -> tuple[str, ...]:
-        """The multiaddrs at which others can reach this peer; empty until it listens."""
-        return () if self._local is None else self._local.addrs
+        """The addresses with which others can join through this peer; empty until it listens."""
+        return () if self._local is None else self._local.printed_addrs
 
     # --- called by run_peer -----------------------------------------------------------------
 
@@ -165,7 +165,7 @@ class ArrayPeer:
         """Find the swarm to join, or start one; errors are those of ``SwarmSearch.run``."""
         self._local = local
         if self._on_address is not None:
-            for address in local.addrs:
+            for address in local.printed_addrs:
                 self._on_address(address)
         assert self._search is not None
         swarm = await self._search.run(local)

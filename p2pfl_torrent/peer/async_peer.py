@@ -139,7 +139,11 @@ class AsyncPeer:
 
     @property
     def addrs(self) -> tuple[str, ...]:
-        """This peer's multiaddrs, for the ``network.bootstrap`` of other peers."""
+        """This peer's addresses, for the ``network.bootstrap`` of other peers.
+
+        They end in the swarm's secret, unless that comes from ``security.secret`` or the variable
+        ``P2PFL_TORRENT_SECRET``. So give them only to the other sites.
+        """
         return self._inner.addrs
 
     @property

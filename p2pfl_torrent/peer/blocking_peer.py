@@ -85,7 +85,7 @@ class Peer:
             ``magnitude``, ``snip`` and ``fisher``, and by ``adaptive`` if it uses one of them. With
             it, ``auto`` chooses a method by the model's architecture.
         controls: `Scaffold` of the model and optimizer, for ``federate.aggregator: scaffold``.
-        on_address: called with each multiaddr of this peer as soon as it listens, for example
+        on_address: called with each of ``addrs`` as soon as the peer listens, for example
             ``print``. Joining waits for other peers, which may need this address. It is called in
             the network's thread.
         show_progress: show what the peer waits for, a bar for downloads, and a line for each round,
@@ -372,7 +372,11 @@ class Peer:
 
     @property
     def addrs(self) -> tuple[str, ...]:
-        """This peer's multiaddrs, for the ``network.bootstrap`` of other peers."""
+        """This peer's addresses, for the ``network.bootstrap`` of other peers.
+
+        They end in the swarm's secret, unless that comes from ``security.secret`` or the variable
+        ``P2PFL_TORRENT_SECRET``. So give them only to the other sites.
+        """
         return self._inner.addrs
 
     @property

@@ -33,6 +33,7 @@ from p2pfl_torrent.peer.admission_controller import (
 )
 from p2pfl_torrent.peer.joining.swarm_discovery import members_handler
 from p2pfl_torrent.peer.kept_ports import with_kept_ports
+from p2pfl_torrent.peer.site_secret import node_secret
 from p2pfl_torrent.protocols.admission_protocol import PROTOCOL_ID as ADMISSION
 from p2pfl_torrent.protocols.admission_protocol import (
     AdmissionRequest,
@@ -60,7 +61,7 @@ async def serve_bootstrap(
     """Run a bootstrap node until cancelled.
 
     Args:
-        state_dir: keeps the node's key and ports, and so its address; None for new ones each time.
+        state_dir: keeps the node's key, ports and secret, and so its address; None for new ones.
         on_ready: called with the addresses to give to peers.
         announce: those addresses, if they are not the ones on which it listens.
         relay_rate: bytes per second that it relays for members; 0 for none.
@@ -69,7 +70,7 @@ async def serve_bootstrap(
     Raises:
         HostError: an address cannot be listened on or announced.
         IdentityError: the key cannot be read or created.
-        ConfigError: it is a key of virtual fleets.
+        ConfigError: it is a key of virtual fleets, or the secret in the environment is too short.
     """
     identity = (
         Identity.ephemeral()
@@ -77,6 +78,7 @@ async def serve_bootstrap(
         else Identity.load_or_create(state_dir / "identity.key")
     )
     refuse_virtual_keys([identity.peer_id], state_dir)
+    secret = node_secret(state_dir)
     announced = with_peer_id(announce, identity.peer_id)
     for given, address in zip(announce, announced, strict=True):
         if not is_dialable(identity.peer_id, address):
@@ -100,7 +102,7 @@ async def serve_bootstrap(
                 # Until its first circuit, the node need not offer this protocol to anybody.
                 parallel = ParallelConnections(host)
                 host.on_circuit = lambda conn: parallel.start()
-            on_ready(announced or host.addrs())
+            on_ready(secret.added_to(announced or host.addrs()))
             await trio.sleep_forever()
 
 
@@ -139,9 +141,10 @@ class BootstrapAdmission:
 
     def answer(self, request: AdmissionRequest, peer: PeerId) -> AdmissionResponse:
         """Answer a request. About a swarm, a stranger learns only which revocations are known."""
-        admission = self._registry.admission_of(request.swarm)
+        has_secret = isinstance(request, Present) and bool(request.authority)
+        admission = None if has_secret else self._registry.admission_of(request.swarm)
         if isinstance(request, Present):
-            self._registry.store_credential(peer, request.credential)
+            self._registry.store_credential(peer, request.credential, request.authority)
             return Admitted(
                 b"", EMPTY_REVOCATIONS_DIGEST if admission is None else admission.digest()
             )

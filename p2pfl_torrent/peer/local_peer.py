@@ -5,12 +5,13 @@ from __future__ import annotations
 import os
 import random
 from collections.abc import AsyncIterator, Iterator
-from contextlib import ExitStack, asynccontextmanager, contextmanager
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
 from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.core.errors import DiskFullError
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.overlay.addresses import with_peer_id
@@ -27,6 +28,7 @@ from p2pfl_torrent.peer.joining.swarm_discovery import parse_nodes
 from p2pfl_torrent.peer.kept_ports import with_kept_ports
 from p2pfl_torrent.peer.router_port import open_router_port
 from p2pfl_torrent.peer.site_key import KEY_FILE, existing_key, warn_of_second_directory
+from p2pfl_torrent.peer.site_secret import SwarmSecret, site_secret
 from p2pfl_torrent.store import StoreError, check_format, locked
 from p2pfl_torrent.store.previous_run import inherit_account
 from p2pfl_torrent.store.stored_agreement import has_agreement
@@ -45,6 +47,7 @@ class LocalPeer:
     Attributes:
         state_dir: the configured one, locked; or a temporary one.
         addrs: the multiaddrs at which others can reach this peer.
+        secret: that of its swarm; None with another kind of admission.
         traversal: keeps it reachable behind NAT, and has the addresses for its record.
         lan: finds peers on the local network; None without ``network.lan``.
         resources: closed after the host, and before the state directory is unlocked.
@@ -59,6 +62,7 @@ class LocalPeer:
     host: Host
     gossip: Gossip
     addrs: tuple[str, ...]
+    secret: SwarmSecret | None
     traversal: NatTraversal
     lan: LanSearch | None
     resources: ExitStack
@@ -67,6 +71,11 @@ class LocalPeer:
     def id(self) -> PeerId:
         """This peer's id."""
         return PeerId(self.identity.peer_id)
+
+    @property
+    def printed_addrs(self) -> tuple[str, ...]:
+        """The addresses that the user passes on. They may contain the secret, so never log them."""
+        return self.addrs if self.secret is None else self.secret.added_to(self.addrs)
 
 
 @asynccontextmanager
@@ -85,10 +94,9 @@ async def open_local_peer(
     """
     if (key := existing_key(config)) is None:
         warn_of_second_directory(config, feed.emit)
-    with (
-        _open_state_dir(config.storage.state_dir or directory) as state_dir,
-        ExitStack() as resources,
-    ):
+    folder = config.storage.state_dir or directory
+    secret = site_secret(config, Path(folder) if folder else None)
+    with _open_state_dir(folder) as state_dir, ExitStack() as resources:
         if config.storage.previous_dir:
             inherit_account(Path(config.storage.previous_dir), state_dir)
         identity = Identity.load_or_create(state_dir / KEY_FILE, key)
@@ -97,7 +105,10 @@ async def open_local_peer(
         local = PeerId(identity.peer_id)
         if config.storage.state_dir:
             bind_to_key(state_dir / KEY_FILE, local)
-        admission = AdmissionController(config, local, bootstrap_nodes, state_dir, relays)
+        admission = AdmissionController(config, local, bootstrap_nodes, state_dir, relays, secret)
+        if secret is not None:
+            with suppress(DiskFullError):  # which is reported when the peer stores its run
+                secret.store(state_dir)
         admission.on_warning = partial(feed.emit, is_urgent=True)
         announced = with_peer_id(config.network.announce, local)
         rng = random.Random(f"{config.swarm.seed}/{os.urandom(8).hex()}")
@@ -109,7 +120,7 @@ async def open_local_peer(
             open_host(identity, listen, access_policy=admission) as host,
             open_gossip(host) as gossip,
             open_nat_traversal(host, bootstrap_nodes, relays, announced) as traversal,
-            _open_lan(config, host, feed, rng) as lan,
+            _open_lan(config, secret, host, feed, rng) as lan,
             _open_router_port(config, host, traversal) as mapped,
         ):
             host.connector.websockets.limit_to_configured(configured)
@@ -126,6 +137,7 @@ async def open_local_peer(
                 host=host,
                 gossip=gossip,
                 addrs=announced or (*mapped, *host.addrs()),
+                secret=secret,
                 traversal=traversal,
                 lan=lan,
                 resources=resources,
@@ -159,12 +171,14 @@ def _listen_addresses(config: PeerConfig) -> list[str]:
 
 @asynccontextmanager
 async def _open_lan(
-    config: PeerConfig, host: Host, feed: EventFeed, rng: random.Random
+    config: PeerConfig, secret: SwarmSecret | None, host: Host, feed: EventFeed, rng: random.Random
 ) -> AsyncIterator[LanSearch | None]:
     if not (config.network.lan and config.bittorrent.enable):
         yield None
         return
-    async with open_lan_discovery(config.swarm.name, host.peer_id, host.addrs) as discovery:
+    # Everybody on the network sees a hash of this text, which must not give the name away.
+    subject = config.swarm.name + ("" if secret is None else secret.authority.peer_id)
+    async with open_lan_discovery(subject, host.peer_id, host.addrs) as discovery:
         yield LanSearch(host, discovery.peers, feed.emit, rng)
 
 

@@ -18,6 +18,7 @@ from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.resumption import KeptTraining
 from p2pfl_torrent.core.round.round_runner import ExchangeResult
 from p2pfl_torrent.core.round_report import RoundReport
+from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.learning.class_labels import has_private_head
 from p2pfl_torrent.learning.corrections.scaffold import Scaffold
 from p2pfl_torrent.learning.gradient_stats import GradientStats
@@ -32,6 +33,7 @@ from p2pfl_torrent.peer.local.unfinished_training import UnfinishedTraining
 from p2pfl_torrent.peer.outputs.replaced_model import cancel_watch
 from p2pfl_torrent.peer.program_sensor import ProgramSensor
 from p2pfl_torrent.peer.progress_output import ProgressOutput
+from p2pfl_torrent.peer.stored_open_run import IS_OPEN, continues_open_run, with_stored_admission
 
 
 class PeerParts:
@@ -66,6 +68,9 @@ class PeerParts:
         config = read_config(config, show_progress=show_progress)
         cancel_watch()
         feed = EventFeed(SiteNames(config))
+        if continues_open_run(config):
+            config = with_stored_admission(config)
+            feed.emit(WarningIssued("open", IS_OPEN))
         self.model = make_model(config, model, controls=controls, emit=feed.emit, **options)
         self.inner = ArrayPeer(
             config,

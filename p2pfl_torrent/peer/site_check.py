@@ -33,6 +33,7 @@ from p2pfl_torrent.peer.joining.swarm_discovery import (
     parse_nodes,
 )
 from p2pfl_torrent.peer.site_key import existing_key
+from p2pfl_torrent.peer.site_secret import site_secret
 from p2pfl_torrent.store import StoreError, has_finished_round, load_genesis, locked
 from p2pfl_torrent.store.previous_run import previous_models
 
@@ -58,9 +59,9 @@ def invited_until(config: PeerConfig) -> int:
 
 def _admission(config: PeerConfig, identity: Identity) -> AdmissionController:
     nodes = parse_nodes(config.network.bootstrap)
-    return AdmissionController(
-        config, PeerId(identity.peer_id), nodes, Path(config.storage.state_dir)
-    )
+    state_dir = Path(config.storage.state_dir)
+    secret = site_secret(config, state_dir if config.storage.state_dir else None)
+    return AdmissionController(config, PeerId(identity.peer_id), nodes, state_dir, secret=secret)
 
 
 def is_running(config: PeerConfig) -> bool:
@@ -122,7 +123,9 @@ async def _ask(config: PeerConfig) -> dict[str, MemberResponse]:
         open_host(identity, [], access_policy=admission) as host,
         open_gossip(host) as gossip,
     ):
-        host.connector.websockets.limit_to_configured(config.network.bootstrap)
+        host.connector.websockets.limit_to_configured(
+            [each for _, addrs in nodes for each in addrs]
+        )
         admission.attach(host, gossip)
         answers = await ask_all(host, nodes, request, {})
     return {addresses[0]: answer for (_, addresses), answer in answers.items()}

@@ -1,8 +1,8 @@
 """The admission protocol: two peers exchange their credentials (docs/specs/admission.md).
 
 It is the only protocol that members of a closed swarm use with peers that are not admitted. A
-stream carries one request and its response. Each message ends with the sender's wire revision,
-which this module adds and checks.
+stream carries one request and its response. Each message has the sender's wire revision, which
+this module adds and checks.
 """
 
 from __future__ import annotations
@@ -17,13 +17,14 @@ from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.membership.admission import MAX_REVOCATION_BYTES
 from p2pfl_torrent.core.membership.credentials import MAX_CREDENTIAL_BYTES, SwarmName
-from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.peers import MAX_PEER_ID, PeerId
 from p2pfl_torrent.core.revision import REVISION, Revision, other_revision
 from p2pfl_torrent.core.transfer.manifest import Hash
 from p2pfl_torrent.drivers.interfaces import ByteStream, EdgeClosedError
 from p2pfl_torrent.protocols.framing import Framing
 
 PROTOCOL_ID = "/p2pfl-torrent/admission/1.0.0"
+UNNAMED = "-"
 MAX_REASON = 1024  # characters: a sentence with two peer ids and the swarm's name
 MAX_NON_MEMBER_BYTES = MAX_CREDENTIAL_BYTES + 1024  # bytes of a message from a non-member
 MAX_MESSAGE = MAX_REVOCATION_BYTES + 1024  # bytes of any message
@@ -36,11 +37,17 @@ Revocations = Annotated[bytes, msgspec.Meta(max_length=MAX_REVOCATION_BYTES)]
 
 
 class Present(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Request to take part in the swarm of this name, with the sender's credential."""
+    """Request to take part in a swarm, with the sender's credential.
+
+    Attributes:
+        swarm: its name; ``UNNAMED`` with a secret, since the receiver may be a stranger.
+        authority: the PeerId of the key that the sender's secret seeds; empty if it has none.
+    """
 
     swarm: SwarmName
     credential: Credential
     revision: Revision = 0
+    authority: Annotated[str, msgspec.Meta(max_length=MAX_PEER_ID)] = ""
 
 
 class Admitted(msgspec.Struct, frozen=True, array_like=True, tag=2):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
@@ -56,6 +56,19 @@ def has_finished_round(state_dir: Path) -> bool:
             return db.execute("SELECT 1 FROM rounds").fetchone() is not None
     except sqlite3.Error:
         return False  # it is damaged, and there is no checkpoint to go on from
+
+
+def has_begun(state_dir: Path) -> bool:
+    """Whether a directory holds a finished round, or the peer's update for round 1."""
+    return (state_dir / "published.manifest").exists() or has_finished_round(state_dir)
+
+
+def holds_open_run(state_dir: Path) -> bool:
+    """Whether a directory holds a run that has begun, and that admits everybody."""
+    with suppress(StoreError):  # a damaged file is reported when the peer starts
+        if (genesis := load_genesis(state_dir)) is not None:
+            return genesis.terms.admission.policy == "open" and has_begun(state_dir)
+    return False
 
 
 def delete_swarm(state_dir: Path) -> None:

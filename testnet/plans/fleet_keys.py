@@ -1,4 +1,4 @@
-"""Chooses the keys of a fleet's nodes: those of all virtual fleets, or the user's own."""
+"""Chooses a fleet's secret, and its nodes' keys: those of all virtual fleets, or the user's own."""
 
 from __future__ import annotations
 
@@ -6,10 +6,14 @@ from collections.abc import Callable
 from pathlib import Path
 
 from p2pfl_torrent.cli import program_copy
+from p2pfl_torrent.config.swarm_secret import SECRET_VARIABLE, new_secret
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.overlay.virtual_keys import PEER_IDS, virtual_seed
+from p2pfl_torrent.store.stored_secret import load_secret, save_secret
 from testnet.backends import BOOTSTRAP
 from testnet.plans.plan import Plan
+
+VIRTUAL_SECRET = "virtualfleetshavenorealsocketsxx"
 
 
 def peer_ids(count: int, *, has_virtual_keys: bool) -> list[PeerId]:
@@ -26,6 +30,18 @@ def store_bootstrap_key(plan: Plan, state_of: Callable[[str], Path]) -> None:
     """Store a virtual bootstrap node's key. Real peers would not refuse one that it drew itself."""
     if plan.is_virtual:
         _store_virtual_key(0, state_of(BOOTSTRAP))
+
+
+def store_secret(plan: Plan, state_of: Callable[[str], Path]) -> None:
+    """Store the fleet's secret. That of a virtual fleet is fixed, so that its messages repeat."""
+    folder = state_of(BOOTSTRAP)
+    folder.mkdir(0o700, parents=True, exist_ok=True)
+    save_secret(folder, VIRTUAL_SECRET if plan.is_virtual else new_secret())
+
+
+def secret_variable(state_of: Callable[[str], Path]) -> dict[str, str]:
+    """Return the variable that gives a node the secret. As an argument, ``ps`` would show it."""
+    return {SECRET_VARIABLE: load_secret(state_of(BOOTSTRAP))}
 
 
 def store_peer_keys(

@@ -28,8 +28,8 @@ ISOLATED_BACKENDS = ("netns", "docker")
 
 def lists_members(keys: Keys) -> bool:
     """Return whether a configuration needs the PeerIds of its members."""
-    is_closed = keys.get("security.admission", "open") != "open"
-    return bool(is_closed or keys.get("federate.secure_sums") or keys.get("topology.members"))
+    is_listed = keys.get("security.admission") in ("allowlist", "invitation")
+    return bool(is_listed or keys.get("federate.secure_sums") or keys.get("topology.members"))
 
 
 def has_custom_graph(keys: Keys) -> bool:
@@ -38,7 +38,7 @@ def has_custom_graph(keys: Keys) -> bool:
 
 
 def member_keys(workload: Workload, sites: Mapping[str, str]) -> dict[str, Any]:
-    """Return the keys that name the peers and, unless a recipe's swarm is open, admit only them."""
+    """Return the keys that name the peers. For a program or a list, they admit only these."""
     given = workload.given_keys(1)
     members = list(sites.values()) if has_custom_graph(given) else []
     if not workload.program and not lists_members(given):

@@ -9,6 +9,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+from p2pfl_torrent.config.swarm_secret import SECRET_VARIABLE
 from testnet.backends.containers import SHARED_MEMORY, temporary_options
 from testnet.plans.plan import Limits, PeerPlan
 from testnet.programs.inputs import container_user
@@ -26,7 +27,7 @@ BOOTSTRAP, NETWORK = "bootstrap", "fleet"
 STATE_BYTES = 256 << 20  # in memory, for the state directory of a device without a disk size
 HOW = """\
   docker compose up --detach; docker compose logs --follow; docker compose down --volumes
-This file has the bootstrap node's key, by which the peers recognise that node."""
+This file has the swarm's secret and the bootstrap node's key."""
 
 
 def render(fleet: RenderedFleet) -> dict[str, str]:
@@ -52,7 +53,7 @@ def _bootstrap(fleet: RenderedFleet) -> dict[str, Any]:
     return {
         **_common(fleet, BOOTSTRAP, fleet.image),
         "command": _shell(fleet_objects.BOOTSTRAP),
-        "environment": {KEY_VARIABLE: fleet.key},
+        "environment": {KEY_VARIABLE: fleet.key, SECRET_VARIABLE: fleet.secret},
         "tmpfs": _tmpfs(fleet, BOOTSTRAP, None),
         **_network(fleet, BOOTSTRAP),
     }
@@ -73,6 +74,7 @@ def _peer(fleet: RenderedFleet, peer: PeerPlan) -> dict[str, Any]:
         "stop_grace_period": "15s",
         "deploy": {"resources": _resources(peer)},
     }
+    service["environment"][SECRET_VARIABLE] = fleet.secret
     if peer.name in fleet.peer_keys:
         service["environment"][fleet_objects.PEER_KEY_VARIABLE] = fleet.peer_keys[peer.name]
     if peer.mounts:

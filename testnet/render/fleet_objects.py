@@ -12,6 +12,7 @@ from typing import Any
 import yaml
 
 from p2pfl_torrent.config import PeerConfig, combine_sources
+from p2pfl_torrent.config.swarm_secret import new_secret
 from p2pfl_torrent.overlay.identity import Identity, key_file
 from p2pfl_torrent.wording import printable
 from testnet.machine import Machine
@@ -59,6 +60,7 @@ class RenderedFleet:
         runs_program: whether the peers run a user's program.
         peer_keys: each peer's key by its name, if the swarm lists its members.
         peer_files: the name and text of each peer's own file, if it has one.
+        secret: of the swarm, which every container gets in its environment.
     """
 
     plan: Plan
@@ -69,6 +71,7 @@ class RenderedFleet:
     runs_program: bool = False
     peer_keys: Mapping[str, str] = field(default_factory=dict)
     peer_files: Mapping[str, tuple[str, str]] = field(default_factory=dict)
+    secret: str = field(default_factory=new_secret, repr=False)
 
     @property
     def files(self) -> dict[str, str]:
@@ -82,7 +85,7 @@ class RenderedFleet:
         return [*shared, *self.peer_files.get(peer, ())[:1]]
 
     def variables(self, peer: PeerPlan) -> dict[str, str]:
-        """Return a peer's environment, without its key."""
+        """Return a peer's environment, without its key and the secret."""
         if self.runs_program and peer.limits.cpus:
             return {**environment(peer.gpu), "OMP_NUM_THREADS": str(math.ceil(peer.limits.cpus))}
         return environment(peer.gpu)

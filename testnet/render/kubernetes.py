@@ -10,6 +10,7 @@ import re
 from collections.abc import Sequence
 from typing import Any
 
+from p2pfl_torrent.config.swarm_secret import SECRET_VARIABLE
 from testnet.plans.plan import LinkShape, PeerPlan
 from testnet.plans.run_addresses import PORT
 from testnet.programs.inputs import container_user
@@ -25,11 +26,12 @@ from testnet.render.fleet_objects import (
 RETRIES = 3  # restarts of a peer that fails. Kubernetes starts a new pod each time, with an empty
 # state directory.
 KEY = "key"
+SECRET = "secret"
 HOW = """\
   kubectl apply --filename fleet.yaml    # and once the pods are running:
   kubectl logs --follow --selector {selector} --prefix --tail=-1 --max-log-requests {pods}
   kubectl delete --filename fleet.yaml
-This file has the bootstrap node's key, by which the peers recognise that node."""
+This file has the swarm's secret and the bootstrap node's key."""
 
 
 def render(fleet: RenderedFleet) -> dict[str, str]:
@@ -64,8 +66,14 @@ def _secret(fleet: RenderedFleet, name: str) -> dict[str, Any]:
         "kind": "Secret",
         "metadata": _metadata(name, _bootstrap_name(name)),
         "type": "Opaque",
-        "stringData": {KEY: fleet.key, **fleet.peer_keys},
+        "stringData": {KEY: fleet.key, SECRET: fleet.secret, **fleet.peer_keys},
     }
+
+
+def _from_secret(name: str, variable: str, entry: str) -> dict[str, Any]:
+    """Return a variable whose value is an entry of the fleet's Secret."""
+    reference = {"name": _bootstrap_name(name), "key": entry}
+    return {"name": variable, "valueFrom": {"secretKeyRef": reference}}
 
 
 def _service(name: str) -> dict[str, Any]:
@@ -83,10 +91,9 @@ def _service(name: str) -> dict[str, Any]:
 
 
 def _bootstrap(fleet: RenderedFleet, name: str) -> dict[str, Any]:
-    secret = {"secretKeyRef": {"name": _bootstrap_name(name), "key": KEY}}
     container = {
         **_container("bootstrap", fleet.image, fleet_objects.BOOTSTRAP),
-        "env": [{"name": KEY_VARIABLE, "valueFrom": secret}],
+        "env": [_from_secret(name, KEY_VARIABLE, KEY), _from_secret(name, SECRET_VARIABLE, SECRET)],
         "ports": [{"containerPort": PORT}],
     }
     return {
@@ -116,6 +123,7 @@ def _job(fleet: RenderedFleet, name: str, own: str, peers: Sequence[PeerPlan]) -
         "env": [
             {"name": "POD_IP", "valueFrom": {"fieldRef": {"fieldPath": "status.podIP"}}},
             *({"name": variable, "value": value} for variable, value in variables.items()),
+            _from_secret(name, SECRET_VARIABLE, SECRET),
         ],
         "resources": {"limits": _limits(first)},
     }
@@ -127,8 +135,7 @@ def _job(fleet: RenderedFleet, name: str, own: str, peers: Sequence[PeerPlan]) -
     pod["restartPolicy"] = "Never"
     pod["volumes"] = [*pod["volumes"], {"name": "config", "configMap": {"name": name}}]
     if first.name in fleet.peer_keys:
-        secret = {"secretKeyRef": {"name": _bootstrap_name(name), "key": first.name}}
-        container["env"].append({"name": fleet_objects.PEER_KEY_VARIABLE, "valueFrom": secret})
+        container["env"].append(_from_secret(name, fleet_objects.PEER_KEY_VARIABLE, first.name))
     _mount_inputs(fleet, first, pod)
     labels = _labels(name, first.device)
     return {

@@ -15,6 +15,8 @@ from scripts.record_studies import SITES, STUDIES, run_study, site_settings
 from scripts.record_swarms import PATIENCE, RECORDED_ROUNDS, TOTAL_ROUNDS
 from tests.compatibility.archives import FORMATS, each_recorded, unpack
 
+pytestmark = pytest.mark.filterwarnings("ignore:This run began as an open swarm")
+
 ARCHIVES = [path for each in FORMATS for name in STUDIES for path in each.glob(f"{name}.tar.xz")]
 
 

@@ -16,6 +16,8 @@ from p2pfl_torrent.runlog import read_events
 from scripts.record_swarms import CONTINUED, RECORDED_ROUNDS, SAME, SWARMS, TOTAL_ROUNDS, run_swarm
 from tests.compatibility.archives import FORMATS, each_recorded, unpack
 
+pytestmark = pytest.mark.filterwarnings("ignore:This run began as an open swarm")
+
 # Protected swarms get advice on their settings, such as that two of three sites can read the third.
 ADVISED = pytest.mark.filterwarnings("ignore::p2pfl_torrent.P2PFLWarning")
 ARCHIVES = [

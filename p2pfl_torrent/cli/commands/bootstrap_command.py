@@ -21,7 +21,7 @@ def run(arguments: Namespace) -> int:
     def ready(addrs: tuple[str, ...]) -> None:
         tls_addrs = tls_addresses(addrs)
         # Before printing, which scripts wait for.
-        write_json(arguments.json, {"addrs": addrs, "tls_addrs": tls_addrs})
+        write_json(arguments.json, {"addrs": addrs, "tls_addrs": tls_addrs}, is_private=True)
         if arguments.json != STDOUT:
             for address in addrs:
                 print(address, flush=True)

@@ -34,6 +34,7 @@ from p2pfl_torrent.cli.training_method import choose_training_method
 from p2pfl_torrent.cli.training_task import prepare_data
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.config.auto_mode import describe_choice
+from p2pfl_torrent.config.swarm_secret import SECRET_VARIABLE, new_secret
 from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.fleetlog import read_run
 from p2pfl_torrent.progress.display import Display, create_console
@@ -68,7 +69,8 @@ def run(arguments: Namespace) -> int:
     swarm = SwarmState(config.swarm.name, topology_name(config), rounds, labels)
     run_dir = arguments.run_dir or (arguments.keep and tempfile.mkdtemp(prefix="p2pfl-demo-run-"))
     with open_run_directories("demo", run_dir or None, console, labels) as dirs:
-        with ChildProcesses(dirs.run, {"TMPDIR": str(dirs.scratch)}) as group:
+        variables = {"TMPDIR": str(dirs.scratch), SECRET_VARIABLE: new_secret()}
+        with ChildProcesses(dirs.run, variables) as group:
             with Display(swarm, console) as display:
                 processes = _start_processes(
                     config, dirs, group, labels, display, arguments.slow_link

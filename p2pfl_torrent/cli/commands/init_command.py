@@ -11,7 +11,7 @@ from importlib import resources
 from operator import attrgetter
 from pathlib import Path
 
-from p2pfl_torrent.cli.command_output import STDOUT, print_lines
+from p2pfl_torrent.cli.command_output import STDOUT, create_text_file, print_lines
 from p2pfl_torrent.cli.consortium_files import SECURE_SUMS, RunFiles, first_site_keys, member_keys
 from p2pfl_torrent.cli.named_sites import NamedSite, check_distinct, parse_site, with_local_keys
 from p2pfl_torrent.cli.site_files import FIRST_ADDRESS, SITE_TIMEOUTS, next_steps, site_files
@@ -21,6 +21,7 @@ from p2pfl_torrent.config.auto_mode import MOST_PEERS_WITHOUT_GROUPS, describe_c
 from p2pfl_torrent.config.key_texts import written_keys
 from p2pfl_torrent.config.open_keys import LONG_JOIN_TIMEOUT
 from p2pfl_torrent.config.stages import ADAM_KEY, DRIFT_KEY, NORM_KEY, conflicting_setting
+from p2pfl_torrent.config.swarm_secret import new_secret, without_secret
 from p2pfl_torrent.core.errors import ConfigError, P2PFLError
 from p2pfl_torrent.core.secure_sums.sum_group import MIN_SUM_MEMBERS
 from p2pfl_torrent.core.user_input import repair_text
@@ -61,6 +62,10 @@ UNASKED_OPTIONS = {
 """Options for keys that most runs do without."""
 
 PROGRAM = "train.py"
+HAS_SECRET = (
+    "Note: the swarm's file has its secret, with which anybody can join. Send it to the sites as "
+    "you would send a password, and do not commit it."
+)
 UNNAMED = (
     "Note: two studies with the same name, sites, model and settings are taken for one, and merge. "
     "Give each its own --name (swarm.name)."
@@ -129,6 +134,8 @@ def run(arguments: Namespace) -> int:
     keys += ["federate.mode", *(["network.uplink"] if arguments.mode == "reduce" else [])]
     if sites:
         return _write_for_named_sites(arguments, config, keys, offered, sites)
+    if config.security.admission == "secret":
+        config = config.with_values(security__secret=new_secret())
     if choice := describe_choice(config):
         print_lines(choice, file=sys.stderr)
     if arguments.sites or arguments.all:
@@ -141,7 +148,7 @@ def run(arguments: Namespace) -> int:
     if target == STDOUT:
         print(text, end="")
         return 0
-    _write_new(target, text)
+    _write_new(target, text, is_private=bool(config.security.secret))
     print_lines(
         f"Wrote {target}.",
         *_write_program(Path(target), config),
@@ -208,7 +215,7 @@ def _initial_config(arguments: Namespace) -> PeerConfig:
         values["federate.client_num"] = arguments.sites
         values["federate.min_members"] = max(2, (arguments.peers or arguments.sites) // 2 + 1)
     if arguments.bootstrap:
-        values["network.bootstrap"] = arguments.bootstrap
+        values["network.bootstrap"] = list(map(without_secret, arguments.bootstrap))
     if arguments.authority:
         from p2pfl_torrent.peer.peer_identity import identity_of  # imports libp2p, which is slow
 
@@ -250,7 +257,9 @@ def _write_for_sites(
     config = config.with_values(network__listen=default)
     shared = [key for key in keys if key != "network.listen"] + ["network.bootstrap"]
     offered = [key for key in offered if not key.startswith("storage.")]
-    for path, text in [(common, annotated_yaml(config, shared, offered)), *files]:
+    text = annotated_yaml(config, shared, offered)
+    _write_new(str(common), text, is_private=bool(config.security.secret))
+    for path, text in files:
         _write_new(str(path), text)
     steps = next_steps(common, count, listen, arguments.authority)
     print_lines(*steps, *_write_program(common, config))
@@ -281,16 +290,17 @@ def _write_program(configuration: Path, config: PeerConfig) -> list[str]:
 
 
 def _notes(config: PeerConfig) -> Iterator[str]:
-    if config.swarm.name == PeerConfig().swarm.name:
+    if config.security.secret:
+        yield HAS_SECRET
+    elif config.swarm.name == PeerConfig().swarm.name:
         yield UNNAMED
     if not conflicting_setting(config, DRIFT_KEY):
         yield DRIFT_IS_OFF if config.federate.drift_correction == "off" else DRIFT_IS_ON
 
 
-def _write_new(target: str, text: str) -> None:
+def _write_new(target: str, text: str, *, is_private: bool = False) -> None:
     try:
-        with open(target, "x", encoding="utf-8") as file:
-            file.write(repair_text(text))
+        create_text_file(Path(target), repair_text(text), is_private=is_private)
     except FileExistsError:
         raise _already_exists(target) from None
     except OSError as error:

@@ -21,6 +21,7 @@ from p2pfl_torrent.cli.training_task import (
     load_tasks,
 )
 from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.config.swarm_secret import without_secret
 from p2pfl_torrent.core.errors import ConfigError, P2PFLError, P2PFLWarning
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.progress.display import Display, create_console
@@ -82,7 +83,7 @@ def run(arguments: Namespace) -> int:
         stack.callback(_print_directories, config, console)
         stack.enter_context(LiveView(display, label, peer.events(), peer.snapshot))
         stack.enter_context(peer)
-        addrs = peer.addrs
+        addrs = list(map(without_secret, peer.addrs))  # for a file that is passed on
         reports: list[RoundReport] = []
         if peer.statistics().round > rounds:
             console.print(

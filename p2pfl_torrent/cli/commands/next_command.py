@@ -23,6 +23,7 @@ from p2pfl_torrent.config import PeerConfig, read_text, read_yaml
 from p2pfl_torrent.config.config_schema import absolute_path, iterate_keys
 from p2pfl_torrent.config.key_validation import check_keys, flatten
 from p2pfl_torrent.config.plain_names import places_of
+from p2pfl_torrent.config.swarm_secret import new_secret, without_secret
 from p2pfl_torrent.core.errors import ConfigError, quoted
 from p2pfl_torrent.core.membership.credentials import invitation_from_text, read_invitation
 from p2pfl_torrent.core.secure_sums.sum_group import MIN_SUM_MEMBERS
@@ -58,10 +59,12 @@ def run(arguments: Namespace) -> int:
     if arguments.fresh:
         for keys in own.values():
             keys.pop("swarm.newcomer", None)
-    nodes = [each for each in config.network.bootstrap if each.rpartition("/")[2] not in before]
+    listed = map(without_secret, config.network.bootstrap)
+    nodes = [each for each in listed if each.rpartition("/")[2] not in before]
     for key in FOR_ONE_RUN:
         common.pop(key, None)
     common |= _changed_keys(arguments, config, number, len(old), len(sites))
+    _renew_secret(common, is_site_dropped=bool(arguments.drop))
     common |= member_keys(sites, common, [*nodes, *(arguments.bootstrap or ())])
     target = path.with_stem(_renumbered(path.stem, number, number + 1))
     if target.exists():
@@ -76,7 +79,7 @@ def run(arguments: Namespace) -> int:
     print_lines(*notes, *files.instructions("train.py", arguments.days))
     print_lines("If the current run is not over, all sites stop it first.")
     _print_start(arguments, [site.name for site in sites if site.peer not in before])
-    if arguments.drop and common.get("security.admission", "open") == "open":
+    if arguments.drop and common.get("security.admission") == "open":
         print_lines("Note: the swarm is open, so a dropped site can still join.")
     changed = {site.peer for site in sites} ^ before.keys()
     if changed and common.get("federate.secure_sums"):
@@ -92,6 +95,14 @@ def run(arguments: Namespace) -> int:
             "as one site's correction, despite secure sums."
         )
     return 0
+
+
+def _renew_secret(common: Keys, *, is_site_dropped: bool) -> None:
+    """Give the next run a secret that only its sites know, if it admits by a secret."""
+    if common.get("security.admission", "secret") != "secret":
+        common.pop("security.secret", None)
+    elif is_site_dropped or not common.get("security.secret"):
+        common["security.secret"] = new_secret()
 
 
 def _print_start(arguments: Namespace, added: Sequence[str]) -> None:
@@ -143,7 +154,7 @@ def _read_sites(path: Path, config: PeerConfig, number: int) -> dict[NamedSite, 
     addresses = {
         peer: address
         for address, _, peer in (
-            each.rpartition("/p2p/") for each in reversed(config.network.bootstrap)
+            without_secret(each).rpartition("/p2p/") for each in reversed(config.network.bootstrap)
         )
     }
     found = {}
@@ -240,7 +251,7 @@ def _changed_keys(
         keys["federate.total_round_num"] = arguments.rounds
     if arguments.secure_sums:
         keys |= SECURE_SUMS
-        if config.security.admission == "open":
+        if config.admission_terms().admits_new_keys:
             keys["security.admission"] = "allowlist"
     return keys
 

@@ -19,6 +19,7 @@ from p2pfl_torrent.cli.ended_copies import EndedCopies
 from p2pfl_torrent.cli.program_copy import ProgramError
 from p2pfl_torrent.cli.run_directories import RunDirectories, open_run_directories
 from p2pfl_torrent.config import OVERRIDES_VARIABLE
+from p2pfl_torrent.config.swarm_secret import SECRET_VARIABLE, new_secret
 from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.fleetlog import read_run
 from p2pfl_torrent.progress.display import Display, create_console
@@ -46,7 +47,8 @@ def run(arguments: Namespace) -> int:
         console.print(SHARED_DIRECTORY, soft_wrap=True)
         copies: dict[str, ChildProcess] = {}
         try:
-            with ChildProcesses(dirs.run) as group, Display(swarm, console) as display:
+            variables = {SECRET_VARIABLE: new_secret()}  # so that the node's log has no secret
+            with ChildProcesses(dirs.run, variables) as group, Display(swarm, console) as display:
                 node = group.start("bootstrap", "p2pfl_torrent", "bootstrap")
                 states = {label: dirs.run / label / STATE for label in labels}
                 sites = program_copy.store_keys(states, display.keep_line)

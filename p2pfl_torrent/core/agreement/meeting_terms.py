@@ -7,7 +7,7 @@ import re
 
 from p2pfl_torrent.core.agreement.messages import encode
 from p2pfl_torrent.core.genesis import RoundTerms, Terms, TopologyTerms
-from p2pfl_torrent.core.membership.credentials import AdmissionTerms
+from p2pfl_torrent.core.membership.credentials import OPEN_ADMISSION, AdmissionTerms
 
 _NAME = re.compile("agreement [0-9a-f]{64}")
 
@@ -20,7 +20,7 @@ def is_meeting(terms: Terms) -> bool:
 def meeting_terms(name: str, admission: AdmissionTerms) -> Terms:
     """Return the terms for a run's name and admission.
 
-    Only their name has a meaning. Nodes compare the rest, so it must be the same in every release.
+    Only their name and admission have a meaning. Nodes compare the rest too.
     """
     subject = encode((name, admission.policy, admission.authorities, admission.allowed))
     return Terms(
@@ -32,4 +32,6 @@ def meeting_terms(name: str, admission: AdmissionTerms) -> Terms:
         layout="",
         topology=TopologyTerms("full", 1, 1, (), ()),
         rounds=RoundTerms(1, 1, 1, 1.0, 1.0, 1.0, 1.0, 1.0, 1, 1, 1),
+        # Invitations hold only for the run's name, so a node could not check them here.
+        admission=admission if admission.policy == "secret" else OPEN_ADMISSION,
     )

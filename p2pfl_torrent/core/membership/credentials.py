@@ -1,8 +1,8 @@
 """Credentials that admit a peer to a closed swarm (docs/specs/admission.md).
 
-A credential is either an invitation signed by an authority, or a proof that the peer is on the
-allowlist in the genesis. Both name the peer, so they need not be kept secret: no other peer can use
-them.
+A credential is a proof that the peer holds the swarm's secret, an invitation signed by an
+authority, or a proof that the peer is on the allowlist in the genesis. Each is valid for one peer
+only, so it need not be kept secret.
 """
 
 from __future__ import annotations
@@ -37,16 +37,17 @@ DAY = 86400  # seconds
 Name = Annotated[str, msgspec.Meta(min_length=1, max_length=MAX_PEER_ID)]
 SwarmName = Annotated[str, msgspec.Meta(min_length=1, max_length=MAX_SWARM_NAME)]
 Date = Annotated[int, msgspec.Meta(ge=0, le=MAX_DATE)]
-Policy = Literal["open", "allowlist", "invitation"]
+Policy = Literal["secret", "allowlist", "invitation", "open"]
 
 
 class AdmissionTerms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """Which peers may take part in a swarm; a part of the genesis.
 
     Attributes:
-        policy: "open", "allowlist" or "invitation".
+        policy: "secret", "allowlist", "invitation" or "open".
         authorities: peers whose invitations and revocations count. They need no invitation
-            themselves.
+            themselves. A genesis has none with a secret, so that it reveals nothing of that;
+            see ``secret_terms``.
         allowed: the Merkle root of the allowlist in hex; empty without an allowlist.
     """
 
@@ -54,8 +55,18 @@ class AdmissionTerms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, om
     authorities: Annotated[tuple[Name, ...], msgspec.Meta(max_length=MAX_AUTHORITIES)] = ()
     allowed: Annotated[str, msgspec.Meta(pattern="^([0-9a-f]{64})?$")] = ""
 
+    @property
+    def admits_new_keys(self) -> bool:
+        """Whether a site can come back with a new key, since nobody lists or invites the keys."""
+        return self.policy in ("secret", "open")
+
 
 OPEN_ADMISSION = AdmissionTerms()
+
+
+def secret_terms(authority: str) -> AdmissionTerms:
+    """Return the terms by which peers are checked, given the key that a secret has seeded."""
+    return AdmissionTerms("secret", (authority,))
 
 
 class Invitation(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -97,6 +108,10 @@ class AllowlistProof(msgspec.Struct, frozen=True, array_like=True, tag=3):
     path: Annotated[tuple[tuple[bool, Hash], ...], msgspec.Meta(max_length=MAX_DEPTH)]
 
 
+class SecretProof(msgspec.Struct, frozen=True, array_like=True, tag=4):
+    """Stands before a signature of the peer's id, by the key that the swarm's secret seeds."""
+
+
 class _Wire(msgspec.Struct, frozen=True, array_like=True):
     """An encoded statement with its signature, which is empty for an AllowlistProof."""
 
@@ -104,9 +119,10 @@ class _Wire(msgspec.Struct, frozen=True, array_like=True):
     signature: Annotated[bytes, msgspec.Meta(max_length=MAX_SIGNATURE_BYTES)]
 
 
+_Statement = Invitation | AllowlistProof | SecretProof
 _encode = msgspec.msgpack.Encoder().encode
 _decode_wire = msgspec.msgpack.Decoder(prepared(_Wire)).decode
-_decode_credential = msgspec.msgpack.Decoder(prepared(Invitation | AllowlistProof)).decode
+_decode_credential = msgspec.msgpack.Decoder(prepared(_Statement)).decode
 _decode_revocation = msgspec.msgpack.Decoder(prepared(Revocation)).decode
 
 
@@ -185,16 +201,45 @@ def read_invitation(credential: bytes) -> Invitation:
     return statement
 
 
-def _decode(credential: bytes) -> tuple[Invitation | AllowlistProof, _Wire]:
+def _decode(credential: bytes) -> tuple[_Statement, _Wire]:
     """Decode a credential without verifying it. Each one has a single valid encoding."""
     try:
         wire = _decode_wire(credential)
-        statement: Invitation | AllowlistProof = _decode_credential(wire.raw)
+        statement: _Statement = _decode_credential(wire.raw)
     except MALFORMED as error:
         raise CredentialError(_NO_INVITATION) from error
     if _encode(statement) != wire.raw or _encode(wire) != credential:
         raise CredentialError(_NO_INVITATION)
     return statement, wire
+
+
+# --- the secret ------------------------------------------------------------------------------
+
+OTHER_SECRET = (
+    "The two sites do not have the same secret: use the whole address that a member has printed, "
+    "or else the same security.secret or P2PFL_TORRENT_SECRET at every site."
+)
+"""The only refusal that a swarm with a secret sends, so that strangers learn nothing of it."""
+
+
+def prove_secret(peer: str, sign: Sign) -> bytes:
+    """Return a peer's credential, given the signing function of the key that the secret seeds."""
+    return _encode(_Wire(_encode(SecretProof()), sign(_secret_statement(peer))))
+
+
+def _secret_statement(peer: str) -> bytes:
+    return SIGNING_CONTEXT + _encode(SecretProof()) + peer.encode()
+
+
+def holds_secret(authority: str, peer: str, credential: bytes, verify: Verify) -> bool:
+    """Whether a credential proves that a peer holds the secret that seeds an authority's key."""
+    try:
+        statement, wire = _decode(credential)
+    except CredentialError:
+        return False
+    return isinstance(statement, SecretProof) and verify(
+        PeerId(authority), _secret_statement(peer), wire.signature
+    )
 
 
 # --- the allowlist ---------------------------------------------------------------------------
@@ -269,6 +314,10 @@ def verify_credential(
     """
     if terms.policy == "open" or peer in terms.authorities:
         return VerifiedCredential(issued=MAX_DATE, until=MAX_DATE)  # no revocation voids it
+    if terms.policy == "secret":
+        if not any(holds_secret(each, peer, credential, verify) for each in terms.authorities):
+            raise CredentialError(OTHER_SECRET)
+        return VerifiedCredential(issued=MAX_DATE, until=MAX_DATE)
     if not credential:
         raise CredentialError(_how_to_join(terms, swarm, peer))
     statement, wire = _decode(credential)
@@ -281,7 +330,7 @@ def verify_credential(
                 "security.allow must be the same at every peer, and name them all."
             )
         return VerifiedCredential(issued=0, until=MAX_DATE)
-    if terms.policy != "invitation":
+    if terms.policy != "invitation" or not isinstance(statement, Invitation):
         raise CredentialError(_how_to_join(terms, swarm, peer))
     if normalize_name(statement.swarm) != normalize_name(swarm):
         raise CredentialError(
@@ -359,6 +408,7 @@ def read_revocation(
     if (
         normalize_name(revocation.swarm) != normalize_name(swarm)
         or revocation.authority not in terms.authorities
+        or terms.policy == "secret"  # every member could sign one
     ):
         raise RemoteProtocolError("revocation by no authority of this swarm")
     if not verify(PeerId(revocation.authority), SIGNING_CONTEXT + wire.raw, wire.signature):

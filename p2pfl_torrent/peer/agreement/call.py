@@ -45,6 +45,7 @@ from p2pfl_torrent.peer.event_feed import EventFeed
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 from p2pfl_torrent.peer.peer_runner import check_main_guard
 from p2pfl_torrent.peer.ranks.site_ranks import SiteRanks
+from p2pfl_torrent.peer.stored_open_run import with_stored_admission
 from p2pfl_torrent.progress.status_line import open_status_line
 
 RANK_VARIABLES = ("RANK", "LOCAL_RANK", "SLURM_PROCID")
@@ -184,7 +185,7 @@ def _result_at_further_rank(config: PeerConfig) -> Result | None:
 
 def _agree(plan: PeerPlan, own: SiteInput) -> tuple[Result, str]:
     """Return the result, and the directory that has it."""
-    config = plan.config
+    config = with_stored_admission(plan.config)
     if not config.bittorrent.enable and stored_result(config) is None:
         return result_alone(PeerId(config.swarm.site or "this site"), own), ""
     folder = config.storage.state_dir or directory_until_exit()

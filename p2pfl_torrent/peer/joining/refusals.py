@@ -206,7 +206,7 @@ def other_swarm_reason(ours: str, theirs: str) -> str:
 def warn_of_other_key(config: PeerConfig, feed: EventFeed, peer: PeerId, reason: str) -> None:
     """Warn if a request has failed because an unknown key answers at a named site's address."""
     sites = config.swarm.sites.values()
-    has_address = any(address.endswith(f"/{peer}") for address in config.network.bootstrap)
+    has_address = any(f"/p2p/{peer}" in address for address in config.network.bootstrap)
     _, found, answered = reason.partition(f"{OTHER_KEY} ")
     if found and peer in sites and has_address and not answered.startswith(tuple(sites)):
         message = (

@@ -11,6 +11,7 @@ import trio
 from multiaddr import Multiaddr
 
 from p2pfl_torrent.config import explain_differences
+from p2pfl_torrent.config.swarm_secret import without_secret
 from p2pfl_torrent.config.term_differences import advise
 from p2pfl_torrent.core.errors import (
     ConfigError,
@@ -167,9 +168,9 @@ async def ask_peer(
 
 
 def parse_bootstrap(addrs: Sequence[str]) -> list[tuple[PeerId, str]]:
-    """Return (peer, address) of each bootstrap address; ConfigError if one has no peer id."""
+    """Return the peer and the multiaddr of each address; ConfigError if one has no peer id."""
     result = []
-    for text in addrs:
+    for text in map(without_secret, addrs):
         try:
             address = Multiaddr(text)
             peer = address.get_peer_id()

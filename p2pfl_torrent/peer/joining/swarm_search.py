@@ -58,6 +58,7 @@ from p2pfl_torrent.peer.joining.swarm_discovery import (
     mismatch_error,
     new_swarm,
     offer_later_model,
+    parse_bootstrap,
     sample_addresses,
 )
 from p2pfl_torrent.peer.joining.swarm_setup import (
@@ -70,6 +71,7 @@ from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.protocols.member_protocol import PROTOCOL_ID
 from p2pfl_torrent.store import StoreError, delete_swarm, has_finished_round, load_genesis
 from p2pfl_torrent.store.reduce_migration import upgrade_directory, upgrade_genesis
+from p2pfl_torrent.store.stored_genesis import holds_open_run
 from p2pfl_torrent.wording import some_of
 
 OLD_RULES_WARNING = (
@@ -279,7 +281,8 @@ class SwarmSearch:
         if theirs is None:
             return
         if not self._has_rounds:
-            listed = (a for a in self._config.network.bootstrap if a.endswith(f"/{swarm.via}"))
+            nodes = parse_bootstrap(self._config.network.bootstrap)
+            listed = (address for peer, address in nodes if peer == swarm.via)
             raise self._mismatch(theirs, next(listed, str(swarm.via)))
         if theirs != ours:
             message = (
@@ -296,7 +299,8 @@ class SwarmSearch:
         """
         if self._stored is None:
             return None
-        self._has_rounds = has_finished_round(local.state_dir)
+        # A peer that is open only for its stored run must not give that up for another swarm.
+        self._has_rounds = has_finished_round(local.state_dir) or holds_open_run(local.state_dir)
         ours = self.setup.terms
         upgraded = upgrade_genesis(self._stored, terms_with_earlier_cut(self._config, self.setup))
         if not ours.is_compatible(upgraded.terms) and not self._adapt_to(upgraded.terms):

@@ -15,7 +15,6 @@ from p2pfl_torrent.core.peers import PeerId, is_hidden
 from p2pfl_torrent.core.user_events import MemberChanged, WarningIssued
 from p2pfl_torrent.wording import duration
 
-SHOWN_ADDRESSES = 3
 STOP_TOGETHER = "To stop early at all sites together, set federate.patience."
 
 _FAILURES = {
@@ -140,9 +139,8 @@ class Departures:
         return len(membership.dead() - membership.revoked()) > 1 and len(membership.roster()) <= 1
 
     def _how_to_return(self) -> str:
-        """Give this peer's address, without which the first site would begin a new swarm."""
+        """Advise this peer's address, without which the first site would begin a new swarm."""
         addrs = self._life.membership.addrs(self._life.membership.local)
         if self._lists_sites or not addrs or is_hidden(addrs):
             return ""
-        shown = " or ".join(addrs[:SHOWN_ADDRESSES])
-        return f" If it has no state directory, give it this peer's address: {shown}"
+        return " If it has lost its state directory, give it this site's whole address."
