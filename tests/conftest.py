@@ -8,6 +8,7 @@ import inspect
 import os
 import signal
 import sys
+import tempfile
 import time
 from collections.abc import Generator
 
@@ -78,6 +79,18 @@ def _own_user_directory(tmp_path_factory: pytest.TempPathFactory) -> Generator[N
         patch.setenv("XDG_STATE_HOME", str(tmp_path_factory.mktemp("user")))
         secret = Identity(hashlib.sha256(os.environ.get("TEST_KEYS", "").encode()).digest())
         Identity.load_or_create(user_directory() / SECRET_FILE, secret)
+        yield
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _own_temporary_directory() -> Generator[None]:
+    """Delete what killed programs leave behind, which the same test would find in its next run."""
+    with (
+        tempfile.TemporaryDirectory(prefix="t", ignore_cleanup_errors=True) as directory,
+        pytest.MonkeyPatch.context() as patch,
+    ):
+        os.chmod(directory, 0o1777)  # some programs run as another user
+        patch.setenv("TMPDIR", directory)
         yield
 
 

@@ -21,6 +21,7 @@ from p2pfl_torrent.core.membership.member_messages import (
     MemberResponse,
     Mismatch,
     Probe,
+    Recall,
     Refused,
     Statements,
     Sync,
@@ -133,6 +134,7 @@ class MembershipDriver:
         self.on_tick: Callable[[], None] = lambda: None
         self._has_stopped = False
         self._genesis = genesis
+        self._met: set[PeerId] = set()  # the members from which anything has arrived directly
         self._terms = terms or genesis.terms
         self._network = network
         self._on_change = on_change
@@ -230,6 +232,8 @@ class MembershipDriver:
     def mark_seen(self, peer: PeerId, round_trip: float | None = None) -> None:
         """See ``Membership.mark_seen``."""
         self.machine.mark_seen(peer, self._clock(), round_trip)
+        if peer in self.machine.member_table:
+            self._met.add(peer)
 
     def admission_changed(self, peer: PeerId) -> None:
         """See ``Membership.admission_changed``."""
@@ -257,6 +261,9 @@ class MembershipDriver:
         Raises:
             RemoteProtocolError: the request violates the protocol.
         """
+        if isinstance(request, Recall):  # no sign of life: the sender may not return
+            has_met = request.swarm == self._genesis.swarm_id and sender in self._met
+            return Alive(self.machine.record()) if has_met else Refused("this peer has not met it")
         self.mark_seen(sender)
         if isinstance(request, Join):
             self.on_join(request, sender)

@@ -262,6 +262,11 @@ class ExchangeSchedule(ABC):
             return PlanHistory(self._plan)
         return self._stored.followed_by(self._plan, self._training.step)
 
+    def _checkpoint_round(self, round: int, stored: PlanHistory | None) -> int:
+        """Return the round of the checkpoint's step, while the peer joins the swarm's round."""
+        self._stored = stored
+        return self._plan.round_of(self._checkpoint_step(round))
+
     def _checkpoint_step(self, round: int) -> int:
         """Return the checkpoint's step in the current plan, if the swarm is in this round."""
         return self._history.place(self._training.step, round)
@@ -410,15 +415,13 @@ class ExchangeSchedule(ABC):
         _close_abandoned()
         assert self._peer_plan is not None
         peer = self._peer_plan.make_peer()
-        self._stored = peer.schedule_link.load_plans()
-        peer.schedule_link.expect_checkpoint(
-            lambda round: self._plan.round_of(self._checkpoint_step(round))
-        )
+        peer.schedule_link.expect_checkpoint(self._checkpoint_round)
         with self._waiting(peer):
             self._peer = peer.__enter__()
         _joined[self] = os.getpid(), threading.current_thread()
         # Not every trainer tells its callbacks of an error.
         atexit.register(self._at_exit, os.getpid(), ProgramEnd())
+        self._stored = peer.schedule_link.load_plans()  # now at every rank
 
     def _undo_loading(self) -> None:
         """Undo what was loaded into the model since the peer joined."""

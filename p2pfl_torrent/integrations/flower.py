@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Mapping
 from functools import cache
-from pathlib import Path
 from typing import Any
 
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message, RecordDict
@@ -56,8 +55,8 @@ def run_client_app(
             hashlib.sha256(peer.statistics().peer.encode()).digest()[:7], "big"
         )
         context = Context(1, node_id, dict(node_config or {}), RecordDict(), dict(run_config or {}))
-        state_dir = peer.config.storage.state_dir
-        saved = Path(state_dir, "flower-context") if state_dir else None
+        state_dir = peer.schedule_link.state_dir
+        saved = state_dir / "flower-context" if state_dir else None
         if saved and (stored := load_program_state(saved)) is not None:
             context.state = context_from_bytes(stored).state
         for round in peer.rounds():

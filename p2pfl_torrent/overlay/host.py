@@ -109,6 +109,11 @@ class Host:
         usable = [str(addr) for bound_address in bound for addr in expand_wildcard(bound_address)]
         return tuple(f"{addr}/p2p/{self.peer_id}" for addr in dict.fromkeys(usable))
 
+    def ports(self) -> list[int]:
+        """The port of each address on which this host listens, in the order of the addresses."""
+        bound = (listener.get_addrs()[0] for listener in self.network.listeners.values())
+        return [int(str(address).rpartition("/")[2]) for address in bound]
+
     def connected_peers(self) -> set[str]:
         """The ids of all peers with an open connection.
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import replace
+from pathlib import Path
 
 import numpy as np
 import trio
@@ -11,6 +12,7 @@ import trio
 from p2pfl_torrent.config import PeerConfig, SiteNames
 from p2pfl_torrent.config.metric_settings import metric_terms
 from p2pfl_torrent.core.errors import JoinError, PeerStoppedError
+from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.lifecycle.own_activity import WorkSensor
 from p2pfl_torrent.core.model.chunking_by_architecture import Architecture
 from p2pfl_torrent.core.model.tensors import Array, ModelSpec
@@ -150,6 +152,11 @@ class ArrayPeer:
         return self._member
 
     @property
+    def state_dir(self) -> Path | None:
+        """The state directory; None until the peer listens."""
+        return None if self._local is None else self._local.state_dir
+
+    @property
     def peer_id(self) -> str:
         """This peer's libp2p id; empty until it listens."""
         return "" if self._local is None else self._local.id
@@ -160,6 +167,11 @@ class ArrayPeer:
         return () if self._local is None else self._local.printed_addrs
 
     # --- called by run_peer -----------------------------------------------------------------
+
+    def can_continue(self, genesis: Genesis) -> bool:
+        """Whether this peer's model and settings fit a stored swarm."""
+        assert self._search is not None
+        return self._search.fits(genesis.terms)
 
     async def find_swarm(self, local: LocalPeer) -> SwarmInfo:
         """Find the swarm to join, or start one; errors are those of ``SwarmSearch.run``."""

@@ -32,7 +32,7 @@ from p2pfl_torrent.peer.admission_controller import (
     send_admission_request,
 )
 from p2pfl_torrent.peer.joining.swarm_discovery import members_handler
-from p2pfl_torrent.peer.kept_ports import with_kept_ports
+from p2pfl_torrent.peer.kept_ports import open_host_with_kept_ports
 from p2pfl_torrent.peer.site_secret import node_secret
 from p2pfl_torrent.protocols.admission_protocol import PROTOCOL_ID as ADMISSION
 from p2pfl_torrent.protocols.admission_protocol import (
@@ -86,9 +86,11 @@ async def serve_bootstrap(
                 f"--announce: {quoted(given)} is not an address of this node: write it like "
                 "/dns4/meet.example.org/tcp/443."
             )
-    if state_dir is not None:
-        listen = await with_kept_ports(listen, state_dir, warn, "--listen")
-    async with open_host(identity, listen) as host:
+    async with (
+        open_host(identity, listen)
+        if state_dir is None
+        else open_host_with_kept_ports(identity, listen, state_dir, warn, "--listen")
+    ) as host:
         registry = SwarmRegistry(verify, trio.current_time)
         async with trio.open_nursery() as nursery:
             admission = BootstrapAdmission(registry, host, nursery, warn)

@@ -2,54 +2,62 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
 from pathlib import Path
 
+from p2pfl_torrent.overlay.access_policy import AccessPolicy
 from p2pfl_torrent.overlay.connection.listening import HostError, bind_all
+from p2pfl_torrent.overlay.host import Host, open_host
+from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.store.chosen_ports import load_ports, save_ports
 from p2pfl_torrent.store.store_errors import StoreError
 
 ANY_PORT = "/tcp/0"
 
 
-async def with_kept_ports(
-    listen: Sequence[str], state_dir: Path, warn: Callable[[str], None], setting: str
-) -> list[str]:
-    """Replace port 0 by the port that this node had before, or by a free one that it keeps.
+@asynccontextmanager
+async def open_host_with_kept_ports(
+    identity: Identity,
+    listen: Sequence[str],
+    state_dir: Path,
+    warn: Callable[[str], None],
+    setting: str,
+    access_policy: AccessPolicy | None = None,
+) -> AsyncIterator[Host]:
+    """Open a host that replaces port 0 by the port that it had before, or keeps the new one.
 
     Args:
         setting: the option or key with which a user names a port.
     """
     stored = load_ports(state_dir)
-    ports = dict(stored)
-    addresses = []
-    for address in listen:
-        if address.endswith(ANY_PORT):
-            anywhere = address.removesuffix("0")
-            try:
-                port = await _try_to_listen(f"{anywhere}{stored.get(address, 0)}")
-            except HostError:
-                port = await _try_to_listen(address)  # raises if the port was not the cause
+    addresses = [await _with_free_port(address, stored.get(address, 0)) for address in listen]
+    async with open_host(identity, addresses, access_policy=access_policy) as host:
+        bound = zip(listen, host.ports(), strict=False)
+        ports = stored | {address: port for address, port in bound if address.endswith(ANY_PORT)}
+        for address, port in stored.items():
+            if ports[address] != port:
                 warn(
-                    f"Port {stored.get(address)}, which this node had before, is taken. It now has "
-                    f"port {port}: give the peers its new address, or free the old port and name "
-                    f"it in {setting}."
+                    f"Port {port}, which this node had before, is taken. It now has port "
+                    f"{ports[address]}: give the peers its new address, or free the old port and "
+                    f"name it in {setting}."
                 )
-            ports[address] = port
-            addresses.append(f"{anywhere}{port}")
-        else:
-            addresses.append(address)
-    if ports != stored:
-        try:
-            save_ports(state_dir, ports)
-        except StoreError as error:
-            warn(f"{error} So the next start gets another port, unless you name one in {setting}.")
-    return addresses
+        if ports != stored:
+            try:
+                save_ports(state_dir, ports)
+            except StoreError as error:
+                warn(f"{error} So the next start gets another port, unless {setting} names one.")
+        yield host
 
 
-async def _try_to_listen(address: str) -> int:
-    """Return the port that an address gets, and free it again. Raises ``HostError``."""
-    [(listener, _)] = await bind_all([address])
-    bound = str(listener.get_addrs()[0])
+async def _with_free_port(address: str, port: int) -> str:
+    """Return the address with a port in place of 0, unless that port is taken."""
+    if not port:
+        return address
+    wanted = f"{address.removesuffix('0')}{port}"
+    try:
+        [(listener, _)] = await bind_all([wanted])
+    except HostError:
+        return address
     await listener.close()
-    return int(bound.rpartition("/")[2])
+    return wanted

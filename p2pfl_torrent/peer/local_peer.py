@@ -5,7 +5,14 @@ from __future__ import annotations
 import os
 import random
 from collections.abc import AsyncIterator, Iterator
-from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
+from contextlib import (
+    AbstractAsyncContextManager,
+    ExitStack,
+    asynccontextmanager,
+    contextmanager,
+    nullcontext,
+    suppress,
+)
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -15,7 +22,7 @@ from p2pfl_torrent.core.errors import DiskFullError
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.overlay.addresses import with_peer_id
-from p2pfl_torrent.overlay.host import Host, open_host
+from p2pfl_torrent.overlay.host import Host
 from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.overlay.pubsub.gossip import Gossip, open_gossip
 from p2pfl_torrent.overlay.reach.autonat import serve_autonat
@@ -25,15 +32,14 @@ from p2pfl_torrent.peer.admission_controller import AdmissionController
 from p2pfl_torrent.peer.event_feed import EventFeed
 from p2pfl_torrent.peer.joining.lan_search import LanSearch
 from p2pfl_torrent.peer.joining.swarm_discovery import parse_nodes
-from p2pfl_torrent.peer.kept_ports import with_kept_ports
+from p2pfl_torrent.peer.kept_ports import open_host_with_kept_ports
 from p2pfl_torrent.peer.router_port import open_router_port
 from p2pfl_torrent.peer.site_key import KEY_FILE, existing_key, warn_of_second_directory
 from p2pfl_torrent.peer.site_secret import SwarmSecret, site_secret
 from p2pfl_torrent.store import StoreError, check_format, locked
 from p2pfl_torrent.store.previous_run import inherit_account
-from p2pfl_torrent.store.stored_agreement import has_agreement
 from p2pfl_torrent.store.stored_peer_id import bind_to_key
-from p2pfl_torrent.store.temporary_state import temporary_state_dir
+from p2pfl_torrent.store.temporary_state import make_lasting
 from p2pfl_torrent.system.files import make_private_directory
 from p2pfl_torrent.system.processes import allow_open_files
 
@@ -45,7 +51,9 @@ class LocalPeer:
     """This peer on the network, apart from any swarm.
 
     Attributes:
-        state_dir: the configured one, locked; or a temporary one.
+        state_dir: the configured one or a temporary one, locked.
+        has_temporary_key: whether its key is new and in a temporary directory, so that the site may
+            have been a member with another key.
         addrs: the multiaddrs at which others can reach this peer.
         secret: that of its swarm; None with another kind of admission.
         traversal: keeps it reachable behind NAT, and has the addresses for its record.
@@ -58,6 +66,7 @@ class LocalPeer:
     rng: random.Random
     identity: Identity
     state_dir: Path
+    has_temporary_key: bool
     admission: AdmissionController
     host: Host
     gossip: Gossip
@@ -80,12 +89,13 @@ class LocalPeer:
 
 @asynccontextmanager
 async def open_local_peer(
-    config: PeerConfig, feed: EventFeed, *, directory: str = ""
+    config: PeerConfig, feed: EventFeed, state_dir: Path, *, has_temporary_key: bool = False
 ) -> AsyncIterator[LocalPeer]:
     """Lock the state directory, load the key, and connect to the network while the block runs.
 
     Args:
-        directory: is used in place of a temporary state directory.
+        state_dir: the configured one, or a temporary one.
+        has_temporary_key: as in ``LocalPeer``.
 
     Raises:
         StoreError: the state directory cannot be used, or another peer uses it.
@@ -94,9 +104,11 @@ async def open_local_peer(
     """
     if (key := existing_key(config)) is None:
         warn_of_second_directory(config, feed.emit)
-    folder = config.storage.state_dir or directory
-    secret = site_secret(config, Path(folder) if folder else None)
-    with _open_state_dir(folder) as state_dir, ExitStack() as resources:
+    secret = site_secret(config, state_dir)
+    with (
+        _open_state_dir(state_dir, is_temporary=not config.storage.state_dir),
+        ExitStack() as resources,
+    ):
         if config.storage.previous_dir:
             inherit_account(Path(config.storage.previous_dir), state_dir)
         identity = Identity.load_or_create(state_dir / KEY_FILE, key)
@@ -104,6 +116,7 @@ async def open_local_peer(
         relays = parse_nodes(config.network.relay_nodes)
         local = PeerId(identity.peer_id)
         if config.storage.state_dir:
+            make_lasting(state_dir)
             bind_to_key(state_dir / KEY_FILE, local)
         admission = AdmissionController(config, local, bootstrap_nodes, state_dir, relays, secret)
         if secret is not None:
@@ -115,9 +128,8 @@ async def open_local_peer(
         configured = [
             each for addrs in (*bootstrap_nodes.values(), *relays.values()) for each in addrs
         ]
-        listen = await _with_agreed_ports(config, state_dir, feed)
         async with (
-            open_host(identity, listen, access_policy=admission) as host,
+            _open_host(config, identity, state_dir, feed, admission) as host,
             open_gossip(host) as gossip,
             open_nat_traversal(host, bootstrap_nodes, relays, announced) as traversal,
             _open_lan(config, secret, host, feed, rng) as lan,
@@ -133,6 +145,7 @@ async def open_local_peer(
                 rng=rng,
                 identity=identity,
                 state_dir=state_dir,
+                has_temporary_key=has_temporary_key,
                 admission=admission,
                 host=host,
                 gossip=gossip,
@@ -148,17 +161,21 @@ def _warn_of_packet_size(feed: EventFeed, peer: str, message: str) -> None:
     feed.emit(WarningIssued(f"packet size to {peer}", message), is_urgent=True)
 
 
-async def _with_agreed_ports(config: PeerConfig, state_dir: Path, feed: EventFeed) -> list[str]:
-    """Return the addresses to listen on. The one that ``agree`` prints also serves the run."""
-    listen = _listen_addresses(config)
-    if not (config.storage.agreement_dir or has_agreement(state_dir)):
-        return listen
+def _open_host(
+    config: PeerConfig,
+    identity: Identity,
+    state_dir: Path,
+    feed: EventFeed,
+    admission: AdmissionController,
+) -> AbstractAsyncContextManager[Host]:
+    """Listen on the ports of the last start. The address that ``agree`` prints serves the run."""
 
     def warn(message: str) -> None:
         feed.emit(WarningIssued("port", message))
 
     folder = Path(config.storage.agreement_dir or state_dir)
-    return await with_kept_ports(listen, folder, warn, "network.listen")
+    listen = _listen_addresses(config)
+    return open_host_with_kept_ports(identity, listen, folder, warn, "network.listen", admission)
 
 
 def _listen_addresses(config: PeerConfig) -> list[str]:
@@ -195,17 +212,14 @@ async def _open_router_port(
 
 
 @contextmanager
-def _open_state_dir(configured: str) -> Iterator[Path]:
+def _open_state_dir(state_dir: Path, *, is_temporary: bool) -> Iterator[None]:
     allow_open_files()
-    if not configured:
-        with temporary_state_dir() as temporary:
-            yield temporary
-        return
-    state_dir = Path(configured)
     _make_directory(state_dir)
-    with locked(state_dir):
+    with ExitStack() as stack:
+        with suppress(StoreError) if is_temporary else nullcontext():  # it works without locks
+            stack.enter_context(locked(state_dir))
         check_format(state_dir)
-        yield state_dir
+        yield
 
 
 def _make_directory(state_dir: Path) -> None:

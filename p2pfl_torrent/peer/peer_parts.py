@@ -104,6 +104,7 @@ class PeerParts:
         inner = self.inner
         if inner.uses_earlier_spec and self.model.earlier_spec is not None:
             self.model.use_spec(self.model.earlier_spec)
+        self.model.use_state_dir(inner.local.state_dir)
         start = inner.start_weights()
         if inner.start_note:
             self.output.print(inner.start_note)

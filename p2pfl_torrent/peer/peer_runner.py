@@ -5,6 +5,7 @@ from __future__ import annotations
 import multiprocessing
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from pathlib import Path
 from typing import TypeVar
 
 import trio
@@ -18,9 +19,11 @@ from p2pfl_torrent.kernels.loading import install_in_background
 from p2pfl_torrent.learning.subnormals import keeping_subnormals
 from p2pfl_torrent.peer.array_peer import ArrayPeer
 from p2pfl_torrent.peer.joining.swarm_discovery import SwarmInfo
-from p2pfl_torrent.peer.local_peer import open_local_peer
+from p2pfl_torrent.peer.local_peer import LocalPeer, open_local_peer
 from p2pfl_torrent.peer.outputs.run_outputs import export_metrics, record_run
 from p2pfl_torrent.peer.site_key import existing_key
+from p2pfl_torrent.peer.site_return import choose_directory
+from p2pfl_torrent.peer.temporary_directories import directories
 from p2pfl_torrent.system.old_packages import describe_old_packages
 
 T = TypeVar("T")
@@ -67,7 +70,7 @@ async def _run(peer: ArrayPeer) -> AsyncIterator[None]:
     try:
         check_arithmetic()  # here: each thread can round in its own way
         _load_kernels(peer)
-        async with _not_cancelled_with_block(open_local_peer(peer.config, peer.feed)) as local:
+        async with _open_site(peer) as local:
             swarm: SwarmInfo | None = await peer.find_swarm(local)
             while swarm is not None:
                 async with trio.open_nursery() as nursery:
@@ -97,6 +100,32 @@ async def _run(peer: ArrayPeer) -> AsyncIterator[None]:
         raise
     finally:
         peer.close(reason)
+
+
+@asynccontextmanager
+async def _open_site(peer: ArrayPeer) -> AsyncIterator[LocalPeer]:
+    """Open the peer in its configured state directory, or else in a temporary one."""
+    config = peer.config
+    if config.storage.state_dir:
+        manager = open_local_peer(config, peer.feed, Path(config.storage.state_dir))
+        async with _not_cancelled_with_block(manager) as local:
+            yield local
+        return
+    directory = directories.of_agreement(config.storage.agreement_dir)
+    if directory is None or directory.has_peer:
+        directory = await choose_directory(config, peer.feed, peer.can_continue)
+    directory.has_peer = True
+    cause = None
+    try:
+        is_new = not directory.has_earlier_key
+        manager = open_local_peer(config, peer.feed, directory.state.path, has_temporary_key=is_new)
+        async with _not_cancelled_with_block(manager) as local:
+            yield local
+    except BaseException as error:
+        cause = peer.failure or only_error(error)
+        raise
+    finally:
+        directories.end_peer(directory, cause)
 
 
 def check_main_guard() -> None:

@@ -121,10 +121,13 @@ class ScheduleLink:
             for line in self._parts.model.corrections.plan_lines():
                 self.print(f"  {line}")
 
-    def expect_checkpoint(self, round_of: Callable[[int], int]) -> None:
-        """Set ``PeerParts.checkpoint_round``, before joining."""
+    def expect_checkpoint(self, round_of: Callable[[int, PlanHistory | None], int]) -> None:
+        """Set ``PeerParts.checkpoint_round``, before joining. It also gets ``load_plans``."""
         if self._parts is not None:
-            self._parts.checkpoint_round = round_of
+            inner = self._parts.inner
+            self._parts.checkpoint_round = lambda round: round_of(
+                round, load_plans(inner.local.state_dir)
+            )
 
     def check_model(self) -> None:
         """Raise ConfigError if the model no longer has the tensors that the peer exchanges."""
@@ -167,16 +170,21 @@ class ScheduleLink:
         """Return the plans of this site's earlier starts, if its state directory has any."""
 
         def load(parts: PeerParts) -> PlanHistory | None:
-            state_dir = parts.inner.config.storage.state_dir
-            return load_plans(Path(state_dir)) if state_dir else None
+            state_dir = parts.inner.state_dir
+            return None if state_dir is None else load_plans(state_dir)
 
         return self._ask("attach", load, PlanHistory | None)
 
     def save_plans(self, history: PlanHistory) -> None:
         """Keep the plans for the next start."""
-        if self._parts is not None and (state_dir := self._parts.inner.config.storage.state_dir):
+        if (state_dir := self.state_dir) is not None:
             with suppress(StoreError):  # such as a full disk, which the peer reports
-                save_plans(Path(state_dir), history)
+                save_plans(state_dir, history)
+
+    @property
+    def state_dir(self) -> Path | None:
+        """The running peer's state directory, also a temporary one; None at a further rank."""
+        return None if self._parts is None else self._parts.inner.state_dir
 
     def hold_reports(self, *, is_on: bool) -> None:
         """Choose whether a report without scores waits for ``release_report``."""

@@ -11,6 +11,8 @@ from p2pfl_torrent.core.decoding import MALFORMED, prepared
 from p2pfl_torrent.store.atomic_files import replace_file
 from p2pfl_torrent.system.files import read_file
 
+FILE = "members.json"
+
 _decode = msgspec.json.Decoder(prepared(dict[str, list[str]])).decode
 
 
@@ -20,7 +22,7 @@ def load_addresses(state_dir: Path) -> dict[str, list[str]]:
     Losing them does no harm, because ``network.bootstrap`` leads to the swarm as well.
     """
     try:
-        return _decode(read_file(_path(state_dir)))
+        return _decode(read_file(state_dir / FILE))
     except (OSError, *MALFORMED):
         return {}
 
@@ -31,14 +33,10 @@ def save_addresses(state_dir: Path, addresses: Mapping[str, Sequence[str]]) -> N
     Raises:
         StoreError: the disk is full or fails.
     """
-    path, data = _path(state_dir), msgspec.json.encode(addresses, order="deterministic")
+    path, data = state_dir / FILE, msgspec.json.encode(addresses, order="deterministic")
     try:
         if read_file(path) == data:
             return
     except OSError:
         pass  # there is none yet
     replace_file(path, [data])
-
-
-def _path(state_dir: Path) -> Path:
-    return state_dir / "members.json"

@@ -165,7 +165,7 @@ class Checkpoints:
 
     Args:
         saves_space: whether to delete all checkpoints but the newest before another is written.
-        is_durable: False in a temporary state directory, which nobody opens after a power cut.
+        is_durable: False in a temporary state directory, which need not survive a power cut.
 
     Attributes:
         directory: contains their files.

@@ -1,4 +1,4 @@
-"""``<state>/ports.json``: the ports that the system has chosen for a node, or in ``agree``."""
+"""``<state>/ports.json``: the ports that the system has chosen for a peer or a node."""
 
 from __future__ import annotations
 

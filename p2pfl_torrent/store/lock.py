@@ -30,14 +30,17 @@ after_fork_in_child(_release)
 
 
 @contextmanager
-def locked(state_dir: Path) -> Iterator[None]:
+def locked(state_dir: Path, name: str = LOCK_FILE) -> Iterator[None]:
     """Lock a directory during the block. The system releases the lock when the process ends.
+
+    Args:
+        name: of the lock's file.
 
     Raises:
         StoreError: another peer uses the directory, or it cannot be written.
     """
     try:
-        descriptor = open_descriptor(state_dir / LOCK_FILE, os.O_RDWR | os.O_CREAT)
+        descriptor = open_descriptor(state_dir / name, os.O_RDWR | os.O_CREAT)
     except OSError as error:
         raise storage_error(state_dir, error) from error
     _held[descriptor] = None

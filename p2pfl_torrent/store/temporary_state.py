@@ -1,49 +1,97 @@
 """The state directory of a peer without ``storage.state_dir``.
 
-A peer that is killed cannot remove it, and it holds the others' updates. The next peer does.
+A peer that is killed leaves it behind. It names the command that has made it, so that a repetition
+of that command finds it. Other peers delete it after a week: it holds the others' updates.
 """
 
 from __future__ import annotations
 
 import hashlib
 import os
-import shutil
 import socket
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+import time
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
-from p2pfl_torrent.store.lock import LOCK_FILE, locked
+from p2pfl_torrent.store.lock import locked
 from p2pfl_torrent.store.store_errors import StoreError
-from p2pfl_torrent.system.files import open_descriptor, replace, temporary_directory, try_lock
+from p2pfl_torrent.system.files import (
+    make_temporary_directory,
+    read_file,
+    remove,
+    remove_directory,
+    write_private_file,
+)
 
-IN_USE = "in-use"  # the lock's file gets this name once it is locked
+IN_USE = "in-use"  # is locked by the process that has the directory
+COMMAND = "command"  # the command's hash; empty if no command may take the directory
+KEPT_SECONDS = 7 * 86400
 
 
-@contextmanager
-def temporary_state_dir() -> Iterator[Path]:
-    """Create a state directory for the block, and remove those that dead peers have left."""
+class TemporaryState:
+    """A temporary state directory of this process."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self._lock = ExitStack()
+
+    @classmethod
+    def create(cls, command: str) -> TemporaryState:
+        """Create a directory for a command."""
+        state = cls(make_temporary_directory(_prefix()))
+        with suppress(StoreError):  # on a drive without locks, no other process may take it
+            state._take()
+            state.set_command(command)  # other peers look at no directory without this file
+        return state
+
+    def _take(self) -> TemporaryState:
+        """Lock the directory; StoreError if another peer has it, or its drive has no locks."""
+        self._lock.enter_context(locked(self.path, IN_USE))
+        return self
+
+    def set_command(self, command: str) -> None:
+        """Choose the command that takes the directory if it is left behind; empty for none."""
+        with suppress(OSError):  # such as a full disk, which the peer reports
+            write_private_file(self.path / COMMAND, command.encode(), overwrite=True)
+
+    def release(self) -> None:
+        """Leave the directory on the disk."""
+        self._lock.close()
+
+    def delete(self) -> None:
+        """Delete the directory."""
+        with suppress(OSError):
+            remove(self.path / COMMAND)
+        self.release()
+        remove_directory(self.path)
+
+    def take_leftovers(self, command: str) -> list[TemporaryState]:
+        """Lock the other directories of a command that no process has, and delete all old ones."""
+        user = self.path.stat().st_uid
+        found = []
+        for path in sorted(self.path.parent.glob(f"{_prefix()}*")):
+            with suppress(OSError, StoreError):
+                if path == self.path or path.lstat().st_uid != user:
+                    continue
+                owner = read_file(path / COMMAND)
+                if time.time() - _last_change(path) > KEPT_SECONDS:
+                    TemporaryState(path)._take().delete()
+                elif command and owner == command.encode():
+                    found.append(TemporaryState(path)._take())
+        return found
+
+
+def make_lasting(state_dir: Path) -> None:
+    """Keep a leftover that the user has named as a state directory from being deleted."""
+    if (state_dir / IN_USE).exists():
+        remove(state_dir / COMMAND)
+
+
+def _prefix() -> str:
     # On a network drive, the locks of other machines may be invisible.
     machine = hashlib.sha256(os.fsencode(socket.gethostname())).hexdigest()[:8]
-    prefix = f"p2pfl-torrent-{machine}-"
-    with temporary_directory(prefix) as directory, ExitStack() as stack:
-        with suppress(StoreError, OSError):  # without a lock, no other peer removes the directory
-            stack.enter_context(locked(directory))
-            replace(directory / LOCK_FILE, directory / IN_USE)
-            user = directory.stat().st_uid
-            for other in list(directory.parent.glob(f"{prefix}*")):
-                if other != directory and _is_abandoned(other, user):
-                    shutil.rmtree(other, ignore_errors=True)
-        yield directory
+    return f"p2pfl-torrent-{machine}-"
 
 
-def _is_abandoned(directory: Path, user: int) -> bool:
-    """Whether a directory belongs to this user, and its peer no longer holds the lock."""
-    with suppress(OSError):
-        if directory.lstat().st_uid == user:
-            descriptor = open_descriptor(directory / IN_USE, os.O_RDWR)
-            try:
-                return try_lock(descriptor)
-            finally:
-                os.close(descriptor)
-    return False
+def _last_change(directory: Path) -> float:
+    return max(each.lstat().st_mtime for each in directory.iterdir())

@@ -45,7 +45,7 @@ class Store:
             so that a late update can still be merged.
         fill_max_age: rounds for which an owner's last received chunk may replace a missing one.
         saves_space: whether to keep no files for reuse.
-        is_durable: False in a temporary state directory, which nobody opens after a power cut.
+        is_durable: False in a temporary state directory, which need not survive a power cut.
         is_packed: whether this peer fetches only a share of an update; see ``UpdateFiles``.
 
     Raises:

@@ -323,26 +323,32 @@ def _is_in_memory(directory: str) -> bool:
     return kinds.get(os.fsencode(directory)) in (b"tmpfs", b"ramfs")
 
 
+def make_temporary_directory(prefix: str) -> Path:
+    """Create a directory for large files, which only its owner can enter."""
+    root = None if sys.platform == "win32" else temporary_root()
+    return Path(tempfile.mkdtemp(prefix=prefix, dir=root))
+
+
+def remove_directory(directory: Path) -> None:
+    """Remove a directory as far as possible, even if files in it are still mapped."""
+    if sys.platform == "win32":
+        for folder, _, names in os.walk(directory):
+            for name in names:
+                with suppress(OSError):
+                    _remove_in_use(Path(folder, name), directory.parent)
+    # NFS keeps a mapped file under a hidden name, and deletes it when the process ends.
+    shutil.rmtree(directory, ignore_errors=True)
+
+
 @contextmanager
 def temporary_directory(prefix: str) -> Iterator[Path]:
-    """Create a directory, and remove it after the block, even if files in it are still mapped."""
-    if sys.platform == "win32":
-        directory = Path(tempfile.mkdtemp(prefix=prefix))
-        try:
-            yield directory
-        finally:
-            for folder, _, names in os.walk(directory):
-                for name in names:
-                    with suppress(OSError):
-                        _remove_in_use(Path(folder, name), directory.parent)
-            shutil.rmtree(directory, ignore_errors=True)
-    else:
-        directory = Path(tempfile.mkdtemp(prefix=prefix, dir=temporary_root()))
-        _temporary_owners[directory] = os.getpid()
-        try:
-            yield directory
-        finally:
-            _remove_temporary(directory)
+    """Create a directory, and remove it after the block."""
+    directory = make_temporary_directory(prefix)
+    _temporary_owners[directory] = os.getpid()
+    try:
+        yield directory
+    finally:
+        _remove_temporary(directory)
 
 
 _temporary_owners: dict[Path, int] = {}  # the process that has made each temporary directory
@@ -351,8 +357,7 @@ _temporary_owners: dict[Path, int] = {}  # the process that has made each tempor
 def _remove_temporary(directory: Path) -> None:
     # A forked child must leave its parent's directory alone.
     if _temporary_owners.pop(directory, None) == os.getpid():
-        # NFS keeps a mapped file under a hidden name, and deletes it when the process ends.
-        shutil.rmtree(directory, ignore_errors=True)
+        remove_directory(directory)
 
 
 @atexit.register  # on import, so that it runs after a program's handler that closes its peer

@@ -27,7 +27,7 @@ pytestmark = NEEDS_LABORATORY
 
 PORT = 4001
 LOCAL_PEER = f"""
-import json, sys, trio, warnings
+import json, pathlib, sys, tempfile, trio, warnings
 from p2pfl_torrent import PeerConfig
 from p2pfl_torrent.peer.event_feed import EventFeed
 from p2pfl_torrent.peer.local_peer import open_local_peer
@@ -35,7 +35,7 @@ from p2pfl_torrent.peer.local_peer import open_local_peer
 async def main():
     network = dict(listen=["/ip4/0.0.0.0/tcp/{PORT}"], upnp=sys.argv[1])
     config = PeerConfig.from_mapping(dict(network=network))
-    async with open_local_peer(config, EventFeed()) as local:
+    async with open_local_peer(config, EventFeed(), pathlib.Path(tempfile.mkdtemp())) as local:
         print(json.dumps([local.id, local.addrs, local.traversal.addrs]))
         await trio.to_thread.run_sync(input)
 

@@ -21,7 +21,7 @@ from p2pfl_torrent.overlay import addresses
 from p2pfl_torrent.overlay.identity import Identity, IdentityError
 from p2pfl_torrent.store.database import Database
 from p2pfl_torrent.store.mapped import write_all
-from p2pfl_torrent.store.temporary_state import temporary_state_dir
+from p2pfl_torrent.store.temporary_state import TemporaryState
 from p2pfl_torrent.system import files, processes, sockets
 from p2pfl_torrent.system.cpu_quota import cpu_quota
 
@@ -70,20 +70,11 @@ def test_only_the_rights_that_a_pods_group_gets_are_taken_back(tmp_path, caplog)
 
 def test_a_temporary_file_that_cannot_be_deleted_raises_nothing(tmp_path, monkeypatch):
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
-    with temporary_state_dir() as directory:
-        (directory / ".nfs01").touch()
-        monkeypatch.setattr(os, "unlink", failing(errno.EBUSY))
-    assert (directory / ".nfs01").exists()
-
-
-def test_the_next_peer_removes_only_the_directories_of_dead_peers(tmp_path, monkeypatch):
-    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
-    with temporary_state_dir() as running:
-        with temporary_state_dir() as dead:
-            dead.rename(f"{dead}-left")
-        (starting := Path(f"{dead}-starting")).mkdir()
-        with temporary_state_dir() as new:
-            assert set(tmp_path.iterdir()) == {running, starting, new}
+    state = TemporaryState.create("a command")
+    (state.path / ".nfs01").touch()
+    monkeypatch.setattr(os, "unlink", failing(errno.EBUSY))
+    state.delete()
+    assert (state.path / ".nfs01").exists()
 
 
 @pytest.mark.parametrize(

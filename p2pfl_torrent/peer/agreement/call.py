@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -29,7 +29,7 @@ from p2pfl_torrent.learning.ranks.rank_group import RankGroup, count_ranks
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.learning.summed_tensors import array_to_tensor, is_tensor
 from p2pfl_torrent.peer.agreement.collecting import result_alone
-from p2pfl_torrent.peer.agreement.handover import directory_until_exit, note_call, stored_result
+from p2pfl_torrent.peer.agreement.handover import note_call, stored_result
 from p2pfl_torrent.peer.agreement.site_input import Booleans, SiteInput
 from p2pfl_torrent.peer.agreement.site_result import check_fit, obtain_result, review
 from p2pfl_torrent.peer.blocking_peer import SIGNAL_LATENCY
@@ -45,10 +45,12 @@ from p2pfl_torrent.peer.event_feed import EventFeed
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 from p2pfl_torrent.peer.peer_runner import check_main_guard
 from p2pfl_torrent.peer.ranks.site_ranks import SiteRanks
+from p2pfl_torrent.peer.site_return import choose_directory
 from p2pfl_torrent.peer.stored_open_run import with_stored_admission
 from p2pfl_torrent.progress.status_line import open_status_line
 
 RANK_VARIABLES = ("RANK", "LOCAL_RANK", "SLURM_PROCID")
+_T = TypeVar("_T")
 _Agreed = tuple[Result, str, dict[str, bool], Booleans]  # with its directory and ``_tensors_in``
 
 
@@ -188,10 +190,13 @@ def _agree(plan: PeerPlan, own: SiteInput) -> tuple[Result, str]:
     config = with_stored_admission(plan.config)
     if not config.bittorrent.enable and stored_result(config) is None:
         return result_alone(PeerId(config.swarm.site or "this site"), own), ""
-    folder = config.storage.state_dir or directory_until_exit()
-    config = with_settings(config, {"storage.agreement_dir": folder})
     names = SiteNames(config)
     feed = EventFeed(names)
+    if not (folder := config.storage.state_dir):
+        directory = _run_in_thread(partial(choose_directory, config, feed), feed.warnings.issue)
+        directory.has_agreement = True
+        folder = str(directory.state.path)
+    config = with_settings(config, {"storage.agreement_dir": folder})
 
     def show(text: str) -> None:
         if plan.options["show_progress"]:
@@ -212,11 +217,9 @@ def _agree(plan: PeerPlan, own: SiteInput) -> tuple[Result, str]:
     return result, folder
 
 
-def _run_in_thread(
-    function: Callable[[], Awaitable[Result]], meanwhile: Callable[[], None]
-) -> Result:
+def _run_in_thread(function: Callable[[], Awaitable[_T]], meanwhile: Callable[[], None]) -> _T:
     """Run trio in a thread, so that neither Ctrl-C nor the caller's event loop disturbs it."""
-    outcomes: list[Outcome[Result]] = []
+    outcomes: list[Outcome[_T]] = []
     is_wanted = True
     running = threading.Lock()  # unlike an Event, a lock survives Ctrl-C
     running.acquire()
@@ -226,7 +229,7 @@ def _run_in_thread(
             await trio.sleep(SIGNAL_LATENCY)
         scope.cancel()
 
-    async def main() -> Result:
+    async def main() -> _T:
         with trio.CancelScope() as scope:
             trio.lowlevel.spawn_system_task(cancel_if_unwanted, scope)
             return await function()

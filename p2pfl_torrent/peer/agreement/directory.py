@@ -19,7 +19,6 @@ from p2pfl_torrent.core.errors import JoinError, RemoteProtocolError
 from p2pfl_torrent.core.genesis import (
     Genesis,
     Terms,
-    decode_genesis,
     decode_terms,
     encode_terms,
 )
@@ -34,11 +33,11 @@ from p2pfl_torrent.core.membership.member_messages import (
     check_terms,
 )
 from p2pfl_torrent.core.membership.member_table import MemberTable
-from p2pfl_torrent.core.membership.statements import JOINING, LEFT, encode_batch, sign_record
+from p2pfl_torrent.core.membership.statements import LEFT
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.drivers.interfaces import EdgeClosedError
-from p2pfl_torrent.overlay.identity import verify
 from p2pfl_torrent.peer.joining.refusals import NO_MODEL
+from p2pfl_torrent.peer.joining.registration import joining_request, read_members
 from p2pfl_torrent.peer.joining.swarm_discovery import (
     IS_AGREEING,
     JOIN_TIMEOUT,
@@ -145,19 +144,20 @@ class Directory:
         node = PeerId(relay)
         if (run := self._runs.get(node)) and run.is_recent:
             with suppress(EdgeClosedError, RemoteProtocolError):
-                await self._send_record(node, run.genesis, run.table)
+                await self._ask(node, joining_request(self._local, run.genesis, run.table))
 
     async def _register(self, node: PeerId) -> dict[PeerId, Sequence[str]] | None:
         """Return the sites that have registered at a node; None if it is no bootstrap node."""
         request = Join(encode_terms(self._proposal.terms), self._proposal.encode(), b"")
         if not isinstance(answer := await self._ask(node, request), Welcome):
             return None
-        genesis, table = _read(answer)
+        genesis, table = read_members(answer)
         addresses = self._local.traversal.addrs
         if self._local.id not in table or self._registered.get(node) != addresses:
-            if isinstance(answer := await self._send_record(node, genesis, table), Welcome):
+            request = joining_request(self._local, genesis, table)
+            if isinstance(answer := await self._ask(node, request), Welcome):
                 self._registered[node] = addresses
-                _, table = _read(answer)  # another site may have registered meanwhile
+                _, table = read_members(answer)  # another site may have registered meanwhile
         return _addresses_in(table)
 
     async def _members_of_run(self, peer: PeerId, terms: bytes) -> dict[PeerId, Sequence[str]]:
@@ -169,7 +169,7 @@ class Directory:
                 until = run.contact_until
         if not isinstance(answer := await self._ask(peer, Join(terms, b"", b"")), Welcome):
             return {}
-        genesis, table = _read(answer)
+        genesis, table = read_members(answer)
         if peer in self._nodes:
             self._runs[peer] = _Run(genesis, table, until)
         return _addresses_in(table)
@@ -187,35 +187,9 @@ class Directory:
             "none, and start them again."
         )
 
-    async def _send_record(
-        self, node: PeerId, genesis: Genesis, table: MemberTable
-    ) -> MemberResponse:
-        local = self._local
-        known = table.get(local.id)
-        is_open = genesis.terms.admission.policy == "open"
-        record = sign_record(
-            local.id,
-            genesis.swarm_id,
-            known.incarnation + 1 if known else 1,
-            JOINING,
-            known.joined_round if known else 0,
-            local.traversal.addrs,
-            local.identity.sign,
-            None if is_open else local.admission.machine.credential(local.id),
-        )
-        request = Join(encode_terms(genesis.terms), genesis.encode(), encode_batch([record]))
-        return await self._ask(node, request)
-
     async def _ask(self, peer: PeerId, request: Join) -> MemberResponse:
         addresses = self._nodes.get(peer, ())
         return await ask_peer(self._local.host, peer, addresses, request, JOIN_TIMEOUT)
-
-
-def _read(welcome: Welcome) -> tuple[Genesis, MemberTable]:
-    genesis = decode_genesis(welcome.genesis)
-    table = MemberTable(genesis.swarm_id, verify)
-    table.merge(welcome.statements)
-    return genesis, table
 
 
 def _addresses_in(table: MemberTable) -> dict[PeerId, Sequence[str]]:

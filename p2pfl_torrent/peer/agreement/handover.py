@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
-import os
-from contextlib import ExitStack
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -18,8 +15,8 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.peer.agreement.requests import serve
 from p2pfl_torrent.peer.local_peer import LocalPeer
+from p2pfl_torrent.peer.temporary_directories import directories
 from p2pfl_torrent.store.stored_agreement import has_agreement, load_agreement, save_agreement
-from p2pfl_torrent.store.temporary_state import temporary_state_dir
 
 NOT_CALLED = (
     "This run uses a result of p2pfl_torrent.agree, but this program has not called agree. With "
@@ -33,7 +30,6 @@ NOT_COVERED = (
 )
 
 _returned: set[str] = set()  # the digests of the results that this program has got
-_temporary: set[Path] = set()
 _unlogged: dict[str, list[str]] = {}  # warnings by run directory, whose log only the peer opens
 
 
@@ -50,21 +46,10 @@ def stored_result(config: PeerConfig) -> Result | None:
     return next(map(load_agreement, filter(has_agreement, study_directories(config))), None)
 
 
-def directory_until_exit() -> str:
-    """Create a directory for the key and the result of a site that has no state directory."""
-    stack = ExitStack()
-    owner = os.getpid()
-    atexit.register(lambda: stack.close() if os.getpid() == owner else None)
-    folder = stack.enter_context(temporary_state_dir())
-    _temporary.add(folder.resolve())
-    return str(folder)
-
-
 def result_for_run(config: PeerConfig) -> Result | None:
     """Return ``stored_result``; ConfigError if ``agree`` would not find it after a restart."""
     storage = config.storage
-    is_temporary = storage.agreement_dir and Path(storage.agreement_dir).resolve() in _temporary
-    if is_temporary and storage.state_dir:
+    if directories.of_agreement(storage.agreement_dir) and storage.state_dir:
         raise ConfigError(
             "The run has a storage.state_dir, but agree had none, so the run could not continue "
             "after a restart: give that key to agree, whose result's config passes it on."

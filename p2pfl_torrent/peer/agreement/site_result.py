@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator
+from pathlib import Path
 
 import numpy as np
 from exceptiongroup import BaseExceptionGroup
@@ -62,7 +63,7 @@ async def obtain_result(
         )
     names = SiteNames(config)
     try:
-        async with open_local_peer(config, feed, directory=config.storage.agreement_dir) as local:
+        async with open_local_peer(config, feed, Path(config.storage.agreement_dir)) as local:
             if on_address is not None:
                 for address in local.printed_addrs:
                     on_address(address)

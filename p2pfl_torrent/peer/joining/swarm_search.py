@@ -334,6 +334,11 @@ class SwarmSearch:
             is_preferred,
         )
 
+    def fits(self, theirs: Terms) -> bool:
+        """Whether this peer could adopt the terms of an existing swarm."""
+        theirs = theirs.with_schedule(self.setup.terms.rounds)
+        return adapt_setup(self._config, self.setup, theirs) is not None
+
     def _adapt_to(self, theirs: Terms) -> bool:
         """Adopt the terms of an existing swarm; return False if they are incompatible."""
         theirs = theirs.with_schedule(self.setup.terms.rounds)

@@ -297,6 +297,10 @@ class LocalModel:
         """Return a copy of the exchanged tensors."""
         return copy_arrays(self.spec, to_arrays(self._exchanged, self.spec), self._state_dir)
 
+    def use_state_dir(self, state_dir: Path) -> None:
+        """Describe the model in this directory, so that a later start can continue there."""
+        self._unshared.state_dir = state_dir
+
     def begin(self, round: int, arrays: Arrays, *, is_trained: bool = False) -> None:
         """Write the weights with which this peer joins into the model.
 

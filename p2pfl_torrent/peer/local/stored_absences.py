@@ -22,7 +22,7 @@ INTERVAL = 2.0  # seconds between two looks at the absences and the directory
 
 def start_absences(local: LocalPeer, swarm: bytes, life: Lifecycle, nursery: trio.Nursery) -> None:
     """Restore the absences, save their changes, and let the user end a wait."""
-    life.activity.has_temporary_key = not local.config.storage.state_dir
+    life.activity.has_temporary_key = local.has_temporary_key
     if not life.is_networked:
         return
     life.wait_reports.go_on_file = go_on_path(local.state_dir)
@@ -60,7 +60,7 @@ async def _keep(local: LocalPeer, swarm: bytes, life: Lifecycle) -> None:
             life.pace.go_on(request.members)
             life.runtime.feed(Tick())
         current = absences.save(trio.current_time())
-        if current != saved and local.config.storage.state_dir and not has_deadline:
+        if current != saved and not has_deadline:
             with suppress(StoreError):  # such as a full disk; the other members know them too
                 await trio.to_thread.run_sync(save_absences, local.state_dir, swarm, current)
                 saved = current

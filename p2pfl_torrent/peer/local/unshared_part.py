@@ -51,6 +51,7 @@ class UnsharedPart:
         whole: ``model`` or, if that is sharded, ``SpreadModel.whole``.
 
     Attributes:
+        state_dir: in which ``record`` saves; None until a temporary one is chosen.
         frozen: names of the frozen tensors that are left out.
         earlier_names: if an earlier version has begun the run in the state directory, the tensors
             that it has exchanged. That run keeps the rules of that version. Otherwise None.
@@ -58,8 +59,8 @@ class UnsharedPart:
 
     def __init__(self, config: PeerConfig, model: Module, whole: Module, run: RunTask) -> None:
         self._chunk, self._model, self._whole, self._run = config.chunk, model, whole, run
-        self._state_dir = Path(config.storage.state_dir) if config.storage.state_dir else None
-        self.earlier_names = _earlier_names(self._state_dir)
+        self.state_dir = Path(config.storage.state_dir) if config.storage.state_dir else None
+        self.earlier_names = _earlier_names(self.state_dir)
         self.frozen: list[str] = []
         if config.chunk.frozen in ("compare", "local"):
             self.frozen = frozen_names(model, is_earlier_run=self.earlier_names is not None)
@@ -145,7 +146,7 @@ class UnsharedPart:
 
     def record(self, spec: ModelSpec) -> None:
         """Save what ``export`` and the next run need. This peer must have locked the directory."""
-        if self._state_dir is None:
+        if self.state_dir is None:
             return
         shared = _names_in(spec)
         tensors = tuple(
@@ -173,7 +174,7 @@ class UnsharedPart:
             sent_frozen=self._sent_checksums(spec.frozen),
             sent_buffers=tuple(sorted(spec.buffers | tied_buffers)),
         )
-        save_unshared(self._state_dir, unshared, constants)
+        save_unshared(self.state_dir, unshared, constants)
 
     def _store_adapter(
         self, file: AdapterFile, shared: set[str], constants: dict[str, Array]

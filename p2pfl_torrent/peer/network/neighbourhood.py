@@ -115,8 +115,6 @@ class Neighbourhood:
 
     async def _save_addresses(self) -> None:
         """Store the members' addresses, so that this peer finds them after a restart."""
-        if not self._local.config.storage.state_dir:
-            return
         records = self._membership.machine.member_table
         addresses = {
             record.peer: record.multiaddrs

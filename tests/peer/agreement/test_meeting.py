@@ -211,7 +211,7 @@ async def test_a_site_helps_to_unmask_one_set_of_owners_also_after_a_restart():
 
     async def start(name):
         config = config_of(name, {"federate.secure_absent": 1})
-        async with open_local_peer(config, EventFeed()) as local:
+        async with open_local_peer(config, EventFeed(), Path(config.state_dir)) as local:
             return Contribution(local, SiteInput(None, {"n": 1}, None, None))
 
     def keys(*sites):

@@ -1,0 +1,299 @@
+"""Only the holders of a swarm's secret can join it, or learn anything about it."""
+
+import copy
+import re
+import shlex
+import traceback
+from contextlib import aclosing
+from functools import partial
+
+import pytest
+import torch
+import trio
+import yaml
+
+from p2pfl_torrent import AsyncPeer, ConfigError, JoinError, JoinRefused, P2PFLWarning, PeerConfig
+from p2pfl_torrent.cli import main
+from p2pfl_torrent.config.swarm_secret import SECRET_VARIABLE, new_secret, secret_in, without_secret
+from p2pfl_torrent.core.membership.credentials import OTHER_SECRET
+from p2pfl_torrent.peer.bootstrap_node import serve_bootstrap
+from p2pfl_torrent.peer.export.model_export import export_model
+from tests.peer.swarms import until
+
+TYPED = "correct horse battery staple"
+OTHER = "another secret that is long enough"
+LOOPBACK = ["/ip4/127.0.0.1/tcp/0"]
+ADDRESS = "/ip4/127.0.0.1/tcp/1/p2p/12D3KooWK99VoVxNE7XzyBwXEzW7xhK7Gpv85r9F3V3fyKSUKPH5"
+
+
+class Site:
+    """Adds its number to its weight in each of two rounds."""
+
+    def __init__(self, number, *sources, **keys):
+        self.model = torch.nn.Linear(1, 1, bias=False)
+        torch.nn.init.zeros_(self.model.weight)
+        keys = {name.replace("__", "."): value for name, value in keys.items()}
+        self.peer = AsyncPeer([*sources, {"rounds": 2, "peers": 2, **keys}], self.model)
+        self.events = self.peer.events()
+        self.number = number
+
+    async def run(self):
+        async with self.peer as peer, aclosing(peer.rounds()) as rounds:
+            async for _ in rounds:
+                self.model.weight.data += self.number
+                await peer.exchange(1)
+
+    async def start(self, nursery):
+        nursery.start_soon(self.run)
+        await until(lambda: bool(self.peer.addrs))
+        return self.peer.addrs[0]
+
+    @property
+    def weight(self):
+        return self.model.weight.item()
+
+
+async def start_node(nursery, state_dir=None):
+    found = []
+    nursery.start_soon(partial(serve_bootstrap, LOOPBACK, state_dir, found.extend))
+    await until(lambda: bool(found))
+    return found[0]
+
+
+async def run_all(*sites):
+    async with trio.open_nursery() as nursery:
+        for site in sites:
+            nursery.start_soon(site.run)
+    return [site.weight for site in sites]
+
+
+async def refusal_of(site, kind=JoinError):
+    with pytest.raises(kind) as raised:
+        await site.run()
+    return str(raised.value)
+
+
+async def test_the_printed_address_admits_a_site_and_pastes_without_quotes():
+    async with trio.open_nursery() as nursery:
+        first = Site(1)
+        address = await first.start(nursery)
+        second = Site(2, address=address)
+        await second.run()
+
+    assert (first.weight, second.weight) == (3, 3)
+    assert re.fullmatch("[a-z2-7]{32}", secret_in(address))
+    assert secret_in(second.peer.addrs[0]) == secret_in(address)
+    assert shlex.quote(address) == address
+    assert yaml.safe_load(f"[{address}]") == [address]
+
+
+@pytest.mark.parametrize("source", ["key", "variable", "key before variable"])
+async def test_a_given_secret_comes_before_the_address_and_is_not_printed(
+    source, monkeypatch, tmp_path
+):
+    keys = {"security__secret": TYPED} if "key" in source else {}
+    if "variable" in source:
+        monkeypatch.setenv(SECRET_VARIABLE, TYPED)
+    async with trio.open_nursery() as nursery:
+        first = Site(1, state_dir=str(tmp_path), **keys)
+        address = await first.start(nursery)
+        if source == "key before variable":
+            monkeypatch.setenv(SECRET_VARIABLE, OTHER)
+        second = Site(2, address=f"{address}/secret/{new_secret()}", **keys)
+        await second.run()
+
+    assert (first.weight, second.weight) == (3, 3)
+    assert not secret_in(address)
+    assert not secret_in(second.peer.addrs[0])
+    assert not any(TYPED.encode() in path.read_bytes() for path in files_in(tmp_path))
+
+    monkeypatch.delenv(SECRET_VARIABLE, raising=False)
+    assert "not stored there" in await refusal_of(Site(1, state_dir=str(tmp_path)), ConfigError)
+
+
+async def test_a_short_secret_is_refused(monkeypatch):
+    with pytest.raises(ConfigError, match=r"security.secret needs 22 to") as raised:
+        Site(1, security__secret="hunter2hunter2")
+    monkeypatch.setenv(SECRET_VARIABLE, "hunter2hunter2")
+    message = await refusal_of(Site(1), ConfigError)
+
+    assert message.startswith(f"{SECRET_VARIABLE} needs 22 to")
+    assert "hunter2" not in f"{message} {raised.value}"
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [{"security__secret": OTHER}, {"security__admission": "open"}],
+    ids=["wrong secret", "open"],
+)
+async def test_a_stranger_gets_one_sentence_and_no_detail(keys):
+    async with trio.open_nursery() as nursery:
+        first = Site(1, swarm__name="hidden-name")
+        address = await first.start(nursery)
+        place = without_secret(address)
+        for name in ("hidden-name", "swarm"):  # a right guess gets the same answer
+            stranger = Site(9, address=place, swarm__name=name, **keys)
+            assert await refusal_of(stranger) == f"{place} refused: {OTHER_SECRET}"
+        await until(lambda: any(isinstance(each, JoinRefused) for each in first.events.drain()))
+        await Site(2, address=address, swarm__name="hidden-name").run()
+    assert first.weight == 3
+
+
+@pytest.mark.parametrize(
+    ("keys", "advice"),
+    [
+        ({"address": ADDRESS}, "the whole address"),
+        ({"network__lan": True}, SECRET_VARIABLE),
+        ({"address": [f"{ADDRESS}/secret/{c * 32}" for c in "ab"]}, "different secrets"),
+    ],
+    ids=["address", "lan", "two secrets"],
+)
+async def test_a_site_without_one_secret_is_refused_before_it_listens(keys, advice, tmp_path):
+    site = Site(1, state_dir=str(tmp_path / "state"), **keys)
+    assert advice in await refusal_of(site, ConfigError)
+    assert not site.peer.addrs
+    assert not (tmp_path / "state").exists()
+
+
+async def test_an_open_swarm_is_joined_only_on_request():
+    async with trio.open_nursery() as nursery:
+        first = Site(1, security__admission="open")
+        address = await first.start(nursery)
+        assert not secret_in(address)
+        refusal = await refusal_of(Site(2, address=address, security__secret=TYPED))
+        assert "security.admission: open" in refusal
+        await Site(2, address=address, security__admission="open").run()
+    assert first.weight == 3
+
+
+async def test_sites_with_their_own_secret_can_use_two_nodes():
+    async with trio.open_nursery() as nursery:
+        nodes = [await start_node(nursery) for _ in range(2)]
+        sites = [Site(number, address=nodes, security__secret=TYPED) for number in (1, 2)]
+        assert await run_all(*sites) == [3, 3]
+        nursery.cancel_scope.cancel()
+
+
+async def test_a_node_keeps_its_secret_and_reads_the_variable(tmp_path, monkeypatch):
+    addresses = []
+    for has_variable in (False, False, True):
+        if has_variable:
+            monkeypatch.setenv(SECRET_VARIABLE, TYPED)
+        async with trio.open_nursery() as nursery:
+            addresses.append(await start_node(nursery, tmp_path))
+            assert await run_all(*(Site(n, address=addresses[-1]) for n in (1, 2))) == [3, 3]
+            nursery.cancel_scope.cancel()
+    assert secret_in(addresses[0])
+    assert addresses == [addresses[0], addresses[0], without_secret(addresses[0])]
+
+
+@pytest.mark.parametrize("keys", [{"security__secret": OTHER}, {"security__admission": "open"}])
+async def test_a_stranger_cannot_occupy_a_name_at_a_node(keys):
+    async with trio.open_nursery() as nursery:
+        node = await start_node(nursery)
+        stranger = Site(9, address=without_secret(node), peers=5, **keys)
+        await stranger.start(nursery)
+        await until(lambda: stranger.peer._inner.snapshot() is not None)
+        assert await run_all(*(Site(number, address=node) for number in (1, 2))) == [3, 3]
+        assert len(stranger.peer.statistics().members) == 1
+        nursery.cancel_scope.cancel()
+
+
+async def test_two_studies_of_init_stay_apart_at_one_node(tmp_path):
+    async with trio.open_nursery() as nursery:
+        node = await start_node(nursery)
+        files = [tmp_path / "one.yaml", tmp_path / "other.yaml"]
+        for file in files:
+            assert main(["init", str(file), "--yes", "--bootstrap", node]) == 0
+            assert secret_in(node) not in file.read_text()
+            assert not file.stat().st_mode & 0o077
+        sites = [Site(n, file) for n, file in zip((1, 10, 2, 20), files * 2, strict=True)]
+        assert await run_all(*sites) == [3, 30, 3, 30]
+        nursery.cancel_scope.cancel()
+
+
+async def test_a_restart_needs_no_address_and_a_new_secret_can_be_set(tmp_path):
+    folders = [{"state_dir": str(tmp_path / name)} for name in "ab"]
+    async with trio.open_nursery() as nursery:
+        address = await Site(1, **folders[0]).start(nursery)
+        await Site(2, address=address, **folders[1]).run()
+
+    again = [Site(n, rounds=3, **folder) for n, folder in enumerate(folders, 1)]
+    assert await run_all(*again) == [4.5, 4.5]
+    assert again[0].peer.addrs[0] == address
+
+    keys = {"rounds": 4, "security__secret": TYPED}
+    assert await run_all(*(Site(n, **keys, **each) for n, each in enumerate(folders, 1))) == [6, 6]
+
+
+async def test_a_stored_open_run_continues_and_says_that_it_is_open(tmp_path):
+    folders = [{"state_dir": str(tmp_path / name)} for name in "ab"]
+    async with trio.open_nursery() as nursery:
+        address = await Site(1, security__admission="open", **folders[0]).start(nursery)
+        await Site(2, address=address, security__admission="open", **folders[1]).run()
+
+    with pytest.raises(ConfigError, match="holds an open run"):
+        Site(1, security__secret=TYPED, **folders[0])
+    with pytest.warns(P2PFLWarning, match="stays open"):
+        weights = await run_all(
+            Site(1, rounds=3, **folders[0]), Site(2, rounds=3, address=address, **folders[1])
+        )
+    assert weights == [4.5, 4.5]
+
+
+def files_in(folder):
+    return [path for path in folder.rglob("*") if path.is_file()]
+
+
+async def test_only_one_private_file_has_the_secret(tmp_path, capsys):
+    def keys(name):
+        run_dir = str(tmp_path / "runs" / name)
+        return {"state_dir": str(tmp_path / name), "storage__run_dir": run_dir}
+
+    async with trio.open_nursery() as nursery:
+        address = await Site(1, **keys("a")).start(nursery)
+        second = Site(2, address=address, **keys("b"))
+        await second.run()
+    export_model(tmp_path / "b", tmp_path / "model.safetensors")
+
+    secret = secret_in(address)
+    holders = [path for path in files_in(tmp_path) if secret.encode() in path.read_bytes()]
+    assert sorted(holders) == [tmp_path / "a" / "secret", tmp_path / "b" / "secret"]
+    assert not holders[0].stat().st_mode & 0o077
+    shown = second.peer, second.peer._inner.config, second.peer._inner.local, second.events.drain()
+    assert secret not in repr(shown)
+
+
+SECRET = "s3cr3ts3cr3ts3cr3ts3cr3ts3cr3tzz"
+
+
+def test_a_configuration_keeps_its_secret_without_showing_it():
+    config = PeerConfig.from_mapping(
+        {"address": f"{ADDRESS}/secret/{SECRET}", "security.secret": SECRET}
+    )
+    assert SECRET not in repr(config)
+    assert copy.deepcopy(config) == PeerConfig.from_mapping(config.to_mapping()) == config
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        f"address: {ADDRESS}/secret/{SECRET[:-3]}",
+        f"address: {ADDRESS}/secrt/{SECRET}",
+        f"address: {ADDRESS[:-3]}/secret/{SECRET}",
+        f"address: {ADDRESS[1:]}/secret/{SECRET}",
+        f"listen: {ADDRESS}/secret/{SECRET}",
+        f"rounds: {ADDRESS[:20]}/secret/{SECRET}",
+        f"security:\n  secret:{SECRET}",
+        f"security: {{secret:{SECRET}}}",
+        f"security: {{secret: [{SECRET}]}}",
+        f"security: {{secert: {SECRET}}}",
+        f"security: {{secret: {SECRET}, admission: open}}",
+    ],
+)
+def test_no_error_shows_the_secret(text, tmp_path):
+    (tmp_path / "swarm.yaml").write_text(text)
+    with pytest.raises(ConfigError) as raised:
+        PeerConfig.load(tmp_path / "swarm.yaml")
+    error = raised.value
+    assert SECRET[:12] not in "".join(traceback.format_exception(type(error), error, None))

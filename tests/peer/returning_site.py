@@ -1,0 +1,62 @@
+"""A site without ``state_dir``, for tests that end it and repeat its command.
+
+It takes the first site's address, if any, as its argument. Before each step it prints the step and
+follows an order from its standard input. Site n adds n to its weight in each step.
+"""
+
+import os
+import signal
+import sys
+import warnings
+
+import torch
+
+from p2pfl_torrent import agree, attach
+
+ROUNDS = 4
+
+
+def train(number, address, config):
+    model = torch.nn.Linear(int(os.environ.get("WIDTH", 1)), 1, bias=False)
+    torch.nn.init.zeros_(model.weight)
+    site = attach(
+        model,
+        address,
+        config=config,
+        num_samples=1,
+        total_steps=ROUNDS,
+        rounds=ROUNDS,
+        show_progress=False,
+    )
+    while not site.is_finished:
+        print("round", site.steps_done + 1, flush=True)
+        order = input()
+        if order == "raise":
+            raise RuntimeError("a bug")
+        if order == "break":
+            return
+        model.weight.data += number
+        site.step()
+    print("model", model.weight.mean().item(), flush=True)
+
+
+def main():
+    warnings.showwarning = lambda message, *where: print(message, file=sys.stderr, flush=True)
+    if "HANDLES_SIGTERM" in os.environ:
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit(130))
+    number, address = int(os.environ["SITE"]), sys.argv[1:]
+    config = {"peers": int(os.environ.get("PEERS", 2))}
+    if "AGREES" in os.environ:
+        common = agree(address, sums={"n": number}, config=config, show_progress=False)
+        print("sum", common.sums["n"], flush=True)
+        address, config = None, common.config
+    for _ in range(int(os.environ.get("TRIALS", 1))):
+        try:
+            train(number, address, config)
+        except RuntimeError:
+            if "CATCHES" not in os.environ:
+                raise
+
+
+if __name__ == "__main__":
+    main()
