@@ -137,12 +137,12 @@ KRUM = MEDIAN.replace("fedmedian", "krum")
         ("network: {listen: [tcp]}", "network.listen: 'tcp' is not of the form"),
         ("network: {bootstrap: [/ip4/1.2.3.4/tcp/1]}", "network.bootstrap"),
         ("security: {allow: [me]}", "security.allow: 'me'"),
-        ("security: {admission: closed}", "use open or allowlist or invitation."),
+        ("security: {admission: closed}", "use secret or allowlist or invitation or open."),
         ("security: {admission: allowlist}", "security.allow is empty: list the PeerIds"),
         ("security: {admission: invitation}", "security.authorities is empty: list the PeerIds"),
-        (f"security: {{allow: [{PEER}]}}", "security.admission is open: make that allowlist, or"),
-        (f"security: {{authorities: [{PEER}]}}", "open: make that invitation, or remove it."),
-        ("security: {invitation: x}", "security.invitation is given, but security.admission is o"),
+        (f"security: {{allow: [{PEER}]}}", "security.admission is secret: make that allowlist,"),
+        (f"security: {{authorities: [{PEER}]}}", "secret: make that invitation, or remove it."),
+        ("security: {invitation: x}", "security.invitation is given, but security.admission is s"),
         ("topology: {type: custom}", "custom_graph is empty"),
         ("topology: {type: custom, custom_graph: {1: [9]}}", "names member 9"),
         ("topology: {custom_graph: {1: [2]}}", "make the type custom"),
@@ -318,6 +318,7 @@ def test_genesis_keys_change_the_terms_and_local_keys_do_not() -> None:
         "federate.drift_correction": "on", "federate.adam_correction": "on",
         "metrics.tensorboard_dir": "t", "federate.shared_metrics": ["loss"],
         "federate.sample": 0.5, "storage.fresh": True, "storage.agreement_dir": "a",
+        "security.secret": "a secret that is long enough",
     }  # fmt: skip
     base = PeerConfig().with_values(federate__client_num=4, federate__min_members=2)
     spec = ModelSpec((TensorSpec("w", "F32", (10_000, 10)), TensorSpec("b", "F32", (10,))))
@@ -365,7 +366,7 @@ def test_the_admission_policy_is_shared_but_a_peers_invitation_is_not() -> None:
     assert len({encode_terms(each) for each in [terms(), *closed]}) == 5
     assert explain_differences(closed[0], closed[1]) == "security.allow differs"
     assert explain_differences(terms(), closed[1]).startswith(
-        "security.admission is open here and allowlist"
+        "security.admission is secret here and allowlist"
     )
     assert terms(admission="allowlist", allow=[other, PEER]) == closed[0]
     assert terms(admission="invitation", authorities=[PEER], invitation="some.file") == closed[2]

@@ -1,6 +1,6 @@
 """Measures what attacks cost a working swarm.
 
-    python -m benchmarks attacks --json FILE [--seconds S] [NAME ...]
+    python -m benchmarks attacks --json FILE [--seconds S] [--closed] [NAME ...]
 
 Three peers run rounds as fast as they can. A non-member attacks one of them for some seconds. For
 comparison, its process then only uses as much CPU time as the attack did, for as long.
@@ -9,6 +9,9 @@ the comparison. ``cpu_ratio`` is the same per second of their own CPU time, whic
 other work on the machine. ``cpu_at_rest`` varies least: the CPU time per second that the attack
 costs the three between rounds. ``control`` has the same figures without an attack, and shows how
 much they vary.
+
+The swarm is open, so that the attacker can do what a holder of the secret can. With ``--closed`` it
+has the default admission, and the attacker is a stranger.
 """
 
 from __future__ import annotations
@@ -78,8 +81,9 @@ class Interval:
 class AttackSetup:
     """Starts the attacked peers, and the process that attacks them or only uses CPU time."""
 
-    def __init__(self, processes: ProcessGroup) -> None:
-        self.target_swarm = processes.start("the victims", "attacks.victims", str(KILOBYTES), "0")
+    def __init__(self, processes: ProcessGroup, *, is_closed: bool) -> None:
+        arguments = str(KILOBYTES), "0", "secret" if is_closed else "open"
+        self.target_swarm = processes.start("the victims", "attacks.victims", *arguments)
         about = self.target_swarm.wait_for("address")
         target = about["address"], about["swarm"], str(about["chunks"])
         self.attacker = processes.start("the attacker", "attacks.attacker", *target)
@@ -139,13 +143,14 @@ def main(argv: Sequence[str]) -> int:
         ("--seconds", 1.5, "S", "of each attack"),
         ("--pairs", 1, "N", "measurements of each attack"),
     )  # fmt: skip
+    parser.add_argument("--closed", action="store_true", help="attack a swarm with a secret")
     parser.add_argument("names", nargs="*", metavar="NAME", help="of an attack (default: all)")
     args = parser.parse_args(argv)
     for name in args.names:
         if name not in ATTACKS:
             parser.error(f"no such attack: {name!r}")
     with ProcessGroup() as processes:
-        scene = AttackSetup(processes)
+        scene = AttackSetup(processes, is_closed=args.closed)
         burning = f"burn {args.seconds} {args.seconds / 2}"
         rows = [measure(scene, "nothing", burning, CONTROLS)]
         for name in args.names or ATTACKS:
@@ -157,7 +162,7 @@ def main(argv: Sequence[str]) -> int:
                     raise  # an error of the attacker says nothing about the peers
                 rows.append(AttackResult(name, 0.0, 0.0, 0.0, 0.0, survived=False))
                 processes.close()
-                scene = AttackSetup(processes)
+                scene = AttackSetup(processes, is_closed=args.closed)
     table = [asdict(row) for row in rows]
     results = {row["attack"]: {key: row[key] for key in row if key != "attack"} for row in table}
     control = results.pop("nothing")

@@ -33,6 +33,7 @@ from p2pfl_torrent.core.membership.statements import (
     sign_statement,
 )
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.revision import REVISION
 from p2pfl_torrent.core.transfer import messages as m
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import SIGNING_CONTEXT as MANIFEST_CONTEXT
@@ -81,7 +82,7 @@ class NonMember:
     async def open_chunk_channel(self, *, wanted: bool = False) -> ChunkChannel:
         """Open a chunk stream, and exchange Hello messages."""
         channel = ChunkChannel(StreamAdapter(await self.open(CHUNK)), m.MAX_CONTROL_FRAME)
-        await channel.send(m.Hello(self.target.swarm, 1, wanted, b""))
+        await channel.send(m.Hello(self.target.swarm, 1, wanted, b"", REVISION))
         await channel.receive()
         return channel
 
@@ -142,7 +143,7 @@ def send_once(protocol: str, said: Callable[[Target], bytes]) -> Attack:
 
 def hello(target: Target) -> bytes:
     """Return the message that must come first on a chunk stream."""
-    return frame(m.Hello(target.swarm, 1, False, b""))
+    return frame(m.Hello(target.swarm, 1, False, b"", REVISION))
 
 
 def after_hello(*messages: m.Message) -> Callable[[Target], bytes]:
@@ -241,7 +242,7 @@ def false_holder(answer: Callable[[m.Request], m.Message | None]) -> Attack:
                 channel = ChunkChannel(StreamAdapter(stream), m.MAX_CONTROL_FRAME)
                 try:
                     await channel.receive()
-                    await channel.send(m.Hello(target.swarm, 1, True, b""))
+                    await channel.send(m.Hello(target.swarm, 1, True, b"", REVISION))
                     lines.append(channel)
                     opened.set()
                     while True:
@@ -295,7 +296,7 @@ async def invented_updates(target: Target) -> None:
         channel = ChunkChannel(StreamAdapter(stream), m.MAX_CONTROL_FRAME)
         try:
             await channel.receive()
-            await channel.send(m.Hello(target.swarm, 1, True, b""))
+            await channel.send(m.Hello(target.swarm, 1, True, b"", REVISION))
             for start in range(0, 40_000, 4000):
                 names = (number.to_bytes(32, "big") for number in range(start, start + 4000))
                 everything = Bitfield.full(target.chunks).to_bytes()

@@ -1,10 +1,10 @@
 """Three peers of one process that run rounds until standard input is closed.
 
-    python -m benchmarks.attacks.victims KILOBYTES PAUSE
+    python -m benchmarks.attacks.victims KILOBYTES PAUSE ADMISSION
 
-The first line that it prints contains the first peer's address. For each line on standard input it
-prints what has happened since the last one. After ``rest`` it first finishes the current round, and
-starts the next one only after ``work``.
+The first line that it prints contains the first peer's address, without a secret. For each line on
+standard input it prints what has happened since the last one. After ``rest`` it first finishes the
+current round, and starts the next one only after ``work``.
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ def model(kilobytes: float) -> ModelSpec:
     return ModelSpec(tuple(TensorSpec(f"w{k}", "F32", (64, columns)) for k in range(CHUNKS)))
 
 
-def config(bootstrap: list[str]) -> PeerConfig:
+def config(bootstrap: list[str], admission: str) -> PeerConfig:
     """Return a configuration in which all are neighbours, with a deadline of half a minute."""
     return PeerConfig.from_mapping(
         {
@@ -100,6 +100,7 @@ def config(bootstrap: list[str]) -> PeerConfig:
             "chunk": {"num_chunks": CHUNKS, "block_size": 1024 * 64, "architecture": "uniform"},
             "topology": {"type": "full"},
             "network": {"bootstrap": bootstrap},
+            "security": {"admission": admission},
         }
     )
 
@@ -119,6 +120,13 @@ async def run_rounds(
         work.add_report(merged.report)
 
 
+def _known_to(node: ArrayPeer) -> set[str]:
+    """Return the peers of which a peer has a record, or with which it exchanges chunks."""
+    connection = node.member.connection
+    records = connection.membership.machine.member_table
+    return {*(record.peer for record in records), *connection.exchange.edges}
+
+
 def look(
     nodes: Sequence[ArrayPeer], events: Sequence[Subscription], work: RoundTracker
 ) -> dict[str, object]:
@@ -130,6 +138,7 @@ def look(
     return {
         "rounds": work.rounds,
         "spoilt": spoilt,
+        "strangers": sum(peer not in friends for node in nodes for peer in _known_to(node)),
         "payload": sum(node.statistics().bytes_down for node in nodes),
         "cpu": cpu_seconds(),
         "tasks": trio.lowlevel.current_statistics().tasks_living,
@@ -138,7 +147,7 @@ def look(
     }
 
 
-async def main(kilobytes: float, pause: float) -> None:
+async def main(kilobytes: float, pause: float, admission: str) -> None:
     """Start the peers, and answer the lines on standard input."""
     spec, work = model(kilobytes), RoundTracker()
     start: dict[str, Array] = {t.name: np.zeros(t.shape, np.float32) for t in spec.tensors}
@@ -147,7 +156,7 @@ async def main(kilobytes: float, pause: float) -> None:
 
     async def one(index: int) -> None:
         addresses = list(nodes[0].addrs) if index else []
-        node = ArrayPeer(config(addresses), spec, start, lambda _: listening.set())
+        node = ArrayPeer(config(addresses, admission), spec, start, lambda _: listening.set())
         nodes.append(node)
         async with run_peer(node):
             await run_rounds(node, spec, index, pause, work)
@@ -160,8 +169,8 @@ async def main(kilobytes: float, pause: float) -> None:
         while work.rounds < 1:  # noqa: ASYNC110 - there is no event for the end of a round
             await trio.sleep(0.01)
         events = [node.feed.subscribe(backlog=100_000) for node in nodes]
-        first, chunks = nodes[0], len(config([]).plan_layout(spec).chunks)
-        print_json(address=first.addrs[0], swarm=first.statistics().swarm, chunks=chunks)
+        first, chunks = nodes[0], len(config([], admission).plan_layout(spec).chunks)
+        print_json(address=first.local.addrs[0], swarm=first.statistics().swarm, chunks=chunks)
         with peak_memory() as peak:
             while line := (await next_line()).strip():
                 if line == "rest":
@@ -175,4 +184,4 @@ async def main(kilobytes: float, pause: float) -> None:
 
 if __name__ == "__main__":
     os.environ.setdefault("OMP_NUM_THREADS", "1")
-    trio.run(main, float(sys.argv[1]), float(sys.argv[2]))
+    trio.run(main, float(sys.argv[1]), float(sys.argv[2]), sys.argv[3])

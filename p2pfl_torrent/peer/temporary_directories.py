@@ -19,6 +19,7 @@ from pathlib import Path
 from p2pfl_torrent.peer.outputs.departures import LoopEnded
 from p2pfl_torrent.peer.outputs.error_output import uncaught_error
 from p2pfl_torrent.store import delete_swarm
+from p2pfl_torrent.store.stored_genesis import has_genesis
 from p2pfl_torrent.store.temporary_state import TemporaryState
 from p2pfl_torrent.system.processes import after_fork_in_child
 from p2pfl_torrent.system.termination import is_termination
@@ -96,7 +97,9 @@ class TemporaryDirectories:
             directory.is_terminated = is_termination(cause)
             is_deliberate = cause is None or isinstance(cause, (LoopEnded, KeyboardInterrupt))
             directory.has_failed = directory.is_terminated or not is_deliberate
-            if not (directory.has_failed and directory.can_return):
+            # A new peer that has found no swarm has nothing to return to.
+            has_joined = directory.has_earlier_key or has_genesis(directory.state.path)
+            if not (directory.has_failed and directory.can_return and has_joined):
                 self._discard(directory)
 
     def _discard(self, directory: SiteDirectory) -> None:

@@ -58,6 +58,11 @@ def has_finished_round(state_dir: Path) -> bool:
         return False  # it is damaged, and there is no checkpoint to go on from
 
 
+def has_genesis(state_dir: Path) -> bool:
+    """Whether the peer of a directory has joined or begun a swarm."""
+    return _path(state_dir).exists()
+
+
 def has_begun(state_dir: Path) -> bool:
     """Whether a directory holds a finished round, or the peer's update for round 1."""
     return (state_dir / "published.manifest").exists() or has_finished_round(state_dir)

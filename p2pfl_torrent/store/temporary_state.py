@@ -9,7 +9,6 @@ from __future__ import annotations
 import hashlib
 import os
 import socket
-import time
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
@@ -67,14 +66,14 @@ class TemporaryState:
 
     def take_leftovers(self, command: str) -> list[TemporaryState]:
         """Lock the other directories of a command that no process has, and delete all old ones."""
-        user = self.path.stat().st_uid
+        own = self.path.stat()  # just created, so it has the time of the drive's clock
         found = []
         for path in sorted(self.path.parent.glob(f"{_prefix()}*")):
             with suppress(OSError, StoreError):
-                if path == self.path or path.lstat().st_uid != user:
+                if path == self.path or path.lstat().st_uid != own.st_uid:
                     continue
                 owner = read_file(path / COMMAND)
-                if time.time() - _last_change(path) > KEPT_SECONDS:
+                if own.st_mtime - _last_change(path) > KEPT_SECONDS:
                     TemporaryState(path)._take().delete()
                 elif command and owner == command.encode():
                     found.append(TemporaryState(path)._take())

@@ -215,7 +215,7 @@ def test_files_for_sites_with_a_given_address() -> None:
     for site in (1, 2):
         config = PeerConfig.load("swarm.yaml", f"site-{site}.yaml")
         assert config.network.listen == [address]
-        assert config.security.admission == "open"
+        assert config.security.admission == "secret"
 
 
 def test_files_for_sites_overwrite_none(capsys: pytest.CaptureFixture[str]) -> None:
@@ -332,4 +332,5 @@ def test_sites_start_with_the_same_weights_and_train_with_other_random_numbers(
 @pytest.mark.parametrize("sites", [[], ["--sites", "2"], ["--site", "a", "--site", "b"]])
 def test_a_study_without_a_name_is_told_to_take_one(tmp_path, capsys, name, sites):
     assert main(["init", str(tmp_path / "study.yaml"), "--yes", *sites, *name]) == 0
-    assert ("--name" in capsys.readouterr().out) == (not name)
+    has_secret = "--site" not in sites  # which keeps studies apart
+    assert ("--name" in capsys.readouterr().out) == (not name and not has_secret)

@@ -14,7 +14,9 @@ from pathlib import Path
 
 import pytest
 
+from p2pfl_torrent.config.swarm_secret import without_secret
 from tests.forked import Program
+from tests.peer.swarms import ANY_SECRET
 
 PREFIX = "p2pfl-torrent: "
 STRANGER = "12D3KooWGQmdpzHXCqLno4mMxWXKNFQHASBeF99gTm2JR8Vu5Bdc"
@@ -99,7 +101,7 @@ class FirstMember:
     @property
     def peer_id(self) -> str:
         """Its PeerId."""
-        return self.address.rpartition("/")[2]
+        return without_secret(self.address).rpartition("/")[2]
 
 
 @pytest.fixture(scope="module")
@@ -315,7 +317,7 @@ def test_an_unreachable_bootstrap_peer(
     there: Callable[[], AbstractContextManager[str]], reason: str, runner: CommandRunner
 ) -> None:
     with there() as address:
-        result = runner.run(*JOIN, "--bootstrap", address, config=SWARM + ONCE)
+        result = runner.run(*JOIN, "--bootstrap", address + ANY_SECRET, config=SWARM + ONCE)
     assert result.code == 1
     assert result.sentence == (
         f"No bootstrap peer could be reached after 1 attempt: {address}: {reason}. Check "
@@ -328,7 +330,7 @@ def test_a_bootstrap_address_with_another_peers_id(
     first_member: FirstMember, runner: CommandRunner
 ) -> None:
     address = f"{first_member.listen}/p2p/{STRANGER}"
-    result = runner.run(*JOIN, "--bootstrap", address, config=SWARM + ONCE)
+    result = runner.run(*JOIN, "--bootstrap", address + ANY_SECRET, config=SWARM + ONCE)
     assert result.code == 1
     assert result.sentence == (
         f"No bootstrap peer could be reached after 1 attempt: {address}: the peer that answers "

@@ -24,6 +24,9 @@ TEST_TIMEOUT = 60.0  # seconds for any step, also on a busy machine
 NUM_CHUNKS = 8
 LAYERS = {"federate": {"mode": "auto"}, "chunk": {"progressive_share": 0.09}}
 """Sections for `auto` with layers in use; without a share, loopback carries exact values."""
+ANY_SECRET = "/secret/" + "a" * 32
+"""Completes an address that no peer has printed."""
+SECRET = "the secret of sites with fixed addresses"
 Event = TypeVar("Event")
 
 

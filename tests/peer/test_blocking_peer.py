@@ -8,6 +8,7 @@ import pytest
 from torch import nn
 
 from p2pfl_torrent import Peer, PeerConfig, PeerStoppedError
+from p2pfl_torrent.config.swarm_secret import without_secret
 from p2pfl_torrent.core.user_events import Left
 
 
@@ -69,7 +70,7 @@ def test_an_announced_address_ends_in_the_peer_id(tmp_path: Path) -> None:
     outside = "/ip4/192.0.2.1/tcp/4001"
     peer = alone(tmp_path, announce=[outside])
     with peer:
-        assert peer.addrs == (f"{outside}/p2p/{peer.peer_id}",)
+        assert list(map(without_secret, peer.addrs)) == [f"{outside}/p2p/{peer.peer_id}"]
         PeerConfig.from_mapping({"network": {"bootstrap": list(peer.addrs)}})
     with alone(tmp_path, announce=[f"{outside}/p2p/{peer.peer_id}"]) as again:
         assert again.addrs == peer.addrs

@@ -16,6 +16,7 @@ from p2pfl_torrent import AsyncPeer, Peer, PeerConfig
 from p2pfl_torrent.overlay.bounded_swarm import BoundedSwarm
 from tests.forked import Program
 from tests.overlay.hosts import a_host
+from tests.peer.swarms import ANY_SECRET
 
 
 @pytest.mark.thorough
@@ -90,6 +91,6 @@ async def test_a_peer_stops_while_one_of_its_dials_succeeds(
 
     monkeypatch.setattr(BoundedSwarm, "add_conn", add_after_the_stop)
     async with a_host() as other, trio.open_nursery() as nursery:
-        nursery.start_soon(join, other.addrs()[0])
+        nursery.start_soon(join, other.addrs()[0] + ANY_SECRET)
         await has_dialled.wait()
         nursery.cancel_scope.cancel()

@@ -13,12 +13,15 @@ import trio
 from torch import nn
 
 from p2pfl_torrent import AsyncPeer, P2PFLError, Peer, PeerConfig
+from p2pfl_torrent.config.swarm_secret import without_secret
 from p2pfl_torrent.core.errors import ConfigError, GenesisMismatchError, JoinError
 from p2pfl_torrent.overlay.host import HostError
 from p2pfl_torrent.overlay.identity import IdentityError
 from p2pfl_torrent.peer.peer_identity import identity_of
+from p2pfl_torrent.peer.temporary_directories import directories
 from p2pfl_torrent.store import StoreError
 from tests.peer.disks import write_private
+from tests.peer.swarms import ANY_SECRET
 
 UNKNOWN_PEER = "12D3KooWGQmdpzHXCqLno4mMxWXKNFQHASBeF99gTm2JR8Vu5Bdc"
 
@@ -40,6 +43,7 @@ def _nothing_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[N
     assert [t for t in threading.enumerate() if t.name == "p2pfl-torrent"] == []
     # trio keeps idle worker threads for later calls. They are daemons, so the program can end.
     assert [t for t in threading.enumerate() if not t.daemon and t not in before] == []
+    directories.end_process()  # a cancelled member keeps its directory until then
     assert list(temporary.iterdir()) == []
 
 
@@ -97,8 +101,9 @@ async def test_other_terms_or_another_model(
         other = config(network__bootstrap=[address], **values)
         message = await trio.to_thread.run_sync(failure, GenesisMismatchError, other, model)
     assert message == (
-        f"The swarm 'swarm' at {address} has other terms: {difference}. Use the same "
-        "configuration and model as its members, or another swarm.name for a swarm of your own."
+        f"The swarm 'swarm' at {without_secret(address)} has other terms: {difference}. Use the "
+        "same configuration and model as its members, or another swarm.name for a swarm of your "
+        "own."
     )
 
 
@@ -159,7 +164,7 @@ def test_an_address_without_a_peer() -> None:
     with socket.socket() as bound:  # bound, but not listening
         bound.bind(("127.0.0.1", 0))
         address = f"/ip4/127.0.0.1/tcp/{bound.getsockname()[1]}/p2p/{UNKNOWN_PEER}"
-        message = failure(JoinError, config(network__bootstrap=[address]))
+        message = failure(JoinError, config(network__bootstrap=[address + ANY_SECRET]))
     assert message == (
         f"No bootstrap peer could be reached after 1 attempt: {address}: Connection refused. "
         "Check network.bootstrap, and that the peer there is running."
@@ -169,9 +174,9 @@ def test_an_address_without_a_peer() -> None:
 @pytest.mark.real_time
 async def test_an_address_with_another_peer() -> None:
     async with first_member() as actual:
-        prefix, _, peer_id = actual.rpartition("/")
+        prefix, _, peer_id = without_secret(actual).rpartition("/")
         address = f"{prefix}/{UNKNOWN_PEER}"
-        wrong = config(network__bootstrap=[address])
+        wrong = config(network__bootstrap=[address + ANY_SECRET])
         message = await trio.to_thread.run_sync(failure, JoinError, wrong)
     assert f"1 attempt: {address}: the peer that answers there is {peer_id}. Check" in message
 
@@ -180,7 +185,7 @@ async def test_an_address_with_another_peer() -> None:
 async def test_a_peer_may_list_itself_as_bootstrap_node(tmp_path: Path) -> None:
     """So all members may have the same configuration."""
     address = f"/ip4/127.0.0.1/tcp/4001/p2p/{identity_of(tmp_path)}"
-    mine = config(network__bootstrap=[address], storage__state_dir=str(tmp_path))
+    mine = config(network__bootstrap=[address + ANY_SECRET], storage__state_dir=str(tmp_path))
     mine = mine.with_values(federate__join_timeout=0.5)
     message = await trio.to_thread.run_sync(failure, JoinError, mine)
     assert message.startswith("Only 1 of 2 members came within 0.5 s")

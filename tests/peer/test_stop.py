@@ -20,7 +20,7 @@ from p2pfl_torrent.core.user_events import (
     RoundStarted,
     WaitingForMembers,
 )
-from tests.peer.swarms import identities
+from tests.peer.swarms import ANY_SECRET, identities
 from tests.peer.test_blocking_peer import alone
 
 SECONDS = 60  # for a busy machine; without a stop, the waits last an hour
@@ -94,7 +94,8 @@ def test_a_peer_that_is_stopped_before_its_block_does_not_wait(application):
 def test_a_peer_stops_while_its_bootstrap_node_does_not_answer(application, tmp_path):
     [node] = identities(tmp_path, 1)
     with socket.create_server(("127.0.0.1", 0)) as server:
-        peer = application.peer("a", f"/ip4/127.0.0.1/tcp/{server.getsockname()[1]}/p2p/{node}")
+        address = f"/ip4/127.0.0.1/tcp/{server.getsockname()[1]}/p2p/{node}"
+        peer = application.peer("a", address + ANY_SECRET)
         running = application.start(train, peer)
         with server.accept()[0]:
             stop(peer, running)

@@ -11,6 +11,7 @@ import trio
 from torch import nn
 
 from p2pfl_torrent import AsyncPeer, P2PFLError, Peer, PeerConfig, RoundReport
+from tests.peer.swarms import ANY_SECRET
 
 ROUNDS = 2
 
@@ -159,7 +160,9 @@ def test_other_terms_are_an_error_that_names_the_difference() -> None:
 
 def test_an_unreachable_bootstrap_node_is_an_error() -> None:
     nobody = "/ip4/127.0.0.1/tcp/9/p2p/12D3KooWGQmdpzHXCqLno4mMxWXKNFQHASBeF99gTm2JR8Vu5Bdc"
-    peer = Peer(config([nobody], topology={"max_connection_attempts": 1}), own_model(1))
+    peer = Peer(
+        config([nobody + ANY_SECRET], topology={"max_connection_attempts": 1}), own_model(1)
+    )
     with pytest.raises(P2PFLError, match="No bootstrap peer could be reached"), peer:
         raise AssertionError("must not get in")
 

@@ -43,7 +43,9 @@ def test_a_setting_may_not_list_one(keys, tmp_path):
 
 
 def test_an_open_swarm_takes_neither_its_streams_nor_its_signatures(tmp_path):
-    admission = AdmissionController(PeerConfig(), REAL, (), tmp_path)
+    admission = AdmissionController(
+        PeerConfig().with_values(security__admission="open"), REAL, (), tmp_path
+    )
     assert admission.is_allowed(REAL)
     assert not admission.is_allowed(VIRTUAL.peer_id)
     signed = VIRTUAL.peer_id, b"a member's record", VIRTUAL.sign(b"a member's record")

@@ -11,9 +11,12 @@ import pytest
 import trio
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
+from p2pfl_torrent.core.membership.credentials import holds_secret, prove_secret
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.revision import REVISION, other_revision
 from p2pfl_torrent.drivers.interfaces import EdgeClosedError
+from p2pfl_torrent.overlay.identity import verify
+from p2pfl_torrent.peer.site_secret import SwarmSecret
 from p2pfl_torrent.protocols import admission_protocol as protocol
 from p2pfl_torrent.protocols.admission_protocol import (
     MAX_NON_MEMBER_BYTES,
@@ -124,3 +127,14 @@ def test_the_vectors_of_the_specification(vector: dict[str, str]) -> None:
     kind = getattr(protocol, vector["name"])
     body = bytes.fromhex(vector["body"])
     assert msgspec.msgpack.encode(msgspec.msgpack.decode(body, type=kind)) == body
+
+
+def test_a_secret_gives_the_credential_of_the_specification_to_one_peer() -> None:
+    vector = VECTORS["secret"]
+    authority = SwarmSecret(vector["text"], is_in_addresses=True).authority
+    credential = prove_secret(vector["peer"], authority.sign)
+
+    assert (authority.peer_id, credential.hex()) == (vector["authority"], vector["credential"])
+    assert holds_secret(authority.peer_id, vector["peer"], credential, verify)
+    assert not holds_secret(authority.peer_id, "another peer", credential, verify)
+    assert not holds_secret(vector["peer"], vector["peer"], credential, verify)

@@ -139,7 +139,9 @@ def test_gpus_are_requested_and_named() -> None:
     ]
     [container] = job["spec"]["template"]["spec"]["containers"]
     assert container["resources"]["limits"]["nvidia.com/gpu"] == "1"
-    assert composed(made())["services"]["peer-1"]["environment"] == {"CUDA_VISIBLE_DEVICES": ""}
+    fleet = made()
+    environment = composed(fleet)["services"]["peer-1"]["environment"]
+    assert environment == {"CUDA_VISIBLE_DEVICES": "", "P2PFL_TORRENT_SECRET": fleet.secret}
 
 
 def test_the_files_contain_the_configuration_and_the_bootstrap_key(tmp_path: Path) -> None:

@@ -119,5 +119,10 @@ _world = World()
 timeline = _world.timeline
 network = _world.network
 _entropy = _world.entropy
-install = _world.install
 begin = _world.begin
+
+
+def install() -> None:
+    """Make this process virtual. Its sites build their addresses, and so need a common secret."""
+    os.environ["P2PFL_TORRENT_SECRET"] = "the secret of all virtual sites"
+    _world.install()

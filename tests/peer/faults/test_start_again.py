@@ -19,6 +19,7 @@ from p2pfl_torrent.core.user_events import DeadlineSet, Joined, WaitingForMember
 from p2pfl_torrent.peer.peer_identity import identity_of
 from tests.peer.disks import write_private
 from tests.peer.joining.test_several_bootstraps import bootstrap_node
+from tests.peer.swarms import SECRET
 from tests.virtual.timeline import PROCESS
 
 TEST_TIMEOUT = 100.0
@@ -57,6 +58,7 @@ class Site:
             "bittorrent": torrent or {},
             "topology": {"type": "full"},
             "network": {"listen": [self.listen], "bootstrap": list(bootstrap)},
+            "security": {"secret": SECRET},
             "storage": {"state_dir": str(self.state_dir)},
         }
         return AsyncPeer(PeerConfig.from_mapping(mapping), nn.Linear(4, 2))

@@ -15,12 +15,13 @@ from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.peer.agreement.wait_notices import WaitNotices
 from p2pfl_torrent.peer.joining.refusals import Refusals
 from tests.peer.agreement.studies import open_study
+from tests.peer.swarms import ANY_SECRET
 
 pytestmark = pytest.mark.filterwarnings("ignore::p2pfl_torrent.P2PFLWarning")
 
 LISTED = Identity.ephemeral().peer_id
 CLOSED = PeerConfig().with_values(security__admission="allowlist", security__allow=[LISTED])
-NOBODY = f"/ip4/198.18.2.1/tcp/1/p2p/{LISTED}"
+NOBODY = f"/ip4/198.18.2.1/tcp/1/p2p/{LISTED}{ANY_SECRET}"
 
 
 @pytest.fixture(autouse=True)

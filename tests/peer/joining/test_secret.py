@@ -4,7 +4,7 @@ import copy
 import re
 import shlex
 import traceback
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from functools import partial
 
 import pytest
@@ -16,8 +16,15 @@ from p2pfl_torrent import AsyncPeer, ConfigError, JoinError, JoinRefused, P2PFLW
 from p2pfl_torrent.cli import main
 from p2pfl_torrent.config.swarm_secret import SECRET_VARIABLE, new_secret, secret_in, without_secret
 from p2pfl_torrent.core.membership.credentials import OTHER_SECRET
+from p2pfl_torrent.overlay.host import open_host
+from p2pfl_torrent.overlay.identity import Identity
+from p2pfl_torrent.overlay.parallel.messages import PROTOCOL_ID as PARALLEL
+from p2pfl_torrent.overlay.reach.autonat import DIAL_BACK
+from p2pfl_torrent.overlay.reach.circuits import STOP
+from p2pfl_torrent.overlay.stream import StreamBroken
 from p2pfl_torrent.peer.bootstrap_node import serve_bootstrap
 from p2pfl_torrent.peer.export.model_export import export_model
+from p2pfl_torrent.protocols.admission_protocol import PROTOCOL_ID as ADMISSION
 from tests.peer.swarms import until
 
 TYPED = "correct horse battery staple"
@@ -137,6 +144,24 @@ async def test_a_stranger_gets_one_sentence_and_no_detail(keys):
         await until(lambda: any(isinstance(each, JoinRefused) for each in first.events.drain()))
         await Site(2, address=address, swarm__name="hidden-name").run()
     assert first.weight == 3
+
+
+async def test_a_stranger_is_offered_no_protocol_of_the_swarm():
+    async with trio.open_nursery() as nursery, open_host(Identity.ephemeral(), []) as stranger:
+        first = Site(1)
+        address = await first.start(nursery)
+        await until(lambda: first.peer._inner.snapshot() is not None)
+        await trio.sleep(1)
+        await stranger.connect(first.peer.peer_id, [without_secret(address)], 10)
+        protocols = set(filter(None, first.peer._inner.local.host.libp2p.multiselect.handlers))
+        offered = set()
+        for protocol in protocols:
+            with suppress(StreamBroken):
+                await stranger.open_stream(first.peer.peer_id, protocol, 10)
+                offered.add(protocol)
+        nursery.cancel_scope.cancel()
+    assert len(protocols) > 8
+    assert offered == {ADMISSION, DIAL_BACK, STOP, PARALLEL}  # three are for nodes
 
 
 @pytest.mark.parametrize(

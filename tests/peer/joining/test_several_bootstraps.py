@@ -73,6 +73,7 @@ def config(bootstrap: Sequence[Bootstrap], state_dir: str = "") -> PeerConfig:
             "federate": {"client_num": 2, "total_round_num": 1, "join_timeout": TEST_TIMEOUT},
             "topology": {"max_connection_attempts": 1},
             "network": {"bootstrap": [node.address for node in bootstrap]},
+            "security": {"admission": "open"},  # these nodes check no credentials
             "storage": {"state_dir": state_dir},
         }
     )
@@ -151,7 +152,7 @@ async def test_two_swarms_started_separately_become_one(
     assert is_same_model(reports)
     assert {peer.statistics().swarm for peer in peers} == {min(swarms)}
     assert remaining == [
-        {".gitignore", "identity.key", "lock", "peer-id.txt", ADMISSION}
+        {".gitignore", "identity.key", "lock", "peer-id.txt", "ports.json", ADMISSION}
     ]  # the admission protocol belongs to no swarm
 
 
@@ -159,7 +160,7 @@ async def test_two_swarms_started_separately_become_one(
 
 
 def terms() -> Terms:
-    values = PeerConfig()
+    values = PeerConfig().with_values(security__admission="open")
     spec = describe(nn.Linear(4, 2))
     return values.terms(spec, values.plan_layout(spec))
 
@@ -170,7 +171,7 @@ def genesis(run_id: str) -> Genesis:
 
 def register_members(node: Bootstrap, of: Genesis, members: int) -> None:
     """Register members of a swarm at a bootstrap node."""
-    swarm = node.registry._swarms.get(of.terms.name) or node.registry._register(of)
+    swarm = node.registry._swarms.get(("", of.terms.name)) or node.registry._register("", of)
     for _ in range(members):
         identity = Identity.ephemeral()
         peer = PeerId(identity.peer_id)
@@ -189,7 +190,7 @@ async def test_a_new_swarm_is_registered_at_every_bootstrap_node() -> None:
     async with bootstrap_node() as first, bootstrap_node() as second:
         assert await find(first, second) == genesis("mine")
         for node in (first, second):
-            assert node.registry._swarms[terms().name].genesis == genesis("mine")
+            assert node.registry._swarms["", terms().name].genesis == genesis("mine")
 
 
 def stop_after_one_answer(node: Bootstrap) -> None:

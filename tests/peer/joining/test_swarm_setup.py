@@ -56,7 +56,7 @@ def setup_for(*, use_old_rules: bool = False, **values: Any) -> SwarmSetup:
     network = nn.Sequential(nn.Linear(8, 16), nn.BatchNorm1d(16), nn.ReLU(), nn.Linear(16, 2))
     spec = describe(network)
     return make_setup(
-        PeerConfig().with_values(**values),
+        PeerConfig().with_values(security__admission="open", **values),
         spec,
         architecture_of(network, spec),
         snapshot(network, spec),

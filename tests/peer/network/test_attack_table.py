@@ -6,7 +6,8 @@ The same three peers are attacked throughout. They and the attacker run in proce
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -52,17 +53,16 @@ class AttackedSwarm:
                 assert now["peak"] < self.first["peak"] + MEMORY
                 await trio.sleep(0.02)
 
-    def begin(self, name: str) -> None:
-        self._attacker.send_line(f"attack {ATTACK_SECONDS} {name}")
+    def begin(self, name: str, seconds: float = ATTACK_SECONDS) -> None:
+        self._attacker.send_line(f"attack {seconds} {name}")
 
     async def end(self) -> None:
         """Wait for the end of the attack; FleetError if the attacker has a bug."""
         await trio.to_thread.run_sync(self._attacker.wait_for, "cpu")
 
 
-@pytest.fixture(scope="module")
-def attacked(tmp_path_factory: pytest.TempPathFactory) -> Iterator[AttackedSwarm]:
-    folder = tmp_path_factory.mktemp("attacks")
+@contextmanager
+def attacked_swarm(folder: Path, admission: str) -> Iterator[AttackedSwarm]:
     with ExitStack() as stack:
 
         def process(*words: str) -> ChildProcess:
@@ -73,11 +73,18 @@ def attacked(tmp_path_factory: pytest.TempPathFactory) -> Iterator[AttackedSwarm
             stack.callback(made.end)
             return made
 
-        victims = process("victims", "32", "0.05")
+        victims = process("victims", "32", "0.05", admission)
         about = victims.wait_for("address")
         attacker = process("attacker", about["address"], about["swarm"], str(about["chunks"]))
         attacker.wait_for("ready")
         yield AttackedSwarm(victims, attacker)
+
+
+@pytest.fixture(scope="module")
+def attacked(tmp_path_factory: pytest.TempPathFactory) -> Iterator[AttackedSwarm]:
+    """An open swarm, in which the attacker can do what a holder of the secret can."""
+    with attacked_swarm(tmp_path_factory.mktemp("attacks"), "open") as swarm:
+        yield swarm
 
 
 @pytest.mark.real_time
@@ -100,3 +107,13 @@ async def test_no_tasks_are_left_over(attacked: AttackedSwarm) -> None:
     with trio.fail_after(TEST_TIMEOUT):
         while (await attacked.read_state())["tasks"] > attacked.first["tasks"] + 10:  # noqa: ASYNC110
             await trio.sleep(0.2)
+
+
+@pytest.mark.real_time
+async def test_no_attack_of_a_stranger_reaches_a_default_swarm(tmp_path: Path) -> None:
+    with attacked_swarm(tmp_path, "secret") as swarm:
+        for name in ATTACKS:
+            swarm.begin(name, 0.3)
+            await swarm.two_more_rounds()
+            assert (await swarm.read_state())["strangers"] == 0, name
+            await swarm.end()

@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
+from p2pfl_torrent.config.swarm_secret import without_secret
 from p2pfl_torrent.overlay.host import open_host
 from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.overlay.parallel.messages import PROTOCOL_ID, WISH, Wish
@@ -94,7 +95,7 @@ async def test_a_peer_without_a_circuit_gets_none_from_the_node(world):
         distant_node(world, delay=0.025) as address,
         open_host(Identity.ephemeral(), []) as stranger,
     ):
-        node = address.rpartition("/")[2]
+        node = without_secret(address).rpartition("/")[2]
         await stranger.connect(node, [address], 30)
 
         async def send_wish():

@@ -13,6 +13,7 @@ from libp2p.relay.circuit_v2.protocol import CircuitV2Protocol
 from libp2p.tools.anyio_service import background_trio_service
 
 from p2pfl_torrent import JoinError
+from p2pfl_torrent.config.swarm_secret import without_secret
 from p2pfl_torrent.core.user_events import (
     ChunkReceived,
     EdgeChanged,
@@ -208,6 +209,7 @@ async def test_a_relay_that_stops_and_returns_with_another_key_is_named():
             nursery.start_soon(member.take_part, train_on)
         await until(lambda: bool(relays_used(members[0])))
         nodes[node].cancel()
+        node = without_secret(node)
         await until(lambda: f"{node}: Connection refused" in reasons())
         nursery.start_soon(serve_bootstrap, [node.partition("/p2p/")[0]], None, lambda addrs: None)
         await until(lambda: f"{node}: the peer that answers there is" in reasons())

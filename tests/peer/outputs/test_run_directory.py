@@ -18,6 +18,7 @@ from p2pfl_torrent.runlog import (
     read_events,
     read_statistics,
 )
+from tests.peer.swarms import ANY_SECRET
 
 ROUNDS = 2
 
@@ -67,7 +68,7 @@ def test_the_log_contains_the_error(tmp_path: Path) -> None:
     config = PeerConfig.from_mapping(
         {
             "topology": {"max_connection_attempts": 1},
-            "network": {"bootstrap": [unused_address]},
+            "network": {"bootstrap": [unused_address + ANY_SECRET]},
             "storage": {"run_dir": str(tmp_path)},
         }
     )
