@@ -9,7 +9,7 @@ import sys
 from collections.abc import Iterable, Sequence
 from typing import Any, NoReturn
 
-from p2pfl_torrent.core.errors import quoted, shorten
+from p2pfl_torrent.core.errors import hide_secrets, quoted, shorten
 from p2pfl_torrent.core.user_input import match_word
 from p2pfl_torrent.wording import escape_controls
 
@@ -23,7 +23,7 @@ class CommandParser(argparse.ArgumentParser):
 
     def error(self, message: str) -> NoReturn:
         """Print the error and how to get help; SystemExit with 2."""
-        message = escape_controls(message)
+        message = escape_controls(hide_secrets(message))
         self.exit(USAGE_ERROR, f"{self.prog}: {message}; `{self.prog} --help` tells more.\n")
 
     def _get_value(self, action: argparse.Action, arg_string: str) -> Any:

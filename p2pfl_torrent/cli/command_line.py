@@ -14,7 +14,7 @@ from p2pfl_torrent.cli.arguments import parse_arguments
 from p2pfl_torrent.cli.exit_status import FAILURE, INTERRUPTED, run_command
 from p2pfl_torrent.cli.exit_with_parent import exit_with_parent
 from p2pfl_torrent.cli.own_methods import run_with_imports
-from p2pfl_torrent.system import termination
+from p2pfl_torrent.system import abnormal_end
 
 
 def _load_command(name: str) -> Callable[[Namespace], int]:
@@ -87,6 +87,8 @@ def main(argv: Sequence[str] | None = None) -> int:
     finally:
         if argv is None:  # at its exit, Python would search torch for garbage for almost a second
             gc.freeze()
+        else:  # the calling program goes on
+            abnormal_end.has_happened.clear()
 
 
 @contextmanager
@@ -100,7 +102,6 @@ def _interruptible(*, exits_after: bool) -> Iterator[None]:
     if threading.current_thread() is not threading.main_thread():
         yield  # only the main thread may set handlers
         return
-    termination.has_arrived.clear()
     before = signal.getsignal(signal.SIGINT), signal.signal(signal.SIGTERM, _forward_as_sigint)
     if before[0] is signal.SIG_IGN:  # set by shells without job control for a background command
         signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -115,5 +116,5 @@ def _interruptible(*, exits_after: bool) -> Iterator[None]:
 def _forward_as_sigint(number: int, frame: FrameType | None) -> None:
     # Pass it on as SIGINT instead of raising here: trio handles SIGINT, and interrupts its tasks
     # only where that is safe.
-    termination.has_arrived.set()
+    abnormal_end.has_happened.set()
     signal.raise_signal(signal.SIGINT)

@@ -11,6 +11,7 @@ from collections.abc import Callable
 
 from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.core.user_input import repair_text
+from p2pfl_torrent.system import abnormal_end
 from p2pfl_torrent.system.files import open_descriptor
 from p2pfl_torrent.system.old_packages import describe_old_packages
 from p2pfl_torrent.wording import printable
@@ -29,6 +30,7 @@ def run_command(program: str, run: Callable[[], int], *, debug: bool) -> int:
         os.dup2(open_descriptor(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return FAILURE
     except Exception as error:  # noqa: BLE001 - a bug, too, is reported in one line
+        abnormal_end.has_happened.set()
         if debug:
             traceback.print_exc()
         print_error(program, _message(error))

@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable
 
 from p2pfl_torrent.config.sections import Sections
-from p2pfl_torrent.config.swarm_secret import MARK, secret_in, without_secret
+from p2pfl_torrent.config.swarm_secret import SEPARATOR, secret_in, without_secret
 from p2pfl_torrent.core.errors import ConfigError, quoted
 
 _PEER_ID = "[1-9A-HJ-NP-Za-km-z]{40,64}"  # base58
@@ -54,13 +54,13 @@ def check_addresses(config: Sections) -> None:
 def _check_secrets(config: Sections) -> None:
     network = config.network
     for address in network.bootstrap:
-        if MARK in address and not _DRAWN_SECRET.fullmatch(secret_in(address)):
+        if SEPARATOR in address and not _DRAWN_SECRET.fullmatch(secret_in(address)):
             raise ConfigError(
                 f"network.bootstrap: the secret at the end of {without_secret(address)} is not "
                 "whole: copy the address again, as that peer printed it."
             )
     for name, addresses in (("listen", network.listen), ("announce", network.announce)):
-        if any(MARK in address for address in addresses):
+        if any(SEPARATOR in address for address in addresses):
             raise ConfigError(f"network.{name} must not contain a secret: end it before /p2p/.")
 
 

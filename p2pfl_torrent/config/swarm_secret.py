@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import base64
+import copy
 import os
 import secrets
 import unicodedata
+from typing import Any
 
 from p2pfl_torrent.core.errors import ConfigError
 
 SECRET_VARIABLE = "P2PFL_TORRENT_SECRET"
-MARK = "/secret/"  # stands between an address and its secret
+SEPARATOR = "/secret/"  # stands between an address and its secret
 DRAWN_BYTES = 20  # 160 bits, which are 32 characters
 MIN_LENGTH = 22  # characters; 128 bits take as many in base64
 MAX_LENGTH = 1024
@@ -44,9 +46,19 @@ def secret_in_variable() -> str:
 
 def without_secret(address: str) -> str:
     """Return the multiaddr in an address that a peer or a bootstrap node has printed."""
-    return address.partition(MARK)[0]
+    return address.partition(SEPARATOR)[0]
 
 
 def secret_in(address: str) -> str:
     """Return the secret at the end of an address; empty if there is none."""
-    return address.partition(MARK)[2]
+    return address.partition(SEPARATOR)[2]
+
+
+def without_secrets(keys: dict[str, Any]) -> dict[str, Any]:
+    """Return a copy of a configuration's nested keys that contains no secret."""
+    keys = copy.deepcopy(keys)
+    keys.get("security", {}).pop("secret", None)
+    network = keys.get("network", {})
+    for name in network.keys() & {"bootstrap", "relay_nodes"}:
+        network[name] = list(map(without_secret, network[name] or ()))
+    return keys

@@ -16,12 +16,12 @@ from p2pfl_torrent.core.genesis import Genesis, Terms, decode_genesis, decode_te
 from p2pfl_torrent.core.membership.activity import Activity
 from p2pfl_torrent.core.membership.member_messages import (
     Alive,
+    HasMet,
     Join,
     MemberRequest,
     MemberResponse,
     Mismatch,
     Probe,
-    Recall,
     Refused,
     Statements,
     Sync,
@@ -261,7 +261,7 @@ class MembershipDriver:
         Raises:
             RemoteProtocolError: the request violates the protocol.
         """
-        if isinstance(request, Recall):  # no sign of life: the sender may not return
+        if isinstance(request, HasMet):  # no sign of life: the sender may not return
             has_met = request.swarm == self._genesis.swarm_id and sender in self._met
             return Alive(self.machine.record()) if has_met else Refused("this peer has not met it")
         self.mark_seen(sender)

@@ -50,6 +50,7 @@ from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 from p2pfl_torrent.peer.swarm_member import FinalWeights, SwarmMember
 from p2pfl_torrent.wording import duration
 
+SAME_SECRET = "Only sites with the same secret can find each other."
 NO_EXCHANGE = (
     "Round {} is repeated, and the others wait, because the loop has not called "
     "peer.exchange(num_samples=...): call it at the end of each round{}."
@@ -234,7 +235,8 @@ class ArrayPeer:
         """Say what the others need if this peer has started a swarm that nobody has found."""
         network = self.config.network
         if network.bootstrap or network.lan or not self.addrs:
-            return ""
+            has_own_secret = self.local.secret is not None and self.addrs == self.local.addrs
+            return SAME_SECRET if has_own_secret else ""
         advice = "Give the others this peer's address, or each starts a swarm of its own."
         if all(map(is_loopback, self.addrs)):
             advice += " For other machines, set network.listen to /ip4/0.0.0.0/tcp/4001."

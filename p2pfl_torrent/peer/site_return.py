@@ -8,25 +8,25 @@ from contextlib import suppress
 from pathlib import Path
 
 from p2pfl_torrent.config import PeerConfig
-from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.user_events import WarningIssued
+from p2pfl_torrent.overlay.identity import IdentityError
 from p2pfl_torrent.peer.event_feed import EventFeed
 from p2pfl_torrent.peer.joining.earlier_swarm import EarlierSwarm
 from p2pfl_torrent.peer.local_peer import open_local_peer
 from p2pfl_torrent.peer.site_key import KEY_FILE
 from p2pfl_torrent.peer.site_secret import site_secret
 from p2pfl_torrent.peer.temporary_directories import SiteDirectory, directories
-from p2pfl_torrent.store import addresses, chosen_ports, load_genesis, stored_secret
+from p2pfl_torrent.store import StoreError, addresses, chosen_ports, load_genesis, stored_secret
 from p2pfl_torrent.store.stored_genesis import has_begun
 from p2pfl_torrent.store.temporary_state import TemporaryState
 from p2pfl_torrent.wording import some_of
 
-ADDRESS_FILES = (KEY_FILE, chosen_ports.FILE, stored_secret.FILE, addresses.FILE)
-BEGINS_ANEW = (
-    "This site begins anew, because {cause}. The state of the command's earlier start stays in "
-    "{paths} for a week. To continue that run instead, stop this site, move that directory to a "
-    "lasting place, and set state_dir to it. Do so at each site that has stopped."
+IDENTITY_FILES = (KEY_FILE, chosen_ports.FILE, stored_secret.FILE, addresses.FILE)
+NOT_CONTINUED = (
+    "This site starts with a new key, because {cause}. The state of the command's earlier start "
+    "stays in {paths} for a week. To continue that run instead, stop this site, move that "
+    "directory to a lasting place, and set state_dir to it. Do so at each site that has stopped."
 )
 NO_MEMBER = "no member of its earlier swarm has kept running"
 OTHER_TERMS = "its model or its settings have changed"
@@ -45,10 +45,9 @@ async def choose_directory(
         ConfigError: the site has no secret for the swarm that it joins.
     """
     site_secret(config, None)  # fails before any directory is made
-    command = directories.next_command(config.task.part)
-    can_return = config.bittorrent.enable
-    new = TemporaryState.create(command if can_return else "")
-    leftovers = new.take_leftovers(command if can_return else "")
+    command = directories.next_command(config.task.part) if config.bittorrent.enable else ""
+    new = TemporaryState.create()  # without the command: a kill must not leave it a second one
+    leftovers = new.take_leftovers(command)
     try:
         cause = await _why_not_continued(config, feed, leftovers, fits)
     except BaseException:  # such as Ctrl-C: the next start looks again
@@ -60,11 +59,13 @@ async def choose_directory(
         new.delete()
         chosen = SiteDirectory(leftovers[0], has_earlier_key=True)
     elif len(leftovers) == 1 and not has_begun(leftovers[0].path):
-        _move_address(leftovers[0], new.path)  # the user may have sent it on
+        _move_identity(leftovers[0], new.path)  # the user may have sent the address on
         chosen = SiteDirectory(new, has_earlier_key=True)
     else:
         _set_aside(leftovers, cause, feed)
-        chosen = SiteDirectory(new, has_earlier_key=False, can_return=can_return)
+        chosen = SiteDirectory(new, has_earlier_key=False, can_return=bool(command))
+    if chosen.state is new:
+        new.set_command(command)
     directories.add(chosen)
     return chosen
 
@@ -84,12 +85,12 @@ async def _why_not_continued(
             return OTHER_TERMS
         async with open_local_peer(config, feed, path) as local:
             return "" if await EarlierSwarm(local, genesis).has_gone_on() else NO_MEMBER
-    except P2PFLError as error:  # as after a power cut
+    except (StoreError, IdentityError) as error:  # as after a power cut
         return f"its earlier state cannot be used ({str(error).rstrip('.')})"
 
 
-def _move_address(leftover: TemporaryState, state_dir: Path) -> None:
-    for name in ADDRESS_FILES:
+def _move_identity(leftover: TemporaryState, state_dir: Path) -> None:
+    for name in IDENTITY_FILES:
         with suppress(FileNotFoundError):
             shutil.move(leftover.path / name, state_dir / name)
     leftover.delete()
@@ -106,5 +107,5 @@ def _set_aside(leftovers: list[TemporaryState], cause: str, feed: EventFeed) -> 
         else:
             leftover.delete()
     if paths:
-        message = BEGINS_ANEW.format(cause=cause, paths=some_of(paths))
-        feed.emit(WarningIssued("begins anew", message), is_urgent=True)
+        message = NOT_CONTINUED.format(cause=cause, paths=some_of(paths))
+        feed.emit(WarningIssued("new key", message), is_urgent=True)

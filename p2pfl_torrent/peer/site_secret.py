@@ -8,8 +8,8 @@ from pathlib import Path
 
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.config.swarm_secret import (
-    MARK,
     SECRET_VARIABLE,
+    SEPARATOR,
     new_secret,
     secret_in,
     secret_in_variable,
@@ -23,9 +23,9 @@ SEED_CONTEXT = b"p2pfl-torrent secret v1\x00"
 
 _SET_IT = f"set the same security.secret or {SECRET_VARIABLE} at every site"
 NONE_IN_ADDRESS = (
-    f"This site has no secret for its swarm: give the whole address that a member has printed, "
-    f"which ends in {MARK}..., or {_SET_IT}, or set security.admission if the swarm has a list, "
-    "invitations or is open."
+    "This site has no secret for its swarm: give the whole address that a member has printed, "
+    f"which ends in {SEPARATOR}..., or {_SET_IT}, or set security.admission if the swarm has a "
+    "list, invitations, or is open."
 )
 NONE_FOR_LAN = (
     f"With network.lan, no address brings the swarm's secret: {_SET_IT}, or use the file that "
@@ -33,7 +33,7 @@ NONE_FOR_LAN = (
 )
 NONE_FOR_STORED_RUN = (
     f"The run in {{}} has a secret that is not stored there: set security.secret or "
-    f"{SECRET_VARIABLE} as when it began."
+    f"{SECRET_VARIABLE} as at the other sites, or give the address of a member."
 )
 SEVERAL = f"network.bootstrap has addresses with different secrets: {_SET_IT}."
 
@@ -56,7 +56,7 @@ class SwarmSecret:
 
     def added_to(self, addresses: Iterable[str]) -> tuple[str, ...]:
         """Return addresses as users pass them on."""
-        suffix = MARK + self._shown if self._shown else ""
+        suffix = SEPARATOR + self._shown if self._shown else ""
         return tuple(address + suffix for address in addresses)
 
     def store(self, state_dir: Path) -> None:

@@ -1,7 +1,8 @@
 """Decides when the temporary state directories of this process are deleted.
 
-A directory stays if the process is killed, gets SIGTERM, or ends by an uncaught error. The last two
-are known only when the process exits, so the directory of a peer that has failed waits for that.
+A directory stays if the process is killed, ends by an uncaught error, or exits during the run, as a
+handler of SIGTERM makes it do. Whether an error is caught is known only when the process exits, so
+the directory of a peer that has failed waits for that.
 """
 
 from __future__ import annotations
@@ -21,8 +22,8 @@ from p2pfl_torrent.peer.outputs.error_output import uncaught_error
 from p2pfl_torrent.store import delete_swarm
 from p2pfl_torrent.store.stored_genesis import has_genesis
 from p2pfl_torrent.store.temporary_state import TemporaryState
+from p2pfl_torrent.system import abnormal_end
 from p2pfl_torrent.system.processes import after_fork_in_child
-from p2pfl_torrent.system.termination import is_termination
 
 
 @dataclass(slots=True, eq=False)
@@ -35,7 +36,7 @@ class SiteDirectory:
             and the first of them runs in this directory.
         has_peer: whether a peer has begun a run in it.
         has_failed: whether that peer has ended by an exception, and the process goes on so far.
-        is_terminated: whether that exception has come from SIGTERM.
+        is_stopped: whether that exception was SystemExit.
         can_return: False once nothing in it is worth a restart.
     """
 
@@ -44,7 +45,7 @@ class SiteDirectory:
     has_agreement: bool = False
     has_peer: bool = False
     has_failed: bool = False
-    is_terminated: bool = False
+    is_stopped: bool = False
     can_return: bool = True
 
 
@@ -71,7 +72,7 @@ class TemporaryDirectories:
         """
         with self._lock:
             for directory in list(self._directories):
-                if directory.has_failed and not directory.is_terminated:
+                if directory.has_failed:
                     self._discard(directory)
             command = _working_directory(), sys.orig_argv[1:], sys.argv, next(self._numbers), part
         return hashlib.sha256(ascii(command).encode()).hexdigest()
@@ -94,9 +95,11 @@ class TemporaryDirectories:
             cause: what has ended the peer; None for a normal end.
         """
         with self._lock:
-            directory.is_terminated = is_termination(cause)
-            is_deliberate = cause is None or isinstance(cause, (LoopEnded, KeyboardInterrupt))
-            directory.has_failed = directory.is_terminated or not is_deliberate
+            directory.is_stopped = isinstance(cause, SystemExit)
+            is_ctrl_c = (
+                isinstance(cause, KeyboardInterrupt) and not abnormal_end.has_happened.is_set()
+            )
+            directory.has_failed = not (cause is None or isinstance(cause, LoopEnded) or is_ctrl_c)
             # A new peer that has found no swarm has nothing to return to.
             has_joined = directory.has_earlier_key or has_genesis(directory.state.path)
             if not (directory.has_failed and directory.can_return and has_joined):
@@ -115,11 +118,11 @@ class TemporaryDirectories:
 
     def end_process(self) -> None:
         """Delete all directories but those to which the command may return."""
-        has_crashed = isinstance(uncaught_error(), Exception)
+        has_crashed = isinstance(uncaught_error(), Exception) or abnormal_end.has_happened.is_set()
         with self._lock:
             while self._directories:
                 directory = self._directories.pop()
-                if directory.can_return and (has_crashed or directory.is_terminated):
+                if directory.can_return and (has_crashed or directory.is_stopped):
                     directory.state.release()
                 else:
                     directory.state.delete()

@@ -35,12 +35,12 @@ class TemporaryState:
         self._lock = ExitStack()
 
     @classmethod
-    def create(cls, command: str) -> TemporaryState:
-        """Create a directory for a command."""
+    def create(cls) -> TemporaryState:
+        """Create a directory that no command takes yet."""
         state = cls(make_temporary_directory(_prefix()))
         with suppress(StoreError):  # on a drive without locks, no other process may take it
             state._take()
-            state.set_command(command)  # other peers look at no directory without this file
+            state._write_command("")  # other peers look at no directory without this file
         return state
 
     def _take(self) -> TemporaryState:
@@ -50,6 +50,10 @@ class TemporaryState:
 
     def set_command(self, command: str) -> None:
         """Choose the command that takes the directory if it is left behind; empty for none."""
+        if (self.path / COMMAND).exists():  # else the directory has no lock
+            self._write_command(command)
+
+    def _write_command(self, command: str) -> None:
         with suppress(OSError):  # such as a full disk, which the peer reports
             write_private_file(self.path / COMMAND, command.encode(), overwrite=True)
 

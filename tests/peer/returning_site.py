@@ -33,6 +33,8 @@ def train(number, address, config):
         order = input()
         if order == "raise":
             raise RuntimeError("a bug")
+        if order == "exit":
+            sys.exit()
         if order == "break":
             return
         model.weight.data += number

@@ -2,6 +2,8 @@
 
 import re
 import signal
+import socket
+import time
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -33,11 +35,21 @@ class Site(Program):
         print(*[word] * times, sep="\n", file=self.stdin, flush=True)
 
     def end(self, how):
-        if how in ("raise", "break"):
+        if how in ("raise", "break", "exit"):
             self.order(how)
         else:
             self.send_signal(how)
         self.wait()
+
+
+def wait_until_it_listens(address):
+    deadline = time.monotonic() + 60
+    while time.monotonic() < deadline:
+        with socket.socket() as client:
+            if not client.connect_ex(("127.0.0.1", int(address.split("/")[4]))):
+                return
+        time.sleep(0.02)
+    pytest.fail("the site does not listen")
 
 
 @pytest.fixture
@@ -83,9 +95,17 @@ def final_models(*sites):
         (signal.SIGTERM, {}),
         (signal.SIGTERM, {"HANDLES_SIGTERM": "1"}),
         pytest.param("raise", {}, marks=pytest.mark.first_level),
+        ("exit", {}),
         (signal.SIGKILL, {"AGREES": "1"}),
     ],
-    ids=["killed", "SIGTERM", "SIGTERM with a handler", "uncaught error", "killed after agree"],
+    ids=[
+        "killed",
+        "SIGTERM",
+        "SIGTERM with a handler",
+        "uncaught error",
+        "exit",
+        "killed after agree",
+    ],
 )
 def test_the_first_site_returns_with_its_address(start, tmp_path, how, variables):
     address, (first, second) = run_until_round_3(start, **variables)
@@ -129,6 +149,20 @@ def test_after_all_sites_were_killed_a_new_run_begins(start, tmp_path, variables
     kept = Path(re.search(r"stays in (\S+) for a week.*state_dir", first.errors())[1])
     assert kept in earlier
     assert export_model(kept, tmp_path / "model.safetensors").round == 2
+
+
+def test_a_site_that_is_killed_again_while_it_looks_still_returns(start, tmp_path):
+    address, (first, second) = run_until_round_3(start)
+    second.send_signal(signal.SIGSTOP)
+    first.end(signal.SIGKILL)
+    looking = start(1)
+    wait_until_it_listens(address)
+    looking.end(signal.SIGKILL)
+    second.send_signal(signal.SIGCONT)
+
+    again = start(1)
+
+    assert (again.address(), again.round()) == (address, 3)
 
 
 def test_a_site_whose_model_has_changed_begins_anew(start):

@@ -13,8 +13,14 @@ def _own_temporary_directory(tmp_path, monkeypatch):
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
 
 
+def in_use(command):
+    state = TemporaryState.create()
+    state.set_command(command)
+    return state
+
+
 def leftover(command, age=0):
-    state = TemporaryState.create(command)
+    state = in_use(command)
     state.release()
     make_old(state.path, age)
     return state.path
@@ -26,7 +32,7 @@ def make_old(directory, age):
 
 
 def taken_by(command):
-    new = TemporaryState.create(command)
+    new = in_use(command)
     found = new.take_leftovers(command)
     new.delete()
     for each in found:
@@ -35,7 +41,7 @@ def taken_by(command):
 
 
 def test_a_peer_takes_only_the_free_directories_of_its_command():
-    running = TemporaryState.create("ours")
+    running = in_use("ours")
     ours = leftover("ours")
     others = [leftover("theirs"), leftover("")]
 
@@ -46,7 +52,7 @@ def test_a_peer_takes_only_the_free_directories_of_its_command():
 
 
 def test_leftovers_go_after_a_week_unless_they_are_in_use(tmp_path):
-    running = TemporaryState.create("theirs")
+    running = in_use("theirs")
     make_old(running.path, KEPT_SECONDS + 60)
     recent = leftover("theirs", KEPT_SECONDS - 60)
     continued = leftover("", KEPT_SECONDS + 60)

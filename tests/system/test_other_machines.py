@@ -70,7 +70,7 @@ def test_only_the_rights_that_a_pods_group_gets_are_taken_back(tmp_path, caplog)
 
 def test_a_temporary_file_that_cannot_be_deleted_raises_nothing(tmp_path, monkeypatch):
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
-    state = TemporaryState.create("a command")
+    state = TemporaryState.create()
     (state.path / ".nfs01").touch()
     monkeypatch.setattr(os, "unlink", failing(errno.EBUSY))
     state.delete()

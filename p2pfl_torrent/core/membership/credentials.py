@@ -216,8 +216,8 @@ def _decode(credential: bytes) -> tuple[_Statement, _Wire]:
 # --- the secret ------------------------------------------------------------------------------
 
 OTHER_SECRET = (
-    "The two sites do not have the same secret: use the whole address that a member has printed, "
-    "or else the same security.secret or P2PFL_TORRENT_SECRET at every site."
+    "The two sites do not have the same secret: use a member's whole address, or the same "
+    "security.secret or P2PFL_TORRENT_SECRET at every site, which replace the one in an address."
 )
 """The only refusal that a swarm with a secret sends, so that strangers learn nothing of it."""
 

@@ -2,7 +2,7 @@
 
 Each request has one response. ``Join`` asks a bootstrap node or a member for the swarm with given
 terms, ``Sync`` makes the member tables of two peers equal, and ``Probe`` checks that a peer is
-alive. With ``Recall``, a peer that has restarted finds out whether its swarm has gone on.
+alive. With ``HasMet``, a peer that has restarted finds out whether its swarm has gone on.
 """
 
 from __future__ import annotations
@@ -122,18 +122,18 @@ class Probe(msgspec.Struct, frozen=True, array_like=True, tag=7):
 
 
 class Alive(msgspec.Struct, frozen=True, array_like=True, tag=8):
-    """Response to Probe and Recall: the newest record of the responding peer."""
+    """Response to Probe and HasMet: the newest record of the responding peer."""
 
     record: Annotated[bytes, msgspec.Meta(max_length=MAX_RECORD_BYTES)]
 
 
-class Recall(msgspec.Struct, frozen=True, array_like=True, tag=9):
+class HasMet(msgspec.Struct, frozen=True, array_like=True, tag=9):
     """Request for ``Alive`` from a member that has met the sender since its own start."""
 
     swarm: Hash
 
 
-MemberRequest = Join | Sync | Probe | Recall
+MemberRequest = Join | Sync | Probe | HasMet
 MemberResponse = Welcome | Mismatch | Refused | Statements | Alive
 
 _encode = msgspec.msgpack.Encoder().encode

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import copy
 import os
 import threading
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from functools import partial
+from multiprocessing.context import get_spawning_popen
 from typing import Any, TypeVar
 
 import numpy as np
@@ -18,6 +20,7 @@ from outcome import Outcome, capture
 from p2pfl_torrent.config import ConfigSources, PeerConfig, SiteNames
 from p2pfl_torrent.config.open_keys import with_settings
 from p2pfl_torrent.config.peer_config import merge_sources
+from p2pfl_torrent.config.swarm_secret import without_secrets
 from p2pfl_torrent.core.agreement.messages import Name, Result
 from p2pfl_torrent.core.agreement.names import in_order
 from p2pfl_torrent.core.agreement.table import Statistics
@@ -80,6 +83,15 @@ class Agreement:
     deviation: npt.NDArray[np.float64]
     members: tuple[str, ...]
     config: dict[str, Any] = field(repr=False)
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Leave the secret out of a pickle, which may be passed on with the model."""
+        if get_spawning_popen() is not None:  # for a worker process, which joins the swarm
+            return vars(self)
+        return vars(self) | {"config": without_secrets(self.config)}
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Agreement:
+        return Agreement(**copy.deepcopy(vars(self), memo))
 
 
 def agree(

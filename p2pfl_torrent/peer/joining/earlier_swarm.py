@@ -16,10 +16,10 @@ from p2pfl_torrent.core.genesis import Genesis, encode_terms
 from p2pfl_torrent.core.membership.member_messages import (
     PROTOCOL_ID,
     Alive,
+    HasMet,
     Join,
     MemberRequest,
     MemberResponse,
-    Recall,
     Refused,
     Welcome,
 )
@@ -111,7 +111,7 @@ class EarlierSwarm:
                     nursery.start_soon(ask, peer)
 
     async def _ask(self, peer: PeerId) -> None:
-        request = Recall(self._genesis.swarm_id)
+        request = HasMet(self._genesis.swarm_id)
         addrs = self._known.get(peer, ())
         answer: MemberResponse | None = None
         try:
@@ -138,7 +138,7 @@ class EarlierSwarm:
 
 
 def _decline(request: MemberRequest, sender: PeerId) -> MemberResponse:
-    """Refuse a Recall. Other requests get no answer, so that their senders try again."""
-    if isinstance(request, Recall):
+    """Refuse a HasMet. Other requests get no answer, so that their senders try again."""
+    if isinstance(request, HasMet):
         return Refused("this peer has restarted too")
     raise EdgeClosedError("this peer is not in a swarm yet")

@@ -1,6 +1,7 @@
 """Only the holders of a swarm's secret can join it, or learn anything about it."""
 
 import copy
+import io
 import re
 import shlex
 import traceback
@@ -12,7 +13,15 @@ import torch
 import trio
 import yaml
 
-from p2pfl_torrent import AsyncPeer, ConfigError, JoinError, JoinRefused, P2PFLWarning, PeerConfig
+from p2pfl_torrent import (
+    AsyncPeer,
+    ConfigError,
+    JoinError,
+    JoinRefused,
+    P2PFLWarning,
+    PeerConfig,
+    agree,
+)
 from p2pfl_torrent.cli import main
 from p2pfl_torrent.config.swarm_secret import SECRET_VARIABLE, new_secret, secret_in, without_secret
 from p2pfl_torrent.core.membership.credentials import OTHER_SECRET
@@ -322,3 +331,22 @@ def test_no_error_shows_the_secret(text, tmp_path):
         PeerConfig.load(tmp_path / "swarm.yaml")
     error = raised.value
     assert SECRET[:12] not in "".join(traceback.format_exception(type(error), error, None))
+
+
+def test_a_pickled_agreement_has_no_secret():
+    config = {"security.secret": SECRET, "bittorrent.enable": False}
+    common = agree(f"{ADDRESS}/secret/{SECRET}", sums={"n": 1}, config=config)
+    file = io.BytesIO()
+    torch.save(common, file)
+
+    assert SECRET.encode() not in file.getvalue()
+    assert copy.deepcopy(common).config == common.config
+    assert common.config["security"] == {"secret": SECRET}
+
+
+def test_a_usage_error_does_not_show_the_secret(capsys):
+    with suppress(SystemExit):
+        main(["bootstrap", f"{ADDRESS}/secret/{SECRET}"])
+    error = capsys.readouterr().err
+    assert ADDRESS in error
+    assert SECRET not in error
