@@ -118,7 +118,6 @@ class ExchangeSchedule(ABC):
         self._plan: StepPlan
         self._rounds: Iterator[int]
         self._stored: PlanHistory | None = None  # from before this start
-        self._has_doubted = False
         self._round = self._round_begin = self._round_end = 0
         self._first_step = 0  # the checkpoint's, in the current plan
         self._kept_steps = 0  # of the current round, from before a restart
@@ -386,11 +385,10 @@ class ExchangeSchedule(ABC):
             raise ConfigError(
                 "The training set has no length: pass num_samples=... to the callback."
             )
-        if found.doubt and not self._has_doubted:
-            self._has_doubted = True
-            warn_user(
-                f"This site counts with {found.count} samples, which may be wrong, because "
-                f"{found.doubt}: pass num_samples=... to the callback."
+        if found.doubt and self.config.bittorrent.enable:
+            raise ConfigError(
+                f"The callback cannot count this site's samples, because {found.doubt}. Their "
+                "number is the site's weight in the average: pass num_samples=... to the callback."
             )
         return found.count
 

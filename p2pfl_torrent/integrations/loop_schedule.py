@@ -30,6 +30,14 @@ TOO_MANY_STEPS = (
     "call undoes further training. Set total_steps to the number of calls: the batches of all "
     "epochs, if a call follows each batch. To tune the model at this site, call site.close() first."
 )
+STEPS_LOST = (
+    "The swarm's last round is over after {} calls of site.step(), but the loop trains on, and all "
+    "of that training would be lost. Pass total_steps to attach at every site, and start a new "
+    "run. It is the number of calls: the batches of all epochs, if a call follows each batch. If "
+    "the run has the length that you want, leave the loop when site.is_finished. To tune the model "
+    "at this site, call site.close() first."
+)
+SPARE_STEPS = 0.1  # of a stated length, which may have missed each epoch's last, short batch
 SCHEDULER_LAGS = (
     "This site has missed rounds, and cannot tell how the loop would have stepped its scheduler in "
     "them, so its learning rate may lag behind the other sites'. Step it with each site.step(), or "
@@ -71,6 +79,8 @@ class LoopSchedule(ExchangeSchedule):
         self._plan = StepPlan(total, rounds, steps_per_round, num_samples)
         check_plan(self._plan, "loop", "raise total_steps")
         self._has_total = total_steps is not None
+        has_length = self._has_total or steps_per_round is not None
+        self._most_calls = total * (1 + SPARE_STEPS) if has_length else total
         self._has_left = self._has_undone = False
         self._can_resume = has_checkpoints and bool(self.config.storage.state_dir)
         self._calls = 0  # of `step`
@@ -184,6 +194,9 @@ class LoopSchedule(ExchangeSchedule):
             raise PeerStoppedError(self._describe_stop())
         if self.is_over:
             is_undone = self.config.bittorrent.enable and self.peer.restore_weights()
+            # Without the checkpoint's steps, since a resumed loop may repeat a part of an epoch.
+            if is_undone and self._calls > self._most_calls and self.ending is Ending.FINISHED:
+                raise ConfigError(STEPS_LOST.format(self.planned_steps))
             if is_undone and self._first_step + self._calls > self.planned_steps:
                 self._warn_of_result(TOO_MANY_STEPS.format(self.planned_steps))
             elif is_undone and not self._has_undone:

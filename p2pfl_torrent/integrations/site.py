@@ -243,6 +243,7 @@ class Site:
         Raises:
             PeerStoppedError: an earlier call was stranded, and the loop has ``steps_done`` and a
                 state directory. That call has returned the true step, so its checkpoint can resume.
+            ConfigError: the loop trains on well beyond the steps of all rounds.
             P2PFLError: as ``Peer.exchange``.
         """
         schedule = self._schedule

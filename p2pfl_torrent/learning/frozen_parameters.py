@@ -21,9 +21,11 @@ from p2pfl_torrent.learning.tensor_bytes import (
     is_sharded,
     whole_tensor,
 )
+from p2pfl_torrent.learning.weight_sample import CASTS, spaced_values
 from p2pfl_torrent.learning.wrappers import name_unwrapper
 
 HASH_DIGITS = 16  # finds mistakes; a dishonest peer could announce any hash anyway
+ROUNDINGS = 4  # times a dtype's precision, by which merging and unmerging may move a tensor
 
 _UNUSED = ".original_module."  # PEFT's frozen copy of a module that it trains, such as a new head
 _LORA_FACTOR = re.compile(r"(\.lora(?:_embedding)?_)([AB])(?=\.)")
@@ -117,12 +119,14 @@ class FrozenWatch:
     """Finds frozen tensors that have changed, by their values.
 
     A tensor's version counter would miss a write through ``.data`` or numpy. Offloaded tensors are
-    read only once.
+    read only once. Rounding is no change if it comes from a cast, or from merging an adapter into
+    its layer and unmerging it again.
     """
 
     def __init__(self, model: nn.Module) -> None:
         self._model = model
         self._checksums: dict[str, str] = {}  # of this rank's shards
+        self._samples: dict[str, torch.Tensor | None] = {}
 
     def watch(self, names: Sequence[str]) -> dict[str, str]:
         """Note these tensors' values, and return the checksums of the whole tensors.
@@ -133,22 +137,56 @@ class FrozenWatch:
         for name in names:
             if has_values(tensor := offloaded.load(name, tensors[name])):
                 self._checksums[name] = whole[name] = checksum(tensor)
+                self._samples[name] = _sample(tensor)
                 if is_sharded(tensor):
                     whole[name] = checksum(whole_tensor(tensor))
         return whole
 
     def changed(self) -> list[str]:
-        """Return the tensors that have changed or gone since ``watch``, each in one call only."""
+        """Return the tensors that have changed or gone since ``watch``."""
         tensors = named_tensors(self._model)
-        names = [
-            name
-            for name, before in self._checksums.items()
-            if name not in tensors
-            or (has_values(tensors[name]) and checksum(tensors[name]) != before)
-        ]
+        gone = [name for name in self._checksums if name not in tensors]
+        present = (name for name in self._checksums if name in tensors)
+        now = {name: checksum(tensors[name]) for name in present if has_values(tensors[name])}
+        changed = [name for name, value in now.items() if value != self._checksums[name]]
+        rounded = self._only_rounded(changed, tensors) if changed else []
+        for name in rounded:
+            self._checksums[name] = now[name]
+            self._samples[name] = _sample(tensors[name])
+        return gone + [name for name in changed if name not in rounded]
+
+    def _only_rounded(self, names: Sequence[str], tensors: Mapping[str, torch.Tensor]) -> list[str]:
+        trained = trainable_names(self._model)
+        merging = _merging_layers(self._model)
+        rounded = []
         for name in names:
-            del self._checksums[name]
-        return names
+            before = self._samples[name]
+            after = _sample(tensors[name])
+            if name in trained or before is None or after is None or before.shape != after.shape:
+                continue
+            if before.dtype != after.dtype or name.startswith(merging):
+                precision = max(torch.finfo(each.dtype).eps for each in (before, after))
+                error = (after.double() - before.double()).norm()
+                if error <= ROUNDINGS * precision * before.double().norm():
+                    rounded.append(name)
+        return rounded
+
+
+def _sample(tensor: Any) -> torch.Tensor | None:
+    """Return a few of this rank's values; None unless they are plain floats."""
+    tensor = tensor.to_local() if is_sharded(tensor) else tensor
+    is_plain = type(tensor) is torch.Tensor and tensor.layout is torch.strided
+    if not is_plain or tensor.is_nested or tensor.dtype not in CASTS:
+        return None
+    return spaced_values(tensor).nan_to_num(posinf=0, neginf=0)
+
+
+def _merging_layers(model: nn.Module) -> tuple[str, ...]:
+    """Return the prefixes of the layers that can merge an adapter, as in PEFT and loralib."""
+    unwrapped = name_unwrapper(model)
+    modules = model.named_modules(remove_duplicate=False)
+    paths = (path for path, each in modules if "merged" in dir(each))
+    return tuple(unwrapped(f"{path}.".removeprefix(".")) for path in paths)
 
 
 def frozen_tasks(model: nn.Module) -> dict[str, Callable[[Sequence[str]], Any]]:

@@ -24,10 +24,12 @@ def measure(evaluate: Callable[[nn.Module], T], model: nn.Module) -> T:
     statistics = {name: tensor.clone() for name, tensor in _statistics(model).items()}
     has_gpu = torch.cuda.is_initialized()  # type: ignore[no-untyped-call]
     gpus = {each.device for each in model.parameters() if each.is_cuda} if has_gpu else ()
+    torch.clear_autocast_cache()  # it may have casts of the weights before the last step
     try:
         with torch.random.fork_rng(list(gpus)), torch.set_grad_enabled(torch.is_grad_enabled()):
             return evaluate(model)
     finally:
+        torch.clear_autocast_cache()  # casts without a gradient would keep the next step from one
         for module, is_training in modes:  # parents come first
             if module.training != is_training:
                 module.train(is_training)  # which may do more, such as unmerging an adapter

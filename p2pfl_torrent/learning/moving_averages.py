@@ -1,12 +1,16 @@
-"""Finds a moving average that a program keeps beside its model."""
+"""Finds the moving averages that a program keeps beside its model."""
 
 from __future__ import annotations
 
-import gc
 import sys
+from collections.abc import Collection
 from typing import Any
 
+import torch
 from torch import nn
+
+from p2pfl_torrent.learning.program_watch import attached_memory, instances_of, with_subclasses
+from p2pfl_torrent.learning.tensor_bytes import shapes_of
 
 CLASSES = (
     ("torch.optim.swa_utils", "AveragedModel"),
@@ -16,30 +20,41 @@ CLASSES = (
 )
 
 
-def outside_average(model: nn.Module) -> str | None:
-    """Return the class name of a moving average of the whole model, if the program has one.
-
-    A model has no reference to its copies, so this searches the heap, in about 0.1 seconds.
-    """
-    if _search(model) is None:
-        return None
-    gc.collect()  # it may be left from an earlier training
-    return _search(model)
-
-
-def _search(model: nn.Module) -> str | None:
+def _imported_classes() -> list[type]:
     classes = (getattr(sys.modules.get(module), name, None) for module, name in CLASSES)
-    known = [each for kind in classes if kind for each in (kind, *kind.__subclasses__())]
-    averages = (each for each in gc.get_referrers(*known) if type(each) in known)
-    return next((type(each).__name__ for each in averages if _follows(each, model)), None)
+    return [kind for kind in classes if kind is not None]
 
 
-def _follows(average: Any, model: nn.Module) -> bool:
-    if not getattr(average, "n_averaged", 1):  # it may only ever average the swarm's models
-        return False
-    copies = list(average.parameters() if isinstance(average, nn.Module) else average.shadow_params)
-    own = list(model.parameters())
-    return len(copies) == len(own) and all(
-        copy is not each and copy.shape == each.shape
-        for copy, each in zip(copies, own, strict=True)
-    )
+def average_class_names() -> set[str]:
+    """Return the names by which ``chunk.exclude`` can declare moving averages private."""
+    imported = with_subclasses(_imported_classes())
+    return {name for _, name in CLASSES} | {kind.__name__ for kind in imported}
+
+
+def outside_averages(private: Collection[str]) -> list[Any]:
+    """Return the moving averages that no peer was given, except those of the private classes."""
+    averages = [
+        each
+        for each in instances_of(*_imported_classes())
+        if not any(kind.__name__ in private for kind in type(each).__mro__)
+    ]
+    if not averages:
+        return []
+    attached = attached_memory()
+    return [each for each in averages if not any(t in attached for t in _tensors_of(each))]
+
+
+def count_writes(average: Any) -> int:
+    """Return a number that grows whenever a moving average is updated. It reads no values."""
+    return sum(tensor._version for tensor in _tensors_of(average) if not tensor.is_inference())
+
+
+def is_average_of(average: Any, module: nn.Module) -> bool:
+    """Whether a moving average has a tensor for each of the module's parameters."""
+    return shapes_of(_tensors_of(average)) == shapes_of(module.parameters())
+
+
+def _tensors_of(average: Any) -> list[torch.Tensor]:
+    if isinstance(average, nn.Module):  # another thread may still be constructing it
+        return list(average.parameters()) if "_modules" in vars(average) else []
+    return list(getattr(average, "shadow_params", ()))

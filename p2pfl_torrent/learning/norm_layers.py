@@ -192,6 +192,7 @@ def _recomputing(model: nn.Module, layers: list[nn.Module]) -> Iterator[None]:
     before = [
         {name: buffer.clone() for name, buffer in norm.named_buffers()} for norm in typed_layers
     ]
+    torch.clear_autocast_cache()  # it may have casts of earlier weights
     model.eval()
     for norm in typed_layers:
         norm.reset_running_stats()
@@ -205,6 +206,7 @@ def _recomputing(model: nn.Module, layers: list[nn.Module]) -> Iterator[None]:
                 buffer.copy_(old[name])
         raise
     finally:
+        torch.clear_autocast_cache()  # casts without a gradient would keep the next step from one
         for norm, momentum in zip(typed_layers, momenta, strict=True):
             norm.momentum = momentum
         for module, training in modes:

@@ -27,6 +27,8 @@ class ProgramWatch:
     Attributes:
         on_optimizer: called once with each optimizer of the model, before its first step.
         on_training: called in each round before the first step of an optimizer of the model.
+        has_trained: whether an optimizer of the model has taken a step in this round.
+        has_ever_trained: the same, in any round.
     """
 
     def __init__(self, model: nn.Module) -> None:
@@ -35,7 +37,9 @@ class ProgramWatch:
         self.on_training: Callable[[], object] = _ignore
         self._optimizers = _Objects()
         self._stepped = _Objects()  # in this round, on any tensors
-        self._has_trained = False
+        self._others = _Objects()
+        self.has_trained = False
+        self.has_ever_trained = False
         _install_hook()
         _watches.add(self)
 
@@ -50,14 +54,15 @@ class ProgramWatch:
         return self._stepped.alive()
 
     @property
-    def has_trained(self) -> bool:
-        """Whether an optimizer of the model has taken a step in this round."""
-        return self._has_trained
+    def others(self) -> list[optim.Optimizer]:
+        """Those of ``stepped`` that had gradients, but no parameter of the model."""
+        return self._others.alive()
 
     def begin_round(self) -> None:
         """Forget the steps so far."""
         self._stepped = _Objects()
-        self._has_trained = False
+        self._others = _Objects()
+        self.has_trained = False
 
     def close(self) -> None:
         """Stop watching."""
@@ -65,19 +70,23 @@ class ProgramWatch:
         self.on_optimizer = _ignore
         self.on_training = _ignore
 
-    def record_step(self, optimizer: optim.Optimizer) -> None:
+    def record_step(self, optimizer: optim.Optimizer, *, has_closure: bool) -> None:
         """Record that an optimizer is about to take a step."""
         if optimizer in self._stepped:
             return
         self._stepped.add(optimizer)
         if optimizer not in self._optimizers:
             own = TensorMemory(self.model.parameters())
-            if not any(tensor in own for tensor in parameters_of([optimizer])):
+            tensors = parameters_of([optimizer])
+            if not any(tensor in own for tensor in tensors):
+                if has_closure or any(each.is_leaf and each.grad is not None for each in tensors):
+                    self._others.add(optimizer)
                 return
             self._optimizers.add(optimizer)
             self.on_optimizer(optimizer)
-        if not self._has_trained:
-            self._has_trained = True
+        if not self.has_trained:
+            self.has_trained = True
+            self.has_ever_trained = True
             self.on_training()
 
 
@@ -130,10 +139,15 @@ def _install_hook() -> None:
     register_optimizer_step_pre_hook(_before_any_step)
 
 
-def _before_any_step(optimizer: optim.Optimizer, args: object, kwargs: object) -> None:
+def _before_any_step(
+    optimizer: optim.Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> None:
     if not torch.compiler.is_compiling():  # a side effect would break the graph
         for watch in _watches.alive():
-            watch.record_step(optimizer)
+            # A closure computes the gradients later. The first argument is the optimizer.
+            watch.record_step(
+                optimizer, has_closure=any(map(callable, [*args[1:], *kwargs.values()]))
+            )
 
 
 def _ignore(*_: object) -> None:

@@ -72,6 +72,7 @@ def describe(
     norm_policy: NormPolicy = "average",
     frozen: Collection[str] = (),
     despite_policy: Collection[str] = (),
+    other_names: Collection[str] = (),
 ) -> ModelSpec:
     """Return the spec of the tensors that are exchanged, in state_dict order.
 
@@ -88,13 +89,14 @@ def describe(
         norm_policy: see `NormPolicy`.
         frozen: further names to leave out.
         despite_policy: names to which ``norm_policy`` does not apply.
+        other_names: entries of ``exclude`` that are about something else than tensors.
 
     Raises:
         ConfigError: no tensor is left, a pattern matches no name, or a tensor cannot be exchanged
             because of its dtype, layout or device, or because the state_dict has a copy of it.
     """
     state = named_tensors(model)
-    for pattern in (*include, *exclude):
+    for pattern in (*include, *(each for each in exclude if each not in other_names)):
         if state and not any(fnmatchcase(name, pattern) for name in state):
             raise ConfigError(f"{quoted(pattern)} matches no tensor{_suggestion(pattern, state)}.")
     withheld = local_names(model, norm_policy).difference(despite_policy)
@@ -236,6 +238,7 @@ def load_arrays(model: nn.Module, spec: ModelSpec, arrays: Arrays) -> None:
     state = _checked_state(model, spec)
     check_arrays(spec, arrays)
     _write(state, spec, arrays)
+    torch.clear_autocast_cache()  # it has casts of the earlier values
 
 
 @torch.inference_mode()  # tensors that were made in this mode can be written only in it

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import cache
 from typing import Any
@@ -69,6 +69,11 @@ def byte_parts(tensor: Any) -> Iterator[torch.Tensor]:
 def has_values(tensor: torch.Tensor) -> bool:
     """Whether a tensor's values can be read: it is neither lazy nor on the meta device."""
     return not (nn.parameter.is_lazy(tensor) or tensor.is_meta)
+
+
+def shapes_of(tensors: Iterable[torch.Tensor]) -> list[tuple[int, ...]]:
+    """Return the shapes of the tensors that have one."""
+    return [tuple(tensor.shape) for tensor in tensors if not nn.parameter.is_lazy(tensor)]
 
 
 def checksum(tensor: torch.Tensor) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import re
 from collections.abc import Collection, Sequence
 from typing import Any
@@ -11,6 +10,7 @@ import torch
 from torch import nn, optim
 
 from p2pfl_torrent.core.model.tensors import ModelSpec
+from p2pfl_torrent.learning.program_watch import instances_of, parameters_of, with_subclasses
 from p2pfl_torrent.learning.tensor_bytes import is_sharded
 from p2pfl_torrent.learning.tensor_memory import TensorMemory
 from p2pfl_torrent.learning.wrappers import parameters_by_name
@@ -44,46 +44,42 @@ def find_keeping_optimizers(model: nn.Module) -> list[Any]:
 
     A model has no reference to its optimizers, so this searches the heap if such a class exists.
     """
-    kinds = [optim.Optimizer]
-    for kind in kinds:
-        kinds += kind.__subclasses__()
-    if not (keeping := set(filter(_is_keeping_class, kinds))):
+    kinds = filter(_is_keeping_class, with_subclasses([optim.Optimizer]))
+    if not (found := instances_of(*kinds)):
         return []
-    if not _search(model, keeping):
-        return []
-    gc.collect()  # it may be left from an earlier training
-    return _search(model, keeping)
-
-
-def _search(model: nn.Module, kinds: Collection[type]) -> list[Any]:
     own = TensorMemory(model.parameters())
-    found = (each for each in gc.get_referrers(*kinds) if type(each) in kinds)
-    return [each for each in found if any(tensor in own for tensor in _parameters([each]))]
+    return [each for each in found if any(tensor in own for tensor in parameters_of([each]))]
 
 
 def not_optimized(optimizers: Sequence[Any], model: nn.Module, spec: ModelSpec) -> list[str]:
     """Return the exchanged parameters that need a gradient, and that no optimizer has."""
-    optimized = TensorMemory(_parameters(optimizers))
+    optimized = TensorMemory(parameters_of(optimizers))
     parameters = parameters_by_name(model)
     exchanged = {t.name: parameters[t.name][1] for t in spec.tensors if t.name in parameters}
     return [n for n, p in exchanged.items() if p.requires_grad and p not in optimized]
 
 
+def names_in_training(
+    model: nn.Module, names: Collection[str], optimizers: Sequence[Any]
+) -> list[str]:
+    """Return those of these parameters that have a gradient, or are in one of the optimizers."""
+    if not names:
+        return []
+    optimized = TensorMemory(parameters_of(optimizers))
+    parameters = {name: p for name, (_, p) in parameters_by_name(model).items() if name in names}
+    return [name for name, p in parameters.items() if p.grad is not None or p in optimized]
+
+
 def has_foreign_tensors(optimizers: Sequence[Any], model: nn.Module) -> bool:
     """Whether an optimizer has tensors that are not the model's."""
     own = TensorMemory(model.parameters())
-    return any(each not in own for each in _parameters(optimizers))
+    return any(each not in own for each in parameters_of(optimizers))
 
 
 def trains_foreign_tensors(optimizers: Sequence[Any], model: nn.Module) -> bool:
     """Whether an optimizer has tensors that are not the model's, and that need a gradient."""
     own = TensorMemory([*model.parameters(), *model.buffers()])
-    return any(each.requires_grad and each not in own for each in _parameters(optimizers))
-
-
-def _parameters(optimizers: Sequence[Any]) -> list[torch.Tensor]:
-    groups = (group for each in optimizers for group in getattr(each, "param_groups", ()))
-    return [parameter for group in groups for parameter in group["params"]]
+    return any(each.requires_grad and each not in own for each in parameters_of(optimizers))
 
 
 def copy_in_state(optimizer: optim.Optimizer) -> str | None:

@@ -32,6 +32,11 @@ class WeightSample:
         )
 
 
+def spaced_values(tensor: torch.Tensor) -> torch.Tensor:
+    """Return a copy of evenly spaced values of a tensor, on the CPU."""
+    return tensor.detach().flatten()[:: tensor.numel() // VALUES + 1].to("cpu", copy=True)
+
+
 def _read(model: nn.Module, names: Collection[str]) -> dict[str, torch.Tensor]:
     unwrapped = name_unwrapper(model)
     found = {}
@@ -43,6 +48,5 @@ def _read(model: nn.Module, names: Collection[str]) -> dict[str, torch.Tensor]:
             and has_values(parameter)
             and parameter.dtype in CASTS
         ):
-            values = parameter.detach().flatten()[:: parameter.numel() // VALUES + 1]
-            found[unwrapped(path)] = values.cpu().double().nan_to_num()
+            found[unwrapped(path)] = spaced_values(parameter).double().nan_to_num()
     return found

@@ -433,6 +433,7 @@ class Peer:
 
         Raises:
             UpdateError: the weights contain NaN or infinity, or ``num_samples`` is out of range.
+                Or the program trains what is not exchanged, such as a copy of the model.
             ModelMismatchError: this peer keeps computing another model than the other members.
             ConfigError: the importance method needs gradients, and ``gradients`` has recorded none.
                 Nothing was shared.

@@ -94,7 +94,6 @@ class PeerParts:
         self._compares_classes = not (is_declared or config.storage.agreement_dir)
         self._has_kept_checkpoint = False
         self._round_after_checkpoint = 0  # a later round that starts from the checkpoint's weights
-        self._checks_moving_average = show_progress and config.bittorrent.enable
         self._unfinished: UnfinishedTraining | None = None
         self._controls: Arrays = {}  # of the update that is being exchanged
         self._resumed_controls: Arrays = {}  # from before a restart, for the next update
@@ -144,16 +143,15 @@ class PeerParts:
     def read_update(self, samples: int, loss: float | None) -> dict[str, Array]:
         """Return the tensors to exchange. If they will be shared, check them and keep the loss."""
         arrays = {**self.model.arrays(), **self._resumed_controls}
+        is_shared = samples > 0 and self.inner.is_drawn
+        if is_shared and not self.has_published():
+            self.model.check_program(arrays)
+            self.output.check_training(partial(self.model.is_as_loaded, arrays))
         self._resumed_controls = {}
         self._controls = self._controls_in(arrays)
-        if samples and self.inner.is_drawn:
+        if is_shared:
             self.model.check_update(arrays)
             self.inner.losses.record(self.inner.round, loss)
-            if not self.has_published():
-                self.output.check_training(partial(self.model.is_as_loaded, arrays))
-            if self._checks_moving_average:
-                self._checks_moving_average = False
-                self.model.check_moving_average()
         return arrays
 
     def _controls_in(self, arrays: Arrays) -> Arrays:

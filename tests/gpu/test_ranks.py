@@ -17,7 +17,7 @@ from torch.distributed.fsdp import CPUOffloadPolicy, FullyShardedDataParallel, f
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 from torch.nn.parallel import DistributedDataParallel
 
-from p2pfl_torrent import ConfigError, DistributedPeer, Peer, PeerConfig
+from p2pfl_torrent import ConfigError, DistributedPeer, Peer, PeerConfig, UpdateError
 from p2pfl_torrent.learning.ranks import gloo_group, rank_group
 from tests.gpu.processes import alone, gpu, in_ranks, needs_the_device
 from tests.peer.sites import mean, weights
@@ -218,19 +218,19 @@ def changes_at_one_rank():
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         with DistributedPeer(alone(federate__mode="auto"), model) as peer:
-            model[4].bias.requires_grad_(True)
             if dist.get_rank():
-                model[4].weight.data.to_local().mul_(0.99)
                 model.mask.add_(1)
                 model[5].running_mean.add_(1)
             peer.exchange(1)
+            if dist.get_rank():
+                model[4].weight.data.to_local().mul_(0.99)
+            with pytest.raises(UpdateError, match=r"has trained or changed 4\.weight, but"):
+                peer.exchange(1)
     return " ".join(str(each.message) for each in caught)
 
 
 def test_what_changes_at_any_rank_is_read_from_the_real_model():
     warned = in_ranks(2, changes_at_one_rank)[0]
-    assert "now trains 4.bias" in warned
-    assert "frozen tensors 4.weight have changed" in warned
     assert "different values in the buffers mask, and" in warned
 
 

@@ -14,6 +14,7 @@ from datetime import timedelta
 from pathlib import Path
 
 import lightning.pytorch as lightning
+import pytest
 import torch
 import torch.distributed as dist
 from peft import LoraConfig, get_peft_model
@@ -23,6 +24,7 @@ from torch.distributed.fsdp import fully_shard
 from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainingArguments
 
 from p2pfl_torrent import (
+    ConfigError,
     DistributedPeer,
     HuggingFaceCallback,
     LightningCallback,
@@ -182,9 +184,13 @@ class Rank:
         model, x = fully_shard(make_model(case, self.site)), samples(self.site)[self.rank :: 2]
         options = {"config": self.config(case), "on_address": self.announce, "show_progress": False}
         site = attach(model, num_samples=COUNTS[self.site], **options)
-        for step in range(1, ROUNDS + 1 + self.site):  # one site's loop is too long
+        for step in range(1, ROUNDS + 1):
             train(model, x)
             assert site.step() == step
+        if self.site:  # its loop is too long
+            train(model, x)
+            with pytest.raises(ConfigError, match="Pass total_steps"):
+                site.step()
         self.reports = site.reports
         return get_model_state_dict(model, options=StateDictOptions(full_state_dict=True))
 

@@ -5,16 +5,13 @@ import warnings
 
 import pytest
 import torch
-import trio
 from torch import nn
-from torch.optim.swa_utils import AveragedModel
 from torch.utils.checkpoint import checkpoint
 
 import p2pfl_torrent
-from p2pfl_torrent import AsyncPeer, P2PFLWarning, attach, join
+from p2pfl_torrent import P2PFLWarning, attach, join
 from p2pfl_torrent.integrations.validation_check import BEFORE_STEP, WITHIN_ROUND, ValidationCheck
 from p2pfl_torrent.learning.forward_sensor import ForwardSensor
-from p2pfl_torrent.learning.moving_averages import outside_average
 from tests.integrations.test_site import Counter, alone, round_ends, together
 
 X = torch.ones(2, 3)
@@ -164,49 +161,6 @@ def test_the_last_site_waits_only_once_when_the_others_have_stopped(overlap):
     assert value == solo.round  # 2 from round 1, and 1 from a round in which the other has left
     assert sum("Other sites have ended" in each for each in messages) == 1
     assert sum("total_steps" in each for each in messages) == 1  # at the site that has stopped
-
-
-def test_only_a_moving_average_of_local_training_outside_the_model_is_found():
-    average = AveragedModel(model := nn.Linear(3, 11))
-    assert outside_average(model) is None
-    average.update_parameters(model)
-    assert outside_average(model) == "AveragedModel"
-    for other in (nn.ModuleList([model, average]), average, nn.Linear(3, 13)):
-        assert outside_average(other) is None
-
-
-@pytest.mark.thorough
-def test_a_moving_average_is_warned_of_and_named_in_the_last_line(monkeypatch):
-    last_lines = []
-    monkeypatch.setattr("p2pfl_torrent.peer.progress_output.repeat_at_exit", last_lines.append)
-
-    def program(number, model, options):
-        (average := AveragedModel(model)).update_parameters(model)
-        with join(model, **options | {"show_progress": number == 0}) as peer:
-            peer.exchange(1)
-        del average
-
-    with recorded_warnings() as messages:
-        together(program, rounds=1)
-    assert "moving average (AveragedModel) is not exchanged" in messages[0]
-    assert last_lines == [messages]
-
-
-@pytest.mark.thorough
-def test_an_async_peer_warns_of_a_moving_average(monkeypatch):
-    monkeypatch.setattr("p2pfl_torrent.peer.progress_output.repeat_at_exit", lambda lines: None)
-
-    async def program(number, model, options):
-        (average := AveragedModel(model)).update_parameters(model)
-        config = join(model, **options).config
-        announce = options.get("on_address")
-        async with AsyncPeer(config, model, on_address=announce, show_progress=not number) as peer:
-            await peer.exchange(1)
-        del average
-
-    with recorded_warnings() as messages:
-        together(lambda *arguments: trio.run(program, *arguments), rounds=1)
-    assert "moving average (AveragedModel) is not exchanged" in messages[0]
 
 
 @pytest.mark.first_level

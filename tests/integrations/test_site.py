@@ -282,18 +282,18 @@ def test_a_site_that_trains_alone_keeps_what_it_learns_after_the_last_round():
 @pytest.mark.parametrize("overlap", [False, True])
 def test_steps_after_the_last_round_are_undone_until_the_site_is_closed(overlap):
     def program(number, model, options):
-        site, saved = attach(model, num_samples=1 + 2 * number, total_steps=4, **options), []
-        for step in range(1, 8):
-            if step == 7:
+        site, saved = attach(model, num_samples=1 + 2 * number, total_steps=20, **options), []
+        for step in range(1, 24):
+            if step == 23:
                 site.close()
             model.learn(1 + 4 * number)
             site.step()
             saved.append(model.value)
-        return saved[3:]
+        return saved[19:]
 
     with pytest.warns(P2PFLWarning, match="undoes further training. Set total_steps") as caught:
         saved = together(program, rounds=2, federate__overlap=overlap)
-    assert saved == [[16, 16, 16, 17], [16, 16, 16, 21]]
+    assert saved == [[80, 80, 80, 81], [80, 80, 80, 85]]
     assert [each.filename for each in caught] == [__file__] * 2
 
 

@@ -34,6 +34,16 @@ def test_the_optimizer_of_the_model_is_found_before_its_first_step():
     assert calls == ["round", "step", "step", "round", "step"]
 
 
+def test_other_optimizers_count_only_with_gradients():
+    watch = ProgramWatch(nn.Linear(2, 2))
+    other = nn.Linear(2, 2)
+    idle, with_closure, plain = sgd(other), sgd(other), sgd(other)
+    idle.step()
+    with_closure.step(lambda: other(torch.ones(2)).sum().backward())
+    plain.step()
+    assert watch.others == [with_closure, plain]
+
+
 def test_a_watch_keeps_no_optimizer_alive_and_sees_nothing_once_closed():
     model = nn.Linear(2, 2)
     watch = ProgramWatch(model)

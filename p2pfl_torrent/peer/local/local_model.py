@@ -30,7 +30,7 @@ from p2pfl_torrent.learning.corrections.scaffold import Scaffold
 from p2pfl_torrent.learning.frozen_parameters import frozen_tasks
 from p2pfl_torrent.learning.input_checksum import InputChecksum
 from p2pfl_torrent.learning.measuring import measure
-from p2pfl_torrent.learning.moving_averages import outside_average
+from p2pfl_torrent.learning.moving_averages import average_class_names
 from p2pfl_torrent.learning.norm_layers import RUNNING_STATISTICS, recalibrate, unset_ranges
 from p2pfl_torrent.learning.optimizer_reset import GraphWatch, reset_optimizers
 from p2pfl_torrent.learning.optimizers import Optimizers
@@ -57,6 +57,7 @@ from p2pfl_torrent.peer.local.optimizer_checks import (
     outside_warnings,
     state_warnings,
 )
+from p2pfl_torrent.peer.local.program_checks import AverageCheck, CopyCheck
 from p2pfl_torrent.peer.local.replaced_buffers import constant_warnings, replaced_buffers
 from p2pfl_torrent.peer.local.same_values import meanings
 from p2pfl_torrent.peer.local.site_corrections import SiteCorrections
@@ -167,6 +168,10 @@ class LocalModel:
         if config.bittorrent.enable and "ADALORA" in adapter_kinds(self._trained):
             warn_user(PRUNED)
         self.watch = ProgramWatch(self._trained)
+        self._copy_check = CopyCheck()
+        self._average_check = AverageCheck(config.chunk.exclude)
+        if config.bittorrent.enable:
+            self.watch.on_training = self._average_check.begin_training
         self._config = config
         self._has_secure_sums = config.federate.secure_sums
         self._state_dir = config.storage.state_dir
@@ -212,6 +217,7 @@ class LocalModel:
             model,
             include=chunk.include,
             exclude=chunk.exclude,
+            other_names=average_class_names(),
             norm_policy=chunk.norm_policy,
             frozen=self._unshared.frozen,
             despite_policy=earlier or (),
@@ -240,9 +246,13 @@ class LocalModel:
             )
 
     def arrays(self) -> dict[str, Array]:
-        """Return the exchanged tensors. CPU tensors are views of the model, not copies."""
+        """Return the exchanged tensors. CPU tensors are views of the model, not copies.
+
+        Raises:
+            UpdateError: tensors have changed that were left out as constant.
+        """
         arrays = to_arrays(self._exchanged, self.spec)
-        for warning in self._unshared.check(self.spec):
+        for warning in self._unshared.check(self.spec, self.watch.stepped):
             self._emit(warning)
         if self._controls is None:
             return self.corrections.complete(arrays)
@@ -273,15 +283,11 @@ class LocalModel:
         """Whether the model has adapters of PEFT."""
         return bool(adapter_kinds(self._trained))
 
-    def check_moving_average(self) -> None:
-        """Warn if the program keeps a moving average of the model that is not exchanged."""
-        if name := outside_average(self._trained):
-            message = (
-                f"The program's moving average ({name}) is not exchanged, so it differs between "
-                "the sites, and is not the swarm's model. If you save or validate it, exchange "
-                "torch.nn.ModuleList([model, average]) in place of the model."
-            )
-            self._emit(WarningIssued("moving average", message))
+    def check_program(self, trained: Arrays) -> None:
+        """Raise UpdateError if the program's training would not end in the swarm's model."""
+        if self._config.bittorrent.enable:
+            self._copy_check.check(self.watch, self.spec, partial(self.is_as_loaded, trained))
+            self._average_check.check(self.watch, self.spec)
 
     def is_as_loaded(self, arrays: Arrays) -> bool:
         """Whether a result of ``arrays`` has the weights that this peer last put into the model."""
@@ -478,6 +484,7 @@ class LocalModel:
             if result.weights is None:
                 self._given_hash = self._hash() or b""
                 self._loaded = None
+                self.watch.begin_round()
                 self.corrections.go_on_alone()
             else:
                 if report.counted and report.next_round == report.round + 1:

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.core.errors import UpdateError
 from p2pfl_torrent.core.meanings import settings_of_other_adapters
 from p2pfl_torrent.core.model.tensors import FROZEN_HASH, Array, ModelSpec
 from p2pfl_torrent.core.user_events import WarningIssued
@@ -24,6 +25,7 @@ from p2pfl_torrent.learning.state import (
     trainable_names,
 )
 from p2pfl_torrent.learning.tensor_bytes import checksum, has_values
+from p2pfl_torrent.learning.weight_copies import names_in_training
 from p2pfl_torrent.peer.local.frozen_hints import frozen_hints
 from p2pfl_torrent.store import StoreError
 from p2pfl_torrent.store.checkpoints import checkpoint_files
@@ -38,6 +40,25 @@ from p2pfl_torrent.store.unshared_tensors import (
     save_unshared,
 )
 from p2pfl_torrent.wording import some_of
+
+FROZEN_CHANGED = (
+    "This site has trained or changed {}, but what was frozen at the start is not exchanged, so "
+    "the sites would end with different models. Start a new run at every site with chunk.frozen: "
+    "send, or with these tensors in chunk.exclude if they are private."
+)
+ADDED = (
+    "This site now trains {}, which the swarm does not exchange, so the sites would end with "
+    "different models. Start a new run in which the model has all layers and adapters before you "
+    "create the peer, and list those that are private in chunk.exclude."
+)
+MAY_BE_ADDED = (
+    "The swarm does not exchange {}, so the sites' models will differ if this site trains that. "
+    "Add all layers and adapters before you create the peer."
+)
+GONE = (
+    "The frozen tensors {} were removed or renamed at this site, so the peer can no longer check "
+    "that the sites have one model. Finish building the model before you create the peer."
+)
 
 RunTask = Callable[[str, Sequence[str]], Any]
 """Runs one of ``frozen_tasks``, or "gather", at every rank; the list names tensors."""
@@ -115,34 +136,41 @@ class UnsharedPart:
                     f"{theirs.get(subject, 'unset')}"
                 )
 
-    def check(self, spec: ModelSpec) -> Iterator[WarningIssued]:
-        """Yield warnings of tensors that change, though they were left out as constant."""
+    def check(self, spec: ModelSpec, optimizers: Sequence[Any]) -> Iterator[WarningIssued]:
+        """Yield warnings of tensors that may make the sites' models differ.
+
+        Args:
+            optimizers: those that have taken a step in this round.
+
+        Raises:
+            UpdateError: the program has changed a tensor that was left out as constant, or trains
+                one that it has added.
+        """
         trained = trainable_names(self._model)
         changed = set(self._run("changed", self._watched)) if self._watched else set()
-        if unfrozen := trained.intersection(self._watched):
-            message = (
-                f"This site now trains {some_of(sorted(unfrozen))}, but what was frozen at the "
-                "start is not exchanged, so the sites' models will differ. Set chunk.frozen: send."
-            )
-            yield WarningIssued("unfrozen", message)
-        if names := sorted(changed - unfrozen):
-            message = (
-                f"The frozen tensors {some_of(names)} have changed at this site, as a moving "
-                "average does. They are not exchanged, so the sites' models differ. Set "
-                "chunk.frozen: send, or list them in chunk.exclude if they are private."
-            )
-            yield WarningIssued(f"changed {names[0]}", message)
+        gone = changed - named_tensors(self._model).keys() if changed else set()
+        if names := sorted(changed - gone):
+            raise UpdateError(f"{FROZEN_CHANGED.format(some_of(names))} {self._how_to_go_on()}")
         added = trained - self._known - _names_in(spec) - set(self.frozen)
-        if names := sorted(name for name in added if not self._is_excluded(name)):
-            message = (
-                f"This site now trains {some_of(names)}, which the swarm does not exchange, so the "
-                "sites' models will differ. Add all layers and adapters before you create the peer."
-            )
-            yield WarningIssued("added", message)
-        if changed or trained != self._trained:
+        added = {name for name in added if not self._is_excluded(name)}
+        if names := sorted(names_in_training(self._model, added, optimizers)):
+            raise UpdateError(f"{ADDED.format(some_of(names))} {self._how_to_go_on()}")
+        if added:
+            yield WarningIssued("added", MAY_BE_ADDED.format(some_of(sorted(added))))
+        if gone:
+            yield WarningIssued(f"changed {min(gone)}", GONE.format(some_of(sorted(gone))))
+        if gone or trained != self._trained:
             self._trained = trained
-            self._checksums |= dict.fromkeys(changed, "")
+            self._checksums |= dict.fromkeys(gone, "")
             self.record(spec)
+
+    def _how_to_go_on(self) -> str:
+        if self._state_dir is None:
+            return "This site has no storage.state_dir, from which that run could take the model."
+        return (
+            "To begin that run with the swarm's last model, use `p2pfl-torrent next`, or set "
+            f"storage.previous_dir to {self._state_dir} and storage.state_dir to a new directory."
+        )
 
     def record(self, spec: ModelSpec) -> None:
         """Save what ``export`` and the next run need. This peer must have locked the directory."""

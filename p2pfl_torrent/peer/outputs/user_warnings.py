@@ -16,7 +16,7 @@ from p2pfl_torrent.wording import short_id, with_names
 
 _PACKAGE = __name__.partition(".")[0]
 _SKIPPED = (_PACKAGE, "lightning", "transformers")  # Lightning hides the category of its warnings
-_RESULT_TOPICS = (FINAL_MODEL, "moving average", "unfrozen", "changed ", "added")  # prefixes
+_RESULT_TOPICS = (FINAL_MODEL, "changed ", "added")  # prefixes
 
 
 def warn_user(message: str) -> None:

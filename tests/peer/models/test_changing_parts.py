@@ -12,7 +12,7 @@ from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import (
 )
 from torch.nn.utils import parametrize
 
-from p2pfl_torrent import P2PFLWarning, Peer, PeerConfig
+from p2pfl_torrent import P2PFLWarning, Peer, PeerConfig, UpdateError
 from p2pfl_torrent.learning.state import describe
 from tests.peer.sites import Sites, are_equal, mean, nudge, rounded
 
@@ -44,7 +44,6 @@ CHANGES = {
     "two values swapped": swap_two,
     "rows swapped": lambda layer: setattr(layer.weight, "data", layer.weight.roll(1, 0)),
     "replaced": lambda layer: setattr(layer, "weight", nn.Parameter(layer.weight + 1, False)),
-    "removed": lambda layer: delattr(layer, "weight"),
 }
 
 
@@ -56,9 +55,46 @@ def test_a_frozen_tensor_that_changes_is_named_before_the_update_leaves(change):
         peer.exchange(1)
         model.teacher.weight.data = model.teacher.weight.contiguous()
         CHANGES[change](model.teacher)
-        with pytest.raises(P2PFLWarning, match=r"teacher\.weight have changed.*frozen: send"):
-            peer.exchange(1)  # warnings are errors in the tests
+        for _ in range(2):  # a program may catch the error
+            with pytest.raises(UpdateError, match=r"changed teacher\.weight, but.*frozen: send"):
+                peer.exchange(1)
         assert peer.statistics().round == 2
+
+
+def test_a_frozen_tensor_that_is_removed_is_named():
+    model = with_teacher()
+    with Peer(alone(), model) as peer:
+        del model.teacher.weight
+        with pytest.warns(P2PFLWarning, match=r"teacher\.weight were removed"):
+            peer.exchange(1)
+
+
+def test_a_frozen_tensor_may_need_gradients_or_be_cast_as_long_as_it_keeps_its_values():
+    model = with_teacher()
+    with Peer(alone(), model) as peer:
+        model.teacher.requires_grad_()
+        peer.exchange(1)
+        model.teacher.requires_grad_(False).bfloat16()
+        peer.exchange(1)
+        model.teacher.float().weight.mul_(2)
+        with pytest.raises(UpdateError, match=r"changed teacher\.weight"):
+            peer.exchange(1)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_an_adapter_may_be_merged_and_unmerged_but_not_left_merged(dtype):
+    model = with_teacher(dtype)
+    model.teacher.merged = False
+    weight = model.teacher.weight
+    before = weight.clone()
+    product = 0.02 * torch.randn_like(weight)
+    with Peer(alone(), model) as peer:
+        weight.add_(product).sub_(product)
+        assert not torch.equal(weight, before)
+        peer.exchange(1)
+        weight.add_(product)
+        with pytest.raises(UpdateError, match=r"changed teacher\.weight"):
+            peer.exchange(1)
 
 
 def test_an_excluded_tensor_may_change_and_a_new_one_is_named():
@@ -67,7 +103,7 @@ def test_an_excluded_tensor_may_change_and_a_new_one_is_named():
         model.teacher.weight.add_(1)
         peer.exchange(1)
         model["head"] = nn.Linear(2, 2, bias=False)
-        with pytest.warns(P2PFLWarning, match=r"now trains head\.weight, which the swarm does not"):
+        with pytest.warns(P2PFLWarning, match=r"does not exchange head\.weight, so"):
             peer.exchange(1)
 
 

@@ -9,7 +9,7 @@ from torch import nn
 from p2pfl_torrent import GenesisMismatchError, P2PFLWarning, Peer, PeerConfig
 from p2pfl_torrent.learning.adapter_settings import adapter_settings
 from p2pfl_torrent.peer.local import unshared_part
-from tests.peer.sites import Sites, are_equal, mean, nudge, stopping_in
+from tests.peer.sites import Sites, are_equal, mean, stopping_in
 
 COMPARE = {"chunk": {"frozen": "compare"}}
 
@@ -99,15 +99,11 @@ async def test_a_private_adapter_has_its_own_settings(is_earlier_run, tmp_path, 
     assert all(are_equal(head, heads[0]) for head in heads)
 
 
-async def test_local_allows_other_bases_and_unfreezing_warns(tmp_path):
-    async def train(site, round):
-        site.model.base.bias.requires_grad_(round == 2)
-        await nudge(site, round)
-
+async def test_local_allows_other_bases(tmp_path):
     run = Sites(tmp_path, 2, {"chunk": {"frozen": "local"}})
-    sites = await run.run(lambda number: model(number, base_seed=number), train)
+    sites = await run.run(lambda number: model(number, base_seed=number))
     assert are_equal(*(site.model.head.trained.state_dict() for site in sites))
-    assert len(run.warned("now trains base.bias")) == 2
+    assert run.warnings == []
 
 
 @pytest.mark.filterwarnings("error")

@@ -1,0 +1,103 @@
+"""Refuses an update if the program's training would not end in the swarm's model.
+
+Each check needs evidence from the `ProgramWatch`, since it may stop a run that has taken days.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections import Counter
+from collections.abc import Callable, Collection
+from typing import Any
+
+from p2pfl_torrent.core.errors import UpdateError
+from p2pfl_torrent.core.model.tensors import ModelSpec
+from p2pfl_torrent.learning.moving_averages import count_writes, is_average_of, outside_averages
+from p2pfl_torrent.learning.program_watch import ProgramWatch, attached_memory, parameters_of
+from p2pfl_torrent.learning.tensor_bytes import shapes_of
+from p2pfl_torrent.learning.wrappers import parameters_by_name
+
+TRAINED_COPY = (
+    "The optimizer trains a copy of the model, and the model that the peer was given has not "
+    "changed in this round. So this site would share no training, and its copy would get no "
+    "average. Give the peer the same object that you train, and make the optimizer from that "
+    "object's parameters. If this site is meant to contribute nothing, pass num_samples=0."
+)
+OUTSIDE_AVERAGE = (
+    "The program's moving average ({0}) follows this site's own training, but is not exchanged, so "
+    "each site would end with another one. To share it, give the peer "
+    "torch.nn.ModuleList([model, average]) at every site, in a new run; with a callback, make it "
+    "a part of the module. If it is private, add {0} to chunk.exclude, and start this site again."
+)
+
+
+class CopyCheck:
+    """Notices a program that trains a copy in place of the model."""
+
+    def __init__(self) -> None:
+        self._has_changed = False  # the model, in any round
+        self._was_suspect = False  # the last round
+
+    def check(self, watch: ProgramWatch, spec: ModelSpec, is_unchanged: Callable[[], bool]) -> None:
+        """Raise UpdateError if the model is as the round began, and a copy was trained."""
+        if watch.has_trained or not is_unchanged():
+            self._has_changed = True
+            self._was_suspect = False
+            return
+        # A program that copies its results into the model may discard those of a round.
+        writes_back = self._has_changed and not watch.has_ever_trained
+        is_suspect = not writes_back and _trains_copy(watch, spec)
+        # One that has trained the model itself may take turns with a teacher of the same shapes.
+        if is_suspect and (self._was_suspect or not self._has_changed):
+            raise UpdateError(TRAINED_COPY)
+        self._was_suspect = is_suspect
+
+
+def _trains_copy(watch: ProgramWatch, spec: ModelSpec) -> bool:
+    """Whether this round's steps went to other tensors with the shapes of all trainable ones."""
+    attached = attached_memory()
+    foreign = [each for each in parameters_of(watch.others) if each not in attached]
+    wanted = Counter(shapes_of(p for p in _exchanged(watch, spec) if p.requires_grad))
+    return bool(wanted) and wanted <= Counter(shapes_of(foreign))
+
+
+def _exchanged(watch: ProgramWatch, spec: ModelSpec) -> list[Any]:
+    parameters = parameters_by_name(watch.model)
+    return [parameters[each.name][1] for each in spec.tensors if each.name in parameters]
+
+
+class AverageCheck:
+    """Notices a moving average outside the model that is updated between a site's own steps.
+
+    One that is updated only between two rounds follows the swarm's models, and is equal everywhere.
+
+    Args:
+        private: ``chunk.exclude``, which may name classes of moving averages.
+    """
+
+    def __init__(self, private: Collection[str]) -> None:
+        self._private = private
+        self._writes: list[tuple[weakref.ref[Any], int]] = []
+
+    def begin_training(self) -> None:
+        """Record the averages as they are before a round's first step."""
+        averages = outside_averages(self._private)
+        self._writes = [(weakref.ref(each), count_writes(each)) for each in averages]
+
+    def check(self, watch: ProgramWatch, spec: ModelSpec) -> None:
+        """Raise UpdateError if an average of exchanged layers was updated since that step."""
+        if not watch.has_trained:
+            return
+        for reference, writes in self._writes:
+            average = reference()
+            is_updated = average is not None and count_writes(average) > writes
+            if is_updated and _follows_exchanged_part(average, watch, spec):
+                raise UpdateError(OUTSIDE_AVERAGE.format(type(average).__name__))
+
+
+def _follows_exchanged_part(average: object, watch: ProgramWatch, spec: ModelSpec) -> bool:
+    exchanged = set(_exchanged(watch, spec))
+    return any(
+        is_average_of(average, module) and not exchanged.isdisjoint(module.parameters())
+        for module in watch.model.modules()
+    )

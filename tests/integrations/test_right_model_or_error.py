@@ -1,0 +1,268 @@
+"""A program whose training would not reach the swarm's model is stopped, and the advice works.
+
+The first site's gradients are -1 and the second's are -3, so a step adds 2 to the average.
+"""
+
+import copy
+
+import pytest
+import torch
+from torch import nn
+from torch.optim import SGD
+from torch.optim.swa_utils import AveragedModel
+
+from p2pfl_torrent import ConfigError, P2PFLWarning, UpdateError, attach
+from p2pfl_torrent.integrations.exchange_schedule import Training
+from p2pfl_torrent.integrations.sample_counts import SampleCount
+from p2pfl_torrent.integrations.trainer_schedule import TrainerSchedule
+from tests.integrations.entry_points import (
+    ENTRY_POINTS,
+    at_two_sites,
+    descend,
+    federate,
+    network,
+    values,
+)
+from tests.integrations.test_site import ALONE
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*(configure_optimizers|many workers|LeafSpec)")
+SLOPES = (-1, -3)
+
+
+def assert_refused(results, kind, text):
+    assert [type(each) for each in results] == [kind, kind]
+    assert all(text in str(each) for each in results)
+
+
+def copying(entry, *, trains_copy, writes_back=()):
+    def program(number, options):
+        given = network()
+        model = copy.deepcopy(given) if trains_copy else given
+        optimizer = SGD(model.parameters(), lr=1)
+
+        def train(round):
+            if writes_back:
+                model.load_state_dict(given.state_dict())
+            descend(model, optimizer, SLOPES[number])
+            if round in writes_back:
+                given.load_state_dict(model.state_dict())
+
+        return values(federate(entry, given, train, options))
+
+    return program
+
+
+@pytest.mark.parametrize("entry", ENTRY_POINTS)
+def test_a_trained_copy_is_refused_and_the_model_itself_is_averaged(entry):
+    results = at_two_sites(copying(entry, trains_copy=True))
+    assert_refused(results, UpdateError, "Give the peer the same object that you train")
+    assert at_two_sites(copying(entry, trains_copy=False)) == [{7}, {7}]
+
+
+@pytest.mark.thorough
+def test_a_copy_may_be_trained_if_it_is_sometimes_written_back():
+    assert at_two_sites(copying("attach", trains_copy=True, writes_back=[1])) == [{3}, {3}]
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(("rounds_of_copy", "is_refused"), [({2}, False), ({2, 3}, True)])
+def test_a_copy_that_is_made_later_is_told_from_a_teacher_that_takes_turns(
+    rounds_of_copy, is_refused
+):
+    def program(number, options):
+        models = [network(), network()]
+        optimizers = [SGD(each.parameters(), lr=1) for each in models]
+
+        def train(round):
+            which = round in rounds_of_copy
+            descend(models[which], optimizers[which], SLOPES[number])
+
+        return values(federate("attach", models[0], train, options))
+
+    if is_refused:
+        assert_refused(at_two_sites(program), UpdateError, "trains a copy")
+    else:
+        assert at_two_sites(program) == [{5}, {5}]
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("idling", ["no rate", "no steps"])
+def test_a_site_may_leave_its_model_as_it_is_while_another_trains_in_its_process(idling):
+    def program(number, options):
+        model = network()
+        optimizer = SGD(model.parameters(), lr=number)
+
+        def train(round):
+            if number or idling == "no rate":
+                descend(model, optimizer, -2)
+
+        return values(federate("attach", model, train, options))
+
+    assert at_two_sites(program) == [{4}, {4}]
+
+
+def averaging(entry, *, is_attached=False, first_round=1, of_swarm=False):
+    def program(number, options):
+        model = network()
+        optimizer = SGD(model.parameters(), lr=1)
+        averages = [AveragedModel(model)] if first_round == 1 else []
+
+        def train(round):
+            if round == first_round > 1:
+                averages.append(AveragedModel(model))
+            if of_swarm:
+                averages[0].update_parameters(model)
+            descend(model, optimizer, SLOPES[number])
+            if averages and not of_swarm:
+                averages[0].update_parameters(model)
+
+        federate(entry, nn.ModuleList([model, *averages]) if is_attached else model, train, options)
+        return values(averages[0])
+
+    return program
+
+
+@pytest.mark.parametrize("entry", ENTRY_POINTS)
+def test_a_moving_average_is_refused_unless_it_is_attached_or_private(entry):
+    results = at_two_sites(averaging(entry))
+    assert_refused(results, UpdateError, "add AveragedModel to chunk.exclude")
+    assert at_two_sites(averaging(entry, is_attached=True)) == [{5}, {5}]
+    assert at_two_sites(averaging(entry), chunk__exclude=["AveragedModel"]) == [{4}, {6}]
+
+
+@pytest.mark.thorough
+def test_a_moving_average_that_begins_late_is_refused_too():
+    assert_refused(at_two_sites(averaging("attach", first_round=3)), UpdateError, "moving average")
+
+
+@pytest.mark.thorough
+def test_a_moving_average_of_the_swarms_models_needs_no_exchange():
+    assert at_two_sites(averaging("attach", of_swarm=True)) == [{3}, {3}]
+
+
+def unfreezing(entry, folder, run):
+    """The first layer is frozen until round 2 of the first run."""
+
+    def program(number, options):
+        model = network()
+        model[0].requires_grad_(False)
+        optimizer = SGD(model.parameters(), lr=1)
+        options = options | {"state_dir": folder / f"{number}-{run}"}
+        if run == 2:
+            options["storage__previous_dir"] = str(folder / f"{number}-1")
+
+        def train(round):
+            model[0].requires_grad_(round > 1 or run == 2)
+            descend(model, optimizer, SLOPES[number])
+
+        return [values(each) for each in federate(entry, model, train, options)]
+
+    return program
+
+
+@pytest.mark.parametrize("entry", ENTRY_POINTS)
+def test_training_a_frozen_layer_is_refused_and_a_next_run_goes_on(entry, tmp_path):
+    results = at_two_sites(unfreezing(entry, tmp_path, 1))
+    assert_refused(results, UpdateError, "chunk.frozen: send")
+    assert f"storage.previous_dir to {tmp_path / '0-1'}" in str(results[0])
+
+    with pytest.warns(P2PFLWarning, match="previous run has not exchanged 0.weight"):
+        results = at_two_sites(unfreezing(entry, tmp_path, 2), chunk__frozen="send")
+    assert results == [[{7}, {9}]] * 2
+
+
+@pytest.mark.parametrize("is_early", [False, True])
+def test_a_layer_must_be_added_before_joining(is_early):
+    def program(number, options):
+        model = network()[:1].extend(network()[1:] if is_early else [])
+
+        def train(round):
+            if len(model) == 1:
+                model.append(network()[1])
+            descend(model, SGD(model.parameters(), lr=1), SLOPES[number])
+
+        return values(federate("attach", model, train, options))
+
+    if is_early:
+        assert at_two_sites(program) == [{7}, {7}]
+    else:
+        assert_refused(at_two_sites(program), UpdateError, "now trains 1.bias and 1.weight")
+
+
+def counting(steps, **length):
+    def program(number, options):
+        model = network()
+        optimizer = SGD(model.parameters(), lr=1)
+        with attach(model, num_samples=1, **length, **options) as site:
+            for _ in range(steps):
+                descend(model, optimizer, SLOPES[number])
+                site.step()
+        return values(model)
+
+    return program
+
+
+def test_steps_beyond_all_rounds_are_refused_and_count_with_a_length():
+    assert_refused(at_two_sites(counting(12)), ConfigError, "Pass total_steps")
+    assert at_two_sites(counting(12, total_steps=12)) == [{25}, {25}]
+
+
+@pytest.mark.thorough
+def test_a_length_that_is_a_little_short_only_warns():
+    with pytest.warns(P2PFLWarning, match="undoes further training"):
+        assert at_two_sites(counting(22, total_steps=20, rounds=2)) == [{41}, {41}]
+    with pytest.warns(P2PFLWarning, match="undoes further training"):
+        results = at_two_sites(counting(23, total_steps=20, rounds=2))
+    assert_refused(results, ConfigError, "Pass total_steps")
+
+
+def test_a_callback_that_doubts_its_samples_asks_for_their_number():
+    def fit(number, options, num_samples):
+        model = network()
+        schedule = TrainerSchedule(None, None, num_samples, options)
+        doubted = SampleCount(5, "a Sampler chooses the samples")
+        schedule.begin(Training(model, lambda: doubted, epoch=1, total=1))
+        descend(model, SGD(model.parameters(), lr=1), SLOPES[number])
+        schedule.step(lambda: None)
+        schedule.end()
+        return values(model)
+
+    with pytest.raises(ConfigError, match=r"because a Sampler chooses.*pass num_samples="):
+        fit(0, {"show_progress": False}, None)
+    assert at_two_sites(lambda k, options: fit(k, options, [3, 1][k])) == [{2.5}, {2.5}]
+
+
+def test_scores_and_statistics_under_autocast_are_of_the_present_weights():
+    def program(number, options):
+        model = nn.Sequential(network()[1], nn.BatchNorm1d(1, affine=False))
+        optimizer = SGD(model.parameters(), lr=1)
+        x = torch.ones(2, 2)
+        site = attach(
+            model,
+            num_samples=1,
+            total_steps=1,
+            evaluate=lambda model: {"loss": model[0](x).mean().item()},
+            calibration=[x],
+            chunk__norm_policy="recalibrate",
+            **options,
+        )
+        with torch.autocast("cpu", torch.bfloat16):
+            model[0](x)
+            descend(model, optimizer, SLOPES[number])
+            site.step()
+            output = model[0](x).mean().item()
+        [report] = site.reports
+        return report.loss_before, report.loss_after, model[1].running_mean.item(), output
+
+    assert at_two_sites(program) == [(6, 9, 9, 9), (12, 9, 9, 9)]
+
+
+def test_a_step_under_autocast_has_gradients_after_scores_without_them():
+    model = network()
+    x = torch.ones(1, 2)
+    evaluate = torch.no_grad()(lambda model: {"loss": model(x).item()})
+    site = attach(model, num_samples=1, total_steps=1, evaluate=evaluate, **ALONE)
+    with torch.autocast("cpu", torch.bfloat16):
+        site.step()
+        model(x).backward()
+    assert all(each.grad is not None for each in model.parameters())
