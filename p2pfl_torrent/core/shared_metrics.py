@@ -16,11 +16,14 @@ from typing import Annotated
 import msgspec
 import numpy as np
 
+from p2pfl_torrent.core.model.tensors import BEST_ROUND as BEST_ROUND
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, TensorSpec
 from p2pfl_torrent.core.peers import PeerId
 
 MAX_METRICS, MAX_METRIC_NAME = 32, 64
-MEANS, BEST_VALUE, BEST_ROUND, SCORERS = ":metrics", ":best_value", ":best_round", ":scorers"
+MEANS = ":metrics"
+BEST_VALUE = ":best_value"
+SCORERS = ":scorers"
 METRIC_TENSORS = (MEANS, BEST_VALUE, BEST_ROUND, SCORERS)
 MARKS = 6  # numbers from 0 to 1 that stand for a site
 MARK_SCALE = 16  # lifts them above the steps of a secure sum

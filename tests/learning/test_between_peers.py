@@ -167,7 +167,7 @@ def test_norm_layers_follow_each_policy(policy: str) -> None:
         if policy == "average":
             assert torch.all(mean == merged)
             assert torch.all(state["1.running_var"] == merged)
-            assert count == 20  # integer buffers take the maximum
+            assert count == 18  # the rounded mean of 10 and three times 20
         elif policy == "local":
             assert torch.all(mean == own)
             assert torch.all(state["1.running_var"] == own)

@@ -14,6 +14,11 @@ import numpy.typing as npt
 
 from p2pfl_torrent.core.model.chunk_values import ChunkValues
 from p2pfl_torrent.core.model.chunking import ChunkLayout, Layout
+from p2pfl_torrent.core.model.integer_means import (
+    add_differences,
+    add_mean_difference,
+    average_integers,
+)
 from p2pfl_torrent.core.model.kernels import kernel
 from p2pfl_torrent.core.model.tensors import (
     FLOAT_DTYPES,
@@ -84,9 +89,11 @@ class Averager:
         versions = list(versions)
         for position, (part, out) in enumerate(zip(chunk.slices, merged, strict=True)):
             parts = [(version.weight, version.arrays[position].reshape(-1)) for version in versions]
-            dtype = self._layout.spec.tensors[part.tensor].dtype
+            tensor = self._layout.spec.tensors[part.tensor]
             buffers = self._accumulator, self._term
-            if parts and not average_mapped(dtype, parts, out.reshape(-1), *buffers):
+            if parts and tensor.takes_maximum:
+                _write_maximum(parts, out.reshape(-1))
+            elif parts and not average_mapped(tensor.dtype, parts, out.reshape(-1), *buffers):
                 return None
         return any(version.delivered for version in versions)
 
@@ -95,24 +102,30 @@ class Averager:
     ) -> bool | None:
         """Average while holding the values of only one update at a time."""
         sums = self._sums_for(merged)
-        dtypes = [self._layout.spec.tensors[part.tensor].dtype for part in chunk.slices]
+        tensors = [self._layout.spec.tensors[part.tensor] for part in chunk.slices]
         count, total, delivered = 0, 0.0, False
         for version in versions:
-            for dtype, values, out, acc in zip(dtypes, version.arrays, merged, sums, strict=True):
+            for tensor, values, out, acc in zip(tensors, version.arrays, merged, sums, strict=True):
                 flat, target = values.reshape(-1), out.reshape(-1)
                 if not count:
-                    _copy(dtype, flat, target)  # a single update keeps its exact bits
-                elif dtype not in FLOAT_DTYPES:
+                    _copy(tensor.dtype, flat, target)  # a single update keeps its exact bits
+                if tensor.is_float:
+                    _add(tensor.dtype, version.weight, flat, acc, self._term, is_first=not count)
+                elif not count:
+                    acc.fill(0)
+                elif tensor.takes_maximum:
                     np.maximum(target, flat, out=target)
-                if dtype in FLOAT_DTYPES:
-                    _add(dtype, version.weight, flat, acc, self._term, is_first=not count)
+                else:
+                    add_differences(version.weight, flat, target, acc)
             total = total + version.weight if count else version.weight  # as in ``weighted_mean``
             count, delivered = count + 1, delivered or version.delivered
         if not count:
             return False
-        for dtype, out, acc in zip(dtypes, merged, sums, strict=True):
-            if dtype in FLOAT_DTYPES and not _divide(acc, total, out.reshape(-1), count == 1):
+        for tensor, out, acc in zip(tensors, merged, sums, strict=True):
+            if tensor.is_float and not _divide(acc, total, out.reshape(-1), count == 1):
                 return None
+            if not (tensor.is_float or tensor.takes_maximum):
+                add_mean_difference(acc, total, out.reshape(-1))
         return delivered
 
     def _sums_for(self, merged: Sequence[Array]) -> list[Vector]:
@@ -146,6 +159,12 @@ def _copy(dtype: str, values: Array, out: Array) -> None:
     out[...] = values if out.dtype == values.dtype else as_floats(dtype, values)
 
 
+def _write_maximum(parts: Sequence[tuple[float, Array]], out: Array) -> None:
+    out[...] = parts[0][1]
+    for _, values in parts[1:]:
+        np.maximum(out, values, out=out)
+
+
 def _divide(acc: Vector, total: float, out: Array, is_only: bool) -> bool:
     """Divide the sums by the total weight. Returns False if one is not finite."""
     for begin in range(0, acc.size, TILE):
@@ -160,7 +179,7 @@ def _divide(acc: Vector, total: float, out: Array, is_only: bool) -> bool:
 
 
 def average_slice(dtype: str, parts: Sequence[tuple[float, Array]], out: Array) -> bool:
-    """Write the weighted mean of 1-d arrays to ``out``; integers and booleans take the maximum.
+    """Write the weighted mean of 1-d arrays to ``out``. Booleans take the maximum.
 
     A single array is copied exactly, whatever its weight.
 
@@ -180,12 +199,12 @@ def average_mapped(
     term: npt.NDArray[np.float64],
 ) -> bool:
     """Do the same as ``average_slice``, with buffers for the sum and one of its terms."""
-    is_float = dtype in FLOAT_DTYPES
-    if len(parts) == 1 or not is_float:
+    if dtype not in FLOAT_DTYPES:
+        (_write_maximum if dtype == "BOOL" else average_integers)(parts, out)
+        return True
+    if len(parts) == 1:
         _copy(dtype, parts[0][1], out)
-        for _, values in parts[1:]:
-            np.maximum(out, values, out=out)
-        return not is_float or all_finite(dtype, parts[0][1])
+        return all_finite(dtype, parts[0][1])
     if dtype == "F64" and not all(all_finite(dtype, values) for _, values in parts):
         return False  # checked before summing: finite float64 values may overflow in their sum
     for begin in range(0, out.size, TILE):

@@ -42,6 +42,7 @@ MAX_TENSORS = 1 << 16  # a transformer with 100 layers has about 1,600
 MAX_DIMENSIONS = 16  # of a tensor
 MAX_NAME = 256  # characters of a tensor's name
 HASHED_BY_A_THREAD = 64 << 20  # bytes of a model that are worth one more thread
+BEST_ROUND = ":best_round"  # one of the tensors of ``shared_metrics``
 FROZEN_HASH = "frozen"  # in ``ModelSpec.compared``, the subject of the frozen weights' hash
 
 
@@ -69,8 +70,13 @@ class TensorSpec(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def is_float(self) -> bool:
-        """Whether peers average the tensor. Others take the element-wise maximum."""
+        """Whether the tensor has floats."""
         return self.dtype in FLOAT_DTYPES
+
+    @property
+    def takes_maximum(self) -> bool:
+        """Whether the largest value counts in place of the mean, which could name no round."""
+        return self.dtype == "BOOL" or self.name == BEST_ROUND
 
 
 class Role(Enum):
@@ -81,7 +87,8 @@ class Role(Enum):
         no site changes it. A server optimizer takes no step along its change.
     MEASURED: a buffer of floats, such as a running variance or a constant mask. It is sent
         exactly, and its mean lies between the sites' values.
-    COUNTED: integers or booleans. They are sent exactly, and the largest value counts.
+    COUNTED: integers or booleans. They are sent exactly. Integers get the rounded mean, and a
+        boolean is true if it is at any site.
     """
 
     TRAINED = auto()

@@ -81,10 +81,21 @@ def test_one_wrong_value_in_a_large_tensor_is_noticed(wrong):
     assert not passes("F32", mean, updates)
 
 
-def test_a_counter_and_a_mask_must_be_those_of_an_owner():
-    counters = [np.array([steps], np.int64) for steps in (3, 9, 4, 4)]
-    assert passes("I64", counters[1], counters)
-    assert not passes("I64", np.array([10], np.int64), counters)
+@pytest.mark.parametrize("size", [1, SIZE])
+def test_counters_must_be_their_rounded_mean(size):
+    counters = list(np.random.default_rng(0).integers(0, 1000, (len(WEIGHTS), size)))
+    mean = mean_of("I64", counters)
+    assert all(passes("I64", mean, counters, seed) for seed in SEEDS)
+    assert not any(passes("I64", mean + 100, counters, seed) for seed in SEEDS)
+
+
+def test_equal_integers_must_stay_exact():
+    equal = [np.array([2**62 + 1, 7])] * len(WEIGHTS)
+    assert passes("I64", equal[0], equal)
+    assert not passes("I64", np.array([2**62, 7]), equal)
+
+
+def test_a_mask_must_be_that_of_all_owners():
     masks = [np.array([0.0, -np.inf], np.float32)] * 4
     assert passes("F32", masks[0], masks)
     assert not passes("F32", masks[0], [masks[0], *[np.zeros(2, np.float32)] * 3])

@@ -6,6 +6,7 @@ import math
 import tracemalloc
 from collections.abc import Mapping, Sequence
 from fractions import Fraction
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -21,7 +22,7 @@ from p2pfl_torrent.core.model.aggregation import (
     AggregationPlan,
     staleness_factor,
 )
-from p2pfl_torrent.core.model.averaging import average_slice
+from p2pfl_torrent.core.model.averaging import Averager, average_slice
 from p2pfl_torrent.core.model.chunking import (
     Layout,
     TensorSlice,
@@ -31,6 +32,7 @@ from p2pfl_torrent.core.model.chunking import (
     slice_of,
 )
 from p2pfl_torrent.core.model.tensors import (
+    BEST_ROUND,
     NUMPY_DTYPES,
     Array,
     ModelSpec,
@@ -162,17 +164,37 @@ def test_single_update_keeps_its_bits(spec: ModelSpec, weight: float) -> None:
     assert equal(swarm.run()[0], swarm.updates[0])
 
 
-@pytest.mark.parametrize("dtype", sorted(NUMPY_DTYPES))
-def test_integers_and_booleans_take_the_maximum(dtype: str) -> None:
-    values = [np.array([0, 1, 1], NUMPY_DTYPES[dtype]), np.array([0, 0, 1], NUMPY_DTYPES[dtype])]
-    if dtype[0] in "IU":
-        values[0][2] = 100
-    out = np.empty(3, NUMPY_DTYPES[dtype])
-    average_slice(dtype, [(1.0, values[0]), (9.0, values[1])], out)
-    if TensorSpec("t", dtype, ()).is_float:
-        assert out.tolist() != np.maximum(*values).tolist()
-    else:
-        assert out.tolist() == np.maximum(*values).tolist()
+def test_booleans_take_the_maximum() -> None:
+    out = np.empty(3, np.bool_)
+    average_slice("BOOL", [(1.0, np.array([0, 1, 1], bool)), (9.0, np.array([0, 0, 1], bool))], out)
+    assert out.tolist() == [False, True, True]
+
+
+@pytest.mark.parametrize("dtype", ["I64", "I32", "I16", "I8", "U8"])
+def test_integers_get_the_rounded_mean_and_equal_ones_stay_exact(dtype: str) -> None:
+    carrier: np.dtype[Any] = NUMPY_DTYPES[dtype]
+    info = np.iinfo(carrier)
+    first = np.array([0, 100, 2, 0, info.max, info.min, info.max - 4, info.min], carrier)
+    second = np.array([100, 0, 0, 1, info.max, info.min, info.max, info.max], carrier)
+    out = np.empty_like(first)
+    average_slice(dtype, [(1.0, first), (3.0, second)], out)
+    assert out[:-1].tolist() == [75, 25, 1, 1, info.max, info.min, info.max - 1]
+    assert out[-1] == pytest.approx((info.min + 3 * info.max) / 4, abs=0.5, rel=1e-15)
+
+
+@pytest.mark.parametrize("is_mapped", [True, False])
+def test_counts_are_averaged_but_the_best_round_is_one_of_the_sites(is_mapped: bool) -> None:
+    spec = ModelSpec((TensorSpec("counts", "I32", (1,)), TensorSpec(BEST_ROUND, "I32", (1,))))
+    layout = cut_model(spec, num_chunks=1, block_size=1024)
+    [chunk] = layout.chunks
+    versions: Any = [
+        SimpleNamespace(weight=weight, arrays=[np.array([value], np.int32)] * 2, delivered=True)
+        for weight, value in ((1.0, 10), (2.0, 40), (1.0, 2))
+    ]
+    averager = Averager(layout)
+    merged = averager.slices(chunk)
+    assert averager.average(chunk, versions, merged, is_mapped=is_mapped)
+    assert [each.item() for each in merged] == [23, 40]
 
 
 @pytest.mark.parametrize("dtype", ["F64", "F32", "F16"])

@@ -33,6 +33,8 @@ ROUNDING = {"BF16": 2.0**-8, "F16": 2.0**-11, "F32": 2.0**-24, "F64": 2.0**-40}
 A sum may be wrong by this times the slice's Euclidean norm, which is about seven standard
 deviations of its error. A false alarm only makes the checker compute the average itself.
 """
+INTEGER_ROUNDING = 0.75  # for each square root of a slice's size; likewise seven deviations
+SHORT_HASH = 8  # bytes, in place of the last sum of a slice of integers
 SMALLEST = {"F16": 2.0**-14}  # below it, the error of a value is no longer relative
 
 Matrix = npt.NDArray[np.float64]
@@ -50,12 +52,17 @@ class RandomSums:
         self._of_rows = factors[COLUMNS:]
 
     def of_chunk(self, slices: Sequence[Array]) -> bytes:
-        """Return the sums of each slice, or its hash if its values are not all finite floats."""
-        parts = []
-        for values in slices:
-            sums, _ = self._sums(values)
-            parts.append(_hash(values) if sums is None else sums.astype("<f8").tobytes())
-        return b"".join(parts)
+        """Return the sums of each slice, or its hash if it has booleans, NaN or infinity."""
+        return b"".join(map(self._of_slice, slices))
+
+    def _of_slice(self, values: Array) -> bytes:
+        sums, _ = self._sums(values)
+        if sums is None:
+            return _hash(values)
+        data = sums.astype("<f8").tobytes()
+        if DTYPE_NAMES[values.dtype] in FLOAT_DTYPES:
+            return data
+        return data[:-SHORT_HASH] + _hash(values)[:SHORT_HASH]
 
     def is_mean(
         self,
@@ -65,8 +72,8 @@ class RandomSums:
     ) -> bool:
         """Whether a chunk's slices are the weighted mean of the owners' values.
 
-        A slice of integers, such as a counter, must be that of one of the owners. A slice with
-        infinities, such as a mask, must be that of all.
+        A slice of booleans must be that of one of the owners. A slice with infinities, such as a
+        mask, must be that of all. So must a slice of integers that is equal at all owners.
 
         Args:
             owners: the weight of each, and what ``of_chunk`` returned there.
@@ -86,20 +93,27 @@ class RandomSums:
                 if not agree(sums == _hash(values) for sums in theirs):
                     return False
                 continue
+            is_integer = dtype not in FLOAT_DTYPES
+            hashes = {sums[-SHORT_HASH:] for sums in theirs}
+            if is_integer and len(hashes) == 1:
+                if hashes != {_hash(values)[:SHORT_HASH]}:
+                    return False
+                continue
             with np.errstate(over="ignore", invalid="ignore"):
                 mean = shares @ np.frombuffer(b"".join(theirs), "<f8").reshape(-1, NUM_SUMS)
-                norm = math.sqrt(squares + values.size * SMALLEST.get(dtype, 0.0) ** 2)
-                tolerance = ROUNDING[dtype] * norm * (2 if index in by_thresholds else 1)
-                if not (math.isfinite(tolerance) and (np.abs(mean - ours) <= tolerance).all()):
+                errors = np.abs(mean - ours)[: NUM_SUMS - is_integer]
+                tolerance = _tolerance(dtype, values.size, squares)
+                tolerance *= 2 if index in by_thresholds else 1
+                if not (math.isfinite(tolerance) and (errors <= tolerance).all()):
                     return False
         return True
 
     def _sums(self, values: Array) -> tuple[Matrix | None, float]:
         """Return the sums of one slice, and the sum of its squares.
 
-        The former are None if they are not finite, or if the values are no floats.
+        The former are None if they are not finite, or if the values are booleans.
         """
-        if DTYPE_NAMES[values.dtype] not in FLOAT_DTYPES:
+        if DTYPE_NAMES[values.dtype] == "BOOL":
             return None, 0.0
         flat = values.reshape(-1)
         rest = flat.size % (BLOCK * COLUMNS)
@@ -125,6 +139,13 @@ def sum_columns(rows: Array, factors: Matrix) -> Matrix:
         sums[:NUM_SUMS] += factors[begin : begin + TILE].T @ tile
         sums[NUM_SUMS] += np.einsum("ij,ij->j", tile, tile)
     return sums
+
+
+def _tolerance(dtype: str, size: int, squares: float) -> float:
+    """Return by how much rounding may change a sum of a slice with this sum of squares."""
+    if dtype not in FLOAT_DTYPES:
+        return INTEGER_ROUNDING * math.sqrt(size) + ROUNDING["F64"] * math.sqrt(squares)
+    return ROUNDING[dtype] * math.sqrt(squares + size * SMALLEST.get(dtype, 0.0) ** 2)
 
 
 def _hash(values: Array) -> bytes:
