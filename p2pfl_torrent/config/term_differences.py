@@ -19,7 +19,15 @@ from p2pfl_torrent.core.genesis import (
     coarse_cut_of,
     differences,
 )
-from p2pfl_torrent.core.meanings import AGREED, FROZEN_HINT, START_AGAIN, adopt_meanings, is_meaning
+from p2pfl_torrent.core.meanings import (
+    AGREED,
+    EXTRA_STATE_OF,
+    FROZEN_HINT,
+    LAYER,
+    START_AGAIN,
+    adopt_meanings,
+    is_meaning,
+)
 from p2pfl_torrent.core.membership.registered_topologies import is_registered
 from p2pfl_torrent.core.model.codecs import CODECS
 from p2pfl_torrent.core.model.tensor_order import infer_order, reorder_spec
@@ -120,6 +128,15 @@ def tensor_order_in_swarm(spec: ModelSpec, term: str) -> list[str] | None:
     return order if reorder_spec(spec, order).fingerprint() == outline.fingerprint else None
 
 
+_WAYS_OUT = {
+    LAYER: 'build the same network at every site, or pass same={"layers": None} if it may differ',
+    EXTRA_STATE_OF: (
+        "that is a hash of what get_extra_state returns, which is not exchanged: give it the same "
+        "value at every site, or list it in chunk.exclude if each site has its own"
+    ),
+}
+
+
 def explain_differences(ours: Terms, theirs: Terms) -> str:
     """List every difference by its key: ``federate.total_round_num is 8 here and 10 there``.
 
@@ -148,6 +165,8 @@ def explain_differences(ours: Terms, theirs: Terms) -> str:
     for path, values in differences(replace(ours, compression=configured), alike).items():
         found.append(f"{_key_of(path)} is {values}")
     found += _frozen_differences(dict(ours.compared), dict(theirs.compared))
+    if ours.model == theirs.model:
+        found += _structure_differences(dict(ours.compared), dict(theirs.compared))
     if ours.model != theirs.model:
         found.append(_model_difference(ours.model, theirs.model))
     elif coarse_cut_of(ours) != coarse_cut_of(theirs):
@@ -356,7 +375,7 @@ def _frozen_differences(ours: dict[str, str], theirs: dict[str, str]) -> list[st
         f"{shorten(key)} is {ours.get(key, 'unset')} here and "
         f"{shorten(theirs.get(key, 'unset'))} there{own_value(ours.get(key, ''))}"
         for key in sorted(ours.keys() | theirs.keys())
-        if ours.get(key) != theirs.get(key) and not key.startswith(FROZEN_HINT)
+        if ours.get(key) != theirs.get(key) and not key.startswith((FROZEN_HINT, *_WAYS_OUT))
     ]
     if here != there and None in (here, there):
         where = "there" if here is None else "here"
@@ -367,6 +386,16 @@ def _frozen_differences(ours: dict[str, str], theirs: dict[str, str]) -> list[st
             "same base model, dtype, and seed of new layers, or chunk.frozen: send or local at "
             "every peer)"
         )
+    return found
+
+
+def _structure_differences(ours: dict[str, str], theirs: dict[str, str]) -> list[str]:
+    """Describe the first layer and the first extra state that both sites have, and that differ."""
+    differing = [key for key, value in ours.items() if theirs.get(key, value) != value]
+    found = []
+    for prefix, way_out in _WAYS_OUT.items():
+        if key := next((key for key in differing if key.startswith(prefix)), None):
+            found.append(f"{key} is {ours[key]} here and {shorten(theirs[key])} there ({way_out})")
     return found
 
 

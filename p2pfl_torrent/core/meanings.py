@@ -11,6 +11,9 @@ FROM_MODEL = "the model's "  # begins the subject of labels that were found in t
 # Begins the subject of a checksum that only serves to name a frozen tensor in a refusal. It is
 # adopted like a label.
 FROZEN_HINT = f"{FROM_MODEL}frozen "
+LAYER = f"{FROM_MODEL}layer "  # begins the subject of a layer's class and settings
+EXTRA_STATE_OF = f"{FROM_MODEL}state "  # begins the subject of a hash of ``get_extra_state``
+DATA_CLASSES = "training set's class_to_idx"  # the name of the labels that a callback has found
 OF_ADAPTER = " of the adapter "  # stands between a setting's key and its adapter's name
 AGREED = "the result of agree"  # the subject of its hash, which no peer adopts or drops
 
@@ -52,6 +55,11 @@ def settings_of_other_adapters(subjects: Iterable[str], known: Iterable[str]) ->
 
 def _adapter_in(subject: str) -> str:
     return "" if is_meaning(subject) else subject.partition(OF_ADAPTER)[2]
+
+
+def without_extra_state(compared: Compared) -> Compared:
+    """Return the entries without the extra state, which training may have changed."""
+    return tuple(entry for entry in compared if not entry[0].startswith(EXTRA_STATE_OF))
 
 
 def not_compared(ours: Compared, theirs: Compared) -> list[str]:

@@ -32,6 +32,7 @@ from p2pfl_torrent.learning.running_loss import RunningLoss
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer import DistributedPeer, Peer
 from p2pfl_torrent.peer.entry_point import PeerPlan
+from p2pfl_torrent.peer.local.same_values import with_data_classes
 from p2pfl_torrent.peer.outputs.departures import describe_open_round
 from p2pfl_torrent.peer.outputs.replaced_model import ReplacementWatch
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
@@ -412,7 +413,9 @@ class ExchangeSchedule(ABC):
         self.close()
         _close_abandoned()
         assert self._peer_plan is not None
-        peer = self._peer_plan.make_peer()
+        options = self._peer_plan.options
+        same = with_data_classes(options.get("same"), self._training.classes)
+        peer = replace(self._peer_plan, options={**options, "same": same}).make_peer()
         peer.schedule_link.expect_checkpoint(self._checkpoint_round)
         with self._waiting(peer):
             self._peer = peer.__enter__()

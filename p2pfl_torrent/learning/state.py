@@ -1,7 +1,7 @@
 """Reads a torch module as named numpy arrays, and writes arrays into it.
 
 Integer and boolean buffers and 0-d tensors are exchanged too. What a module's ``get_extra_state``
-adds to the state_dict is not. Names are those of the state_dict without the wrappers of
+adds to the state_dict is only compared. Names are those of the state_dict without the wrappers of
 ``torch.compile`` and ``nn.DataParallel``.
 """
 
@@ -73,6 +73,7 @@ def describe(
     frozen: Collection[str] = (),
     despite_policy: Collection[str] = (),
     other_names: Collection[str] = (),
+    own_buffers: Collection[str] = (),
 ) -> ModelSpec:
     """Return the spec of the tensors that are exchanged, in state_dict order.
 
@@ -90,14 +91,16 @@ def describe(
         frozen: further names to leave out.
         despite_policy: names to which ``norm_policy`` does not apply.
         other_names: entries of ``exclude`` that are about something else than tensors.
+        own_buffers: names to leave out, but not the names that are tied to them.
 
     Raises:
         ConfigError: no tensor is left, a pattern matches no name, or a tensor cannot be exchanged
             because of its dtype, layout or device, or because the state_dict has a copy of it.
     """
     state = named_tensors(model)
+    known = [*state, *extra_states(model)]
     for pattern in (*include, *(each for each in exclude if each not in other_names)):
-        if state and not any(fnmatchcase(name, pattern) for name in state):
+        if state and not any(fnmatchcase(name, pattern) for name in known):
             raise ConfigError(f"{quoted(pattern)} matches no tensor{_suggestion(pattern, state)}.")
     withheld = local_names(model, norm_policy).difference(despite_policy)
     withheld |= {name for name in state if _matches(name, exclude)} | set(frozen)
@@ -106,6 +109,7 @@ def describe(
         for names in _tied(state)
         if withheld.isdisjoint(names) and any(_matches(name, include) for name in names)
         for name in names
+        if name not in own_buffers
     }
     owned = _storage_addresses([*model.parameters(), *model.buffers()])
     parameters = TensorMemory(model.parameters())
@@ -265,6 +269,28 @@ def named_tensors(model: nn.Module) -> dict[str, torch.Tensor]:
         unwrapped(name): value
         for name, value in model.state_dict().items()
         if isinstance(value, torch.Tensor) and name.rpartition(".")[2] != EXTRA_STATE
+    }
+
+
+def extra_states(model: nn.Module) -> dict[str, object]:
+    """Return what the modules' ``get_extra_state`` returns, by its name without wrappers."""
+    unwrapped = name_unwrapper(model)
+    return {
+        unwrapped(name): value
+        for name, value in model.state_dict().items()
+        if name.rpartition(".")[2] == EXTRA_STATE
+    }
+
+
+def loss_buffers(model: nn.Module) -> set[str]:
+    """Return the names of the class weights of torch's losses, which come from a site's data."""
+    unwrapped = name_unwrapper(model)
+    return {
+        unwrapped(path)
+        for prefix, module in model.named_modules(remove_duplicate=False)
+        if isinstance(module, nn.modules.loss._Loss)
+        for path, _ in module.named_buffers(prefix, recurse=False, remove_duplicate=False)
+        if path.rpartition(".")[2] in ("weight", "pos_weight")
     }
 
 

@@ -17,6 +17,7 @@ from p2pfl_torrent.core.lifecycle.own_activity import WorkSensor
 from p2pfl_torrent.core.model.chunking_by_architecture import Architecture
 from p2pfl_torrent.core.model.tensors import Array, ModelSpec
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
+from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.round_runner import ExchangeResult
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.shared_metrics import with_metrics
@@ -202,6 +203,7 @@ class ArrayPeer:
         )
         self._member.life.activity.sensor = self._sensor
         self._check_disk()
+        has_finished_round = bool(self._member.store.last_round())
         try:
             other = await self._member.join()
         except JoinError as error:
@@ -214,7 +216,13 @@ class ArrayPeer:
             raise
         if other is None:
             self._search = None  # frees the start weights, which are in a checkpoint now
-            self.classes = ClassCheck(self._member.connection.membership, self.feed, nursery)
+            self.classes = ClassCheck(
+                self._member.connection.membership,
+                self.feed,
+                nursery,
+                creator=PeerId(swarm.genesis.creator),
+                is_new=not has_finished_round,
+            )
             self._clock = trio.lowlevel.current_clock()
             self._begin_training()
             if self.work.is_on:
@@ -311,6 +319,7 @@ class ArrayPeer:
 
         The result's weights are those of ``start_weights``.
         """
+        self.classes.refuse_other_classes()
         self._exchanges += 1
         self.release_report()
         places = self.member.value_sums.places

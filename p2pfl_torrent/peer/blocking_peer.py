@@ -94,6 +94,7 @@ class Peer:
         same: what must be equal at all sites, such as ``{"classes": names, "columns": columns}``. A
             site with other values than the swarm's cannot join. Labels in the model, such as
             ``config.id2label``, are compared too; ``{"id2label": None}`` turns that off.
+            So are the settings of torch's layers, unless you pass ``{"layers": None}``.
 
     Raises:
         ConfigError: the configuration does not fit the arguments.

@@ -28,7 +28,7 @@ from p2pfl_torrent.peer.event_feed import EventFeed
 from p2pfl_torrent.peer.inputs import read_config
 from p2pfl_torrent.peer.interruption import Interruption
 from p2pfl_torrent.peer.local.local_model import LocalModel
-from p2pfl_torrent.peer.local.same_values import meanings
+from p2pfl_torrent.peer.local.same_values import meanings, split_data_classes
 from p2pfl_torrent.peer.local.unfinished_training import UnfinishedTraining
 from p2pfl_torrent.peer.outputs.replaced_model import cancel_watch
 from p2pfl_torrent.peer.program_sensor import ProgramSensor
@@ -90,7 +90,7 @@ class PeerParts:
         self._gradients = gradients  # `inner` has only a weak reference: see `release`
         self.has_other_start = False
         self._has_controls = controls is not None
-        is_declared = "class_to_idx" in (options.get("same") or ())
+        is_declared = "class_to_idx" in (split_data_classes(options.get("same"))[0] or ())
         self._compares_classes = not (is_declared or config.storage.agreement_dir)
         self._has_kept_checkpoint = False
         self._round_after_checkpoint = 0  # a later round that starts from the checkpoint's weights

@@ -77,6 +77,7 @@ class Unshared(msgspec.Struct, frozen=True):
         adapter_settings: as in the genesis, but also if all frozen tensors are exchanged.
         sent_frozen: checksums of the frozen tensors that are exchanged.
         sent_buffers: the names of the exchanged buffers. None before version 3.
+        own_buffers: the site's own buffers whose values are in ``CONSTANTS``.
     """
 
     version: int
@@ -87,10 +88,11 @@ class Unshared(msgspec.Struct, frozen=True):
     adapter_settings: dict[str, str] = {}
     sent_frozen: dict[str, str] = {}
     sent_buffers: tuple[str, ...] | None = None
+    own_buffers: tuple[str, ...] = ()
 
 
 def save_unshared(state_dir: Path, unshared: Unshared, constants: Arrays) -> None:
-    """Save the file, and the adapters' tensors that are not exchanged; StoreError if that fails."""
+    """Save the file, and the small tensors that are not exchanged; StoreError if that fails."""
     if constants:
         tensors = (TensorSpec(name, DTYPE_NAMES[a.dtype], a.shape) for name, a in constants.items())
         save_with_hash(state_dir / CONSTANTS, ModelSpec(tuple(tensors)), constants)
@@ -124,7 +126,7 @@ def load_unshared(state_dir: Path) -> Unshared | None:
 
 
 def load_constants(state_dir: Path) -> Arrays:
-    """Load the adapters' tensors that are not exchanged; StoreError if that fails."""
+    """Load the small tensors that are not exchanged; StoreError if that fails."""
     path = state_dir / CONSTANTS
     return read_checkpoint(path, spec_of_file(path), None)
 

@@ -2,7 +2,6 @@
 
 import copy
 import gc
-import warnings
 import weakref
 from multiprocessing.reduction import ForkingPickler
 
@@ -99,24 +98,22 @@ def test_the_last_line_says_that_the_final_weights_were_replaced(closes_first):
 
 @pytest.mark.thorough
 @pytest.mark.parametrize(
-    ("other", "keys", "warnings_expected"),
+    ("other", "keys"),
     [
-        ({"cat": 1, "dog": 0}, {}, 2),
-        ({"dog": 1, "cat": 0}, {}, 0),
-        (None, {}, 0),
-        ({"ant": 0, "bee": 1}, {"chunk__exclude": ["1.*"]}, 0),
-        ({"ant": 0, "bee": 1}, {"same": {"class_to_idx": None}}, 0),
+        ({"dog": 1, "cat": 0}, {}),
+        (None, {}),
+        ({"ant": 0, "bee": 1}, {"chunk__exclude": ["1.*"]}),
+        ({"ant": 0, "bee": 1}, {"same": {"class_to_idx": None}}),
     ],
 )
-def test_sites_with_other_classes_are_warned(other, keys, warnings_expected):
+def test_classes_that_need_not_be_equal(other, keys):
     def program(number, _, options):
         data = TensorDataset(torch.zeros(2))
         data.class_to_idx = other if number else {"cat": 0, "dog": 1}
         classes = classes_of_data(DataLoader(ConcatDataset([Subset(data, [0])])))
         model = nn.Sequential(nn.Linear(3, 3), nn.Linear(3, 2))
-        train(TrainerSchedule(None, None, 1, options | keys), model, classes=classes)
+        schedule = TrainerSchedule(None, None, 1, options | keys)
+        train(schedule, model, classes=classes)
+        return len(schedule.reports[-1].counted)
 
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        together(program)
-    assert sum("another class_to_idx" in str(each.message) for each in caught) == warnings_expected
+    assert together(program) == [2, 2]

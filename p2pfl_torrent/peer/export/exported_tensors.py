@@ -56,6 +56,12 @@ def exchanged_tensors(spec: ModelSpec, arrays: Arrays) -> Tensors:
     return {name: _of_array(arrays[first], name) for name, first in names.items()}
 
 
+def own_tensors(state_dir: Path, names: Sequence[str]) -> Tensors:
+    """Return the site's own buffers of these names, such as the class weights of a loss."""
+    constants = load_constants(state_dir) if names else {}
+    return {name: _of_array(constants[name]) for name in names if name in constants}
+
+
 def _of_array(array: Array, in_swarm: str = "") -> ExportedTensor:
     return ExportedTensor(DTYPE_NAMES[array.dtype], array.shape, lambda: array, in_swarm)
 

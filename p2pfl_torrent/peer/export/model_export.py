@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from itertools import chain
 from pathlib import Path
 
+import msgspec
 from blake3 import blake3
 
 from p2pfl_torrent.core.errors import ConfigError, P2PFLError
@@ -24,6 +25,7 @@ from p2pfl_torrent.peer.export.exported_tensors import (
     below,
     exchanged_tensors,
     guessed_adapter_tensors,
+    own_tensors,
     tensors_of_base,
 )
 from p2pfl_torrent.peer.export.model_record import (
@@ -117,6 +119,10 @@ def export_model(
             notes.append(describe_unscored(round, [sites[site] for site in unscored]))
         arrays = read(round)
     tensors = exchanged_tensors(spec, arrays)
+    if unshared is not None:
+        tensors |= own_tensors(state_dir, unshared.own_buffers)
+        others = tuple(each for each in unshared.tensors if each.name not in tensors)
+        unshared = msgspec.structs.replace(unshared, tensors=others)
     is_current = stored is not None and unshared is not None
     notes += [] if is_current else [_earlier_version(has_tied_names=stored is not None)]
     if output.name == WHOLE_FILE and unshared is not None:

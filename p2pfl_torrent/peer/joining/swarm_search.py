@@ -7,10 +7,11 @@ must find each other although none of them is in a swarm yet.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
+import trio
 from msgspec.structs import replace
 
 from p2pfl_torrent.config import PeerConfig, SiteNames, explain_differences
@@ -18,7 +19,7 @@ from p2pfl_torrent.config.open_keys import adopt_join_timeout
 from p2pfl_torrent.config.term_differences import explain_stored_differences
 from p2pfl_torrent.core.errors import GenesisMismatchError, JoinError, RemoteProtocolError
 from p2pfl_torrent.core.genesis import Genesis, PreviousRun, Terms, decode_genesis, encode_terms
-from p2pfl_torrent.core.meanings import not_compared
+from p2pfl_torrent.core.meanings import not_compared, without_extra_state
 from p2pfl_torrent.core.membership.member_messages import (
     Join,
     MemberRequest,
@@ -80,6 +81,7 @@ OLD_RULES_WARNING = (
     "ruin the model. Begin a new swarm, with another swarm.name and storage.state_dir at every "
     "peer."
 )
+MAX_ADOPTIONS = 8  # of other terms in one search; honest peers agree after two or three
 RESUMES_ALONE = "This site resumes its stored run, although the sites that answer are in another."
 NEW_DIRECTORY = "set a new storage.state_dir, and copy identity.key into it to keep the PeerId"
 
@@ -186,8 +188,7 @@ class SwarmSearch:
                 assert isinstance(theirs, Terms)
                 if self._has_rounds or not self._adapt_to(theirs):
                     raise self._mismatch(theirs, error.where) from None
-                proposed = self._propose(local)
-                found = await find(self.setup.terms, proposed, is_restart=False)
+                proposed, found = await self._find_with_adopted_terms(local, find)
             if previous is None:
                 found = await offer_later_model(local.host, found, proposed)
         if damage is not None:
@@ -204,6 +205,27 @@ class SwarmSearch:
             )
             local.feed.emit(WarningIssued("not compared", message))
         return found
+
+    async def _find_with_adopted_terms(
+        self, local: LocalPeer, find: Callable[..., Awaitable[SwarmInfo]]
+    ) -> tuple[Genesis, SwarmInfo]:
+        """Search again, and return this peer's proposal and the swarm.
+
+        Two peers that start together may have adopted each other's terms, and so differ again.
+        After a random pause, one of them is first.
+        """
+        attempts = 0
+        while True:
+            proposed = self._propose(local)
+            try:
+                return proposed, await find(self.setup.terms, proposed, is_restart=False)
+            except GenesisMismatchError as error:
+                attempts += 1
+                theirs = error.theirs
+                assert isinstance(theirs, Terms)
+                if attempts == MAX_ADOPTIONS or not self._adapt_to(theirs):
+                    raise self._mismatch(theirs, error.where) from None
+                await trio.sleep(local.rng.uniform(0, attempts))
 
     async def _wait_for_swarm(
         self, host: Host, early: EarlyStart, terms: Terms, proposed: Genesis, *, is_restart: bool
@@ -301,6 +323,8 @@ class SwarmSearch:
             return None
         # A peer that is open only for its stored run must not give that up for another swarm.
         self._has_rounds = has_finished_round(local.state_dir) or holds_open_run(local.state_dir)
+        if self._has_rounds:
+            self._compared = without_extra_state(self._compared)
         ours = self.setup.terms
         upgraded = upgrade_genesis(self._stored, terms_with_earlier_cut(self._config, self.setup))
         if not ours.is_compatible(upgraded.terms) and not self._adapt_to(upgraded.terms):

@@ -1,7 +1,7 @@
-"""Warns if other sites' data sets number their classes differently.
+"""Compares the classes of a trainer's data where the swarm's terms cannot.
 
-The hash is in the member's record, and not in the swarm's terms: sites that propose a swarm to each
-other at the same moment must have equal terms.
+A callback may get a peer that has already joined, and the swarm's first site may have no such data.
+So each member's record has a hash, too.
 """
 
 from __future__ import annotations
@@ -10,7 +10,9 @@ import hashlib
 
 import trio
 
+from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.membership.statements import CLASSES
+from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.drivers.membership_driver import MembershipDriver
 from p2pfl_torrent.peer.event_feed import EventFeed
@@ -21,11 +23,24 @@ DIGITS = 12
 
 
 class ClassCheck:
-    """Announces a hash of this site's ``class_to_idx``, and compares it with the others' hashes."""
+    """Announces a hash of this site's ``class_to_idx``, and compares it with the others' hashes.
+
+    Args:
+        creator: the member that has begun the swarm. Its classes are the swarm's.
+        is_new: whether this site had finished no round when it started. No other site is stopped.
+    """
 
     def __init__(
-        self, membership: MembershipDriver, feed: EventFeed, nursery: trio.Nursery
+        self,
+        membership: MembershipDriver,
+        feed: EventFeed,
+        nursery: trio.Nursery,
+        *,
+        creator: PeerId,
+        is_new: bool,
     ) -> None:
+        self._creator = creator
+        self._is_new = is_new
         self._membership = membership
         self._feed = feed
         self._nursery = nursery
@@ -50,18 +65,33 @@ class ClassCheck:
 
     def compare(self) -> None:
         """Warn, once, of the members that have announced other classes."""
-        if not self._entry:
+        if others := [peer for peer, entry in self._announced().items() if entry != self._entry]:
+            self._feed.emit(WarningIssued("other classes", self._describe(others)), is_urgent=True)
+
+    def refuse_other_classes(self) -> None:
+        """Raise ConfigError if this site is new, and its classes are not the swarm's."""
+        if not self._is_new or self._creator == self._membership.machine.local:
             return
-        others = [
-            record.peer
-            for record in self._membership.machine.member_table
-            if any(each.startswith(CLASSES) and each != self._entry for each in record.addrs)
-        ]
-        if others:
-            message = (
-                f"This site's training set, with {self._count} classes, has another class_to_idx "
-                f"than that of {named(sorted(others))}. If the sites number their classes "
-                "differently, the average mixes them up. Give all sites one list of classes: see "
-                "docs/how-to/study.md."
-            )
-            self._feed.emit(WarningIssued("other classes", message), is_urgent=True)
+        announced = self._announced()
+        if self._creator in announced:
+            announced = {self._creator: announced[self._creator]}
+        if announced and self._entry not in announced.values():
+            raise ConfigError(self._describe(list(announced)))
+
+    def _announced(self) -> dict[PeerId, str]:
+        """Return the other members' entries; none until this site has one."""
+        machine = self._membership.machine
+        return {
+            record.peer: entry
+            for record in (machine.member_table if self._entry else ())
+            for entry in record.addrs
+            if entry.startswith(CLASSES) and record.peer != machine.local
+        }
+
+    def _describe(self, others: list[PeerId]) -> str:
+        return (
+            f"This site's training set, with {self._count} classes, has another class_to_idx than "
+            f"that of {named(sorted(others))}, so the average would mix up their classes. Give all "
+            "sites one list of classes: see docs/how-to/study.md. If the same numbers do mean the "
+            'same classes, pass same={"class_to_idx": None}.'
+        )

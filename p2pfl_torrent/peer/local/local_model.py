@@ -15,6 +15,7 @@ import numpy as np
 from p2pfl_torrent.config import ChunkSection, PeerConfig, config_warnings
 from p2pfl_torrent.core.advice import FOR_ROUNDS
 from p2pfl_torrent.core.errors import ConfigError, P2PFLError, quoted, shorten
+from p2pfl_torrent.core.meanings import DATA_CLASSES, Compared
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunking_by_architecture import Architecture
 from p2pfl_torrent.core.model.own_tensors import own_part
@@ -24,7 +25,7 @@ from p2pfl_torrent.core.round_report import RoundReport, with_scores_after
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.learning.adapter_settings import adapter_kinds
 from p2pfl_torrent.learning.architecture import architecture_of
-from p2pfl_torrent.learning.class_labels import class_labels
+from p2pfl_torrent.learning.class_labels import class_labels, has_private_head
 from p2pfl_torrent.learning.corrections.corrected_steps import CorrectedSteps
 from p2pfl_torrent.learning.corrections.scaffold import Scaffold
 from p2pfl_torrent.learning.frozen_parameters import frozen_tasks
@@ -59,7 +60,7 @@ from p2pfl_torrent.peer.local.optimizer_checks import (
 )
 from p2pfl_torrent.peer.local.program_checks import AverageCheck, CopyCheck
 from p2pfl_torrent.peer.local.replaced_buffers import constant_warnings, replaced_buffers
-from p2pfl_torrent.peer.local.same_values import meanings
+from p2pfl_torrent.peer.local.same_values import meanings, split_data_classes
 from p2pfl_torrent.peer.local.site_corrections import SiteCorrections
 from p2pfl_torrent.peer.local.statistics_check import StatisticsCheck
 from p2pfl_torrent.peer.local.unshared_part import UnsharedPart
@@ -152,7 +153,7 @@ class LocalModel:
         with _explained(self._exchanged):
             self._unshared = UnsharedPart(config, self._trained, self._exchanged, weakly(self._run))
             spec, self.architecture = self._describe(config.chunk)
-            compared = self._unshared.watch() + meanings(same, class_labels(self._trained, spec))
+            compared = self._unshared.watch() + self._meanings(config, spec, same)
             self.spec: ModelSpec = msgspec.structs.replace(spec, compared=compared)
             earlier = describe_by_storage(self._exchanged, self.spec, _stored_ties(config))
         self.earlier_spec = None if earlier == self.spec else earlier
@@ -220,9 +221,21 @@ class LocalModel:
             other_names=average_class_names(),
             norm_policy=chunk.norm_policy,
             frozen=self._unshared.frozen,
+            own_buffers=self._unshared.own_buffers,
             despite_policy=earlier or (),
         )
         return spec, architecture_of(model, spec, is_earlier_run=earlier is not None)
+
+    def _meanings(self, config: PeerConfig, spec: ModelSpec, same: Any) -> Compared:
+        """Return the entries of the terms that state what the weights mean."""
+        same, classes = split_data_classes(same)
+        labels = class_labels(self._trained, spec)
+        if classes and not config.storage.agreement_dir:
+            if not has_private_head(self._trained, spec, len(classes)):
+                labels[DATA_CLASSES] = classes
+        entries = meanings(same, labels)
+        has_layers = (same or {}).get("layers", True) is not None
+        return entries + self._unshared.structure(spec, has_layers=has_layers)
 
     def _check_left_out(self, chunk: ChunkSection) -> None:
         """Warn if the settings leave out other tensors than the user will expect."""

@@ -8,6 +8,7 @@ import json
 import unicodedata
 from collections.abc import KeysView, Mapping, Sequence, ValuesView
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any
 
 from p2pfl_torrent.config.own_values import remember
@@ -16,6 +17,30 @@ from p2pfl_torrent.core.meanings import DECLARED, FROM_MODEL, Compared
 
 MAX_ENTRIES, MAX_NAME = 16, 48
 MAX_TEXT = 72  # characters; a longer value is replaced by its hash
+
+
+@dataclass(frozen=True, slots=True)
+class DataClasses:
+    """The ``class_to_idx`` of a trainer's data, as a value of ``same``.
+
+    Like a model's labels, and unlike the user's values, it counts only among sites that have one.
+    """
+
+    classes: Mapping[Any, Any]
+
+
+def with_data_classes(same: Any, classes: Mapping[Any, Any] | None) -> Any:
+    """Return the argument ``same`` with these classes, unless the user has declared any."""
+    if not classes or not isinstance(same, Mapping | None):
+        return same
+    return {"class_to_idx": DataClasses(classes), **(same or {})}
+
+
+def split_data_classes(same: Any) -> tuple[Any, Mapping[Any, Any]]:
+    """Undo ``with_data_classes``: return the user's argument, and the classes."""
+    if isinstance(same, Mapping) and isinstance(found := same.get("class_to_idx"), DataClasses):
+        return {name: value for name, value in same.items() if value is not found}, found.classes
+    return same, {}
 
 
 def meanings(same: object, labels: Mapping[str, Any]) -> Compared:

@@ -10,7 +10,7 @@ from typing import Any
 
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.errors import UpdateError
-from p2pfl_torrent.core.meanings import settings_of_other_adapters
+from p2pfl_torrent.core.meanings import Compared, settings_of_other_adapters
 from p2pfl_torrent.core.model.tensors import FROZEN_HASH, Array, ModelSpec
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.learning.adapter_settings import adapter_settings, inactive_names
@@ -20,6 +20,7 @@ from p2pfl_torrent.learning.frozen_parameters import frozen_names
 from p2pfl_torrent.learning.state import (
     DTYPES,
     Module,
+    loss_buffers,
     named_tensors,
     tensor_to_array,
     trainable_names,
@@ -27,6 +28,7 @@ from p2pfl_torrent.learning.state import (
 from p2pfl_torrent.learning.tensor_bytes import checksum, has_values
 from p2pfl_torrent.learning.weight_copies import names_in_training
 from p2pfl_torrent.peer.local.frozen_hints import frozen_hints
+from p2pfl_torrent.peer.local.model_structure import extra_state_entries, layer_entries
 from p2pfl_torrent.store import StoreError
 from p2pfl_torrent.store.checkpoints import checkpoint_files
 from p2pfl_torrent.store.stored_model import load_spec
@@ -74,6 +76,7 @@ class UnsharedPart:
     Attributes:
         state_dir: in which ``record`` saves; None until a temporary one is chosen.
         frozen: names of the frozen tensors that are left out.
+        own_buffers: names of the losses' class weights, which stay at the site.
         earlier_names: if an earlier version has begun the run in the state directory, the tensors
             that it has exchanged. That run keeps the rules of that version. Otherwise None.
     """
@@ -85,6 +88,9 @@ class UnsharedPart:
         self.frozen: list[str] = []
         if config.chunk.frozen in ("compare", "local"):
             self.frozen = frozen_names(model, is_earlier_run=self.earlier_names is not None)
+        # A stored run keeps the tensors with which it began.
+        self.own_buffers = loss_buffers(model) - _stored_names(self._state_dir)
+        self.own_buffers -= set(config.chunk.include)
         self._watched = [name for name in self.frozen if not self._is_excluded(name)]
         self._effective: list[str] = []  # those of the watched tensors that the outputs depend on
         self._checksums: dict[str, str] = {}
@@ -107,6 +113,16 @@ class UnsharedPart:
         if FROZEN_HASH in compared:
             compared |= frozen_hints(self._effective_checksums())
         return tuple(compared.items())
+
+    def structure(self, spec: ModelSpec, *, has_layers: bool) -> Compared:
+        """Return the entries of ``ModelSpec.compared`` for the shared layers and extra states."""
+        shared = _names_in(spec).union(self._watched if self._chunk.frozen == "compare" else ())
+        layers = layer_entries(self._model, shared) if has_layers else ()
+        return layers + extra_state_entries(self._model, self._is_chosen)
+
+    def _is_chosen(self, name: str) -> bool:
+        is_included = any(fnmatchcase(name, pattern) for pattern in self._chunk.include)
+        return is_included and not self._is_excluded(name)
 
     def _effective_checksums(self) -> dict[str, str]:
         return {name: self._checksums[name] for name in self._effective if name in self._checksums}
@@ -187,7 +203,8 @@ class UnsharedPart:
             for name, tensor in named_tensors(self._model).items()
             if name not in shared
         )
-        constants: dict[str, Array] = {}
+        constants = self._own_arrays()
+        own_buffers = tuple(constants)
         adapters = tuple(
             self._store_adapter(file, shared, constants) for file in adapter_files(self._whole)
         )
@@ -201,8 +218,15 @@ class UnsharedPart:
             adapter_settings=self._settings,
             sent_frozen=self._sent_checksums(spec.frozen),
             sent_buffers=tuple(sorted(spec.buffers | tied_buffers)),
+            own_buffers=own_buffers,
         )
         save_unshared(self.state_dir, unshared, constants)
+
+    def _own_arrays(self) -> dict[str, Array]:
+        state = named_tensors(self._model)
+        names = sorted(name for name in self.own_buffers & state.keys() if self._is_chosen(name))
+        arrays = {name: tensor_to_array(state[name]) for name in names}
+        return {name: array for name, array in arrays.items() if array is not None}
 
     def _store_adapter(
         self, file: AdapterFile, shared: set[str], constants: dict[str, Array]
@@ -228,6 +252,13 @@ class UnsharedPart:
 
 def _names_in(spec: ModelSpec) -> set[str]:
     return {tensor.name for tensor in spec.tensors} | {alias for alias, _ in spec.aliases}
+
+
+def _stored_names(state_dir: Path | None) -> set[str]:
+    with suppress(StoreError):  # the peer writes the file again
+        if state_dir is not None and (spec := load_spec(state_dir)) is not None:
+            return _names_in(spec)
+    return set()
 
 
 def _earlier_names(state_dir: Path | None) -> set[str] | None:

@@ -122,7 +122,8 @@ def test_what_cannot_be_compared_is_refused(same):
 @pytest.mark.thorough
 async def test_a_site_is_warned_if_joining_replaces_its_constants(tmp_path):
     def module(number):
-        loss = nn.CrossEntropyLoss(torch.tensor([0.5, 2.0 * number]))
+        loss = nn.Module()
+        loss.register_buffer("weight", torch.tensor([0.5, 2.0 * number]))
         model = nn.ModuleDict({"net": nn.utils.spectral_norm(nn.Linear(4, 2)), "loss": loss})
         model.register_buffer("average", torch.randn(2))
         model.register_buffer("table", torch.arange(3.0) + 1e-6 * number)

@@ -1,0 +1,147 @@
+"""Describes those settings of torch's layers that decide what the shared weights mean.
+
+A stride or a number of heads changes no tensor's shape. Dropout, a momentum or ``batch_first``
+changes no weight's meaning, so sites may differ in these. Only attributes that all supported
+versions of torch have are read.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from functools import cache
+from typing import Any
+
+from torch import nn
+
+from p2pfl_torrent.learning.norm_layers import is_norm
+from p2pfl_torrent.learning.state import named_tensors
+from p2pfl_torrent.learning.wrappers import name_unwrapper
+
+_CONVOLUTION = "stride padding dilation groups padding_mode"
+_POOLING = "kernel_size stride padding ceil_mode"
+SETTINGS: Mapping[str, str] = {
+    "Conv1d Conv2d Conv3d": _CONVOLUTION,
+    "ConvTranspose1d ConvTranspose2d ConvTranspose3d": f"{_CONVOLUTION} output_padding",
+    "MaxPool1d MaxPool2d MaxPool3d": f"{_POOLING} dilation",
+    "AvgPool1d AvgPool2d AvgPool3d": f"{_POOLING} count_include_pad divisor_override",
+    "LPPool1d LPPool2d": "norm_type kernel_size stride ceil_mode",
+    "AdaptiveAvgPool1d AdaptiveAvgPool2d AdaptiveAvgPool3d": "output_size",
+    "AdaptiveMaxPool1d AdaptiveMaxPool2d AdaptiveMaxPool3d": "output_size",
+    "ZeroPad1d ZeroPad2d ZeroPad3d ConstantPad1d ConstantPad2d ConstantPad3d": "padding value",
+    "ReflectionPad1d ReflectionPad2d ReflectionPad3d": "padding",
+    "ReplicationPad1d ReplicationPad2d ReplicationPad3d": "padding",
+    "CircularPad1d CircularPad2d CircularPad3d": "padding",
+    "Upsample": "scale_factor mode align_corners",  # its size may follow a site's pictures
+    "PixelShuffle PixelUnshuffle ChannelShuffle": "upscale_factor downscale_factor groups",
+    "BatchNorm1d BatchNorm2d BatchNorm3d SyncBatchNorm LayerNorm RMSNorm": "eps",
+    "InstanceNorm1d InstanceNorm2d InstanceNorm3d": "eps",
+    "GroupNorm": "num_groups eps",
+    "LocalResponseNorm": "size alpha beta k",
+    "MultiheadAttention": "num_heads add_zero_attn",
+    "TransformerEncoderLayer TransformerDecoderLayer": "norm_first activation",
+    "RNN RNNCell": "nonlinearity",
+    "Embedding EmbeddingBag": "max_norm mode",
+    "Identity ReLU ReLU6 GELU SiLU Mish SELU Tanh Sigmoid LogSigmoid Softsign GLU PReLU": "",
+    "Hardswish Hardsigmoid Tanhshrink": "",
+    "LeakyReLU ELU CELU Softplus": "negative_slope alpha beta",
+    "Hardtanh Hardshrink Softshrink Threshold RReLU": "min_val max_val lambd threshold lower upper",
+}
+"""The attributes to compare, by the names of classes in ``torch.nn``. Some lack a few of them."""
+
+_USUAL = {"dilation": 1, "groups": 1, "padding_mode": "zeros", "output_padding": 0, "eps": 1e-5}
+
+
+def layer_settings(model: nn.Module, shared: Collection[str]) -> dict[str, str]:
+    """Return a description of each shared layer by its path, in the model's order.
+
+    Args:
+        shared: the names of the tensors that are equal at all sites.
+    """
+    return dict(_SharedLayers(model, shared).describe(model, "", is_shared=True))
+
+
+class _SharedLayers:
+    """Walks a model. A layer without tensors is shared if its neighbours with tensors are."""
+
+    def __init__(self, model: nn.Module, shared: Collection[str]) -> None:
+        self._unwrapped = name_unwrapper(model)
+        self._with_tensors = _prefixes(named_tensors(model))
+        self._with_shared = _prefixes(shared)
+        self._has_passed_weights = False
+
+    def describe(
+        self, module: nn.Module, path: str, *, is_shared: bool
+    ) -> Iterator[tuple[str, str]]:
+        if is_shared and (text := _describe(module)):
+            yield self._unwrapped(path).removesuffix("."), text
+        children = {f"{path}{name}.": child for name, child in module.named_children()}
+        # A norm layer may stay at the site, and yet be a part of the common network.
+        votes = [None if is_norm(child) else self._is_shared(at) for at, child in children.items()]
+        for index, (child_path, child) in enumerate(children.items()):
+            own = self._is_shared(child_path)
+            if own is None:
+                # The first layers of a model may adapt it to the site's data.
+                is_input = isinstance(module, nn.Sequential) and not self._has_passed_weights
+                own = is_shared and not is_input and all(_neighbours(votes, index))
+            yield from self.describe(child, child_path, is_shared=own)
+            self._has_passed_weights |= bool(self._is_shared(child_path))
+
+    def _is_shared(self, path: str) -> bool | None:
+        """Whether a module has any shared tensor; None if it has no tensors."""
+        prefix = self._unwrapped(path)
+        return prefix in self._with_shared if prefix in self._with_tensors else None
+
+
+def _neighbours(votes: list[bool | None], index: int) -> list[bool]:
+    """Return the nearest vote on each side that has one."""
+    sides = (reversed(votes[:index]), votes[index + 1 :])
+    nearest = (next((vote for vote in side if vote is not None), None) for side in sides)
+    return [vote for vote in nearest if vote is not None]
+
+
+def _prefixes(names: Iterable[str]) -> set[str]:
+    return {name[: end + 1] for name in names for end, each in enumerate(name) if each == "."}
+
+
+@cache
+def _attributes() -> dict[type, list[str]]:
+    return {
+        getattr(nn, name): attributes.split()
+        for names, attributes in SETTINGS.items()
+        for name in names.split()
+        if hasattr(nn, name)
+    }
+
+
+def _describe(layer: Any) -> str:
+    """Return a text such as ``Conv2d(stride=2, padding=1)``; empty unless torch's code runs it."""
+    kind: Any = next((each for each in type(layer).__mro__ if each in _attributes()), None)
+    if kind is None or type(layer).forward is not kind.forward:
+        return ""
+    values = {name: _plain(getattr(layer, name, None)) for name in _attributes()[kind]}
+    if values.get("padding") == "valid":
+        values["padding"] = 0
+    elif values.get("padding") == "same":
+        sides = zip(layer.dilation, layer.kernel_size, strict=True)
+        values["padding"] = _plain([dilation * (size - 1) / 2 for dilation, size in sides])
+    settings = (f"{name}={value}" for name, value in values.items() if _is_notable(name, value))
+    name = "BatchNorm" if "BatchNorm" in kind.__name__ else kind.__name__
+    return f"{name}({', '.join(settings)})"
+
+
+def _is_notable(name: str, value: object) -> bool:
+    return value is not None and value is not False and value != _USUAL.get(name)
+
+
+def _plain(value: Any) -> Any:
+    """Return one form for all spellings of a setting, such as 2, 2.0 and (2, 2)."""
+    if hasattr(value, "tolist"):
+        value = value.tolist()
+    if isinstance(value, (tuple, list)):
+        items = tuple(map(_plain, value))
+        return items[0] if len(set(items)) == 1 else items
+    if isinstance(value, float) and value.is_integer():
+        return int(value)
+    if callable(value):  # an activation, as a function or a module
+        return getattr(value, "__name__", type(value).__name__).lower()
+    return value
