@@ -36,4 +36,5 @@ for _ in range(EPOCHS):
         nn.functional.cross_entropy(model(x), y).backward()
         optimizer.step()
     site.step()
-save_file(model.state_dict(), f"model-{number}.safetensors", {"classes": "\n".join(classes)})
+weights = {name: each.cpu().contiguous().clone() for name, each in model.state_dict().items()}
+save_file(weights, f"model-{number}.safetensors", {"classes": "\n".join(classes)})

@@ -31,7 +31,8 @@ if checkpoint.exists():
 def save(step):
     """Replace the checkpoint at once, so that neither a kill nor a power cut can damage it."""
     unfinished = checkpoint.with_suffix(".part")
-    save_file({**model.state_dict(), "step": torch.tensor(step)}, unfinished)
+    weights = {name: each.cpu().contiguous().clone() for name, each in model.state_dict().items()}
+    save_file({**weights, "step": torch.tensor(step)}, unfinished)
     with unfinished.open("r+b") as file:
         os.fsync(file.fileno())
     unfinished.replace(checkpoint)

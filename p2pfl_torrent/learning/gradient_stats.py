@@ -34,7 +34,7 @@ from p2pfl_torrent.learning.optimizers import (
     records_cuda_graph,
 )
 from p2pfl_torrent.learning.sample_gradients import LossFunction, SampleGradients, Weights
-from p2pfl_torrent.learning.wrappers import parameters_by_name, unwrap_model
+from p2pfl_torrent.learning.wrappers import real_parameters, unwrap_model
 
 STEP_INTERVALS = {"magnitude": 64, "snip": 32, "fisher": 8}
 """Method -> number of steps per step that is used; keeps the cost of each method small."""
@@ -151,7 +151,7 @@ class GradientStats:
         self._window, self._history, self._scored = history_window, {}, None
         self._uses_training = not (from_samples or (method == "fisher" and self.has_samples))
         self._step, self._has_gradients = 0, False
-        by_name = parameters_by_name(self._model)
+        by_name = real_parameters(self._model)
         tracked: dict[int, _Tracked] = {}
         for chunk in layout.chunks:
             for part in chunk.slices:

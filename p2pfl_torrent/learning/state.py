@@ -1,6 +1,7 @@
 """Reads a torch module as named numpy arrays, and writes arrays into it.
 
-Integer and boolean buffers and 0-d tensors are exchanged too. What a module's ``get_extra_state``
+Integer and boolean buffers and 0-d tensors are exchanged too, and a complex tensor as pairs of
+floats. What a module's ``get_extra_state``
 adds to the state_dict is only compared. Names are those of the state_dict without the wrappers of
 ``torch.compile`` and ``nn.DataParallel``.
 """
@@ -52,6 +53,23 @@ DTYPES: Mapping[torch.dtype, str] = {
 }
 """torch dtype -> safetensors dtype name."""
 
+_FURTHER_DTYPES = {
+    "float8_e4m3fn": "F8_E4M3",
+    "float8_e4m3fnuz": "F8_E4M3FNUZ",
+    "float8_e5m2": "F8_E5M2",
+    "float8_e5m2fnuz": "F8_E5M2FNUZ",
+    "float8_e8m0fnu": "F8_E8M0",  # which older versions of torch lack
+    "uint16": "U16",
+    "uint32": "U32",
+    "uint64": "U64",
+    "complex64": "C64",
+}
+STORED_DTYPES: Mapping[torch.dtype, str] = {
+    **DTYPES,
+    **{getattr(torch, key): name for key, name in _FURTHER_DTYPES.items() if hasattr(torch, key)},
+}
+"""The same for all dtypes that a base's file may have."""
+
 CHECKED_AT_A_TIME = 1 << 21  # values
 LOADED_AT_A_TIME = 4 << 20  # bytes; read-only arrays are copied in parts of this size
 
@@ -97,7 +115,7 @@ def describe(
         ConfigError: no tensor is left, a pattern matches no name, or a tensor cannot be exchanged
             because of its dtype, layout or device, or because the state_dict has a copy of it.
     """
-    state = named_tensors(model)
+    state = _real_tensors(model)
     known = [*state, *extra_states(model)]
     for pattern in (*include, *(each for each in exclude if each not in other_names)):
         if state and not any(fnmatchcase(name, pattern) for name in known):
@@ -167,7 +185,7 @@ def explain_mismatch(model: nn.Module, spec: ModelSpec) -> str | None:
 
     Further tensors of the model are no difference: they are not exchanged.
     """
-    state = named_tensors(model)
+    state = _real_tensors(model)
     for expected in spec.tensors:
         tensor = state.get(expected.name)
         if tensor is None:
@@ -333,16 +351,26 @@ def _has_infinity(tensor: torch.Tensor) -> bool:
 
 def _storage_addresses(tensors: Iterable[torch.Tensor]) -> set[int]:
     """Return the addresses of the tensors' memory."""
-    return {
-        tensor.untyped_storage().data_ptr() for tensor in tensors if _unsupported(tensor) is None
-    }
+    supported = (each for each in map(_as_real, tensors) if _unsupported(each) is None)
+    return {tensor.untyped_storage().data_ptr() for tensor in supported}
 
 
 def _checked_state(model: nn.Module, spec: ModelSpec) -> dict[str, torch.Tensor]:
     mismatch = explain_mismatch(model, spec)
     if mismatch is not None:
         raise ConfigError(mismatch)
-    return named_tensors(model)
+    return _real_tensors(model)
+
+
+def _real_tensors(model: nn.Module) -> dict[str, torch.Tensor]:
+    """Return ``named_tensors``, with views of the complex ones that have a last axis of 2."""
+    return {name: _as_real(tensor) for name, tensor in named_tensors(model).items()}
+
+
+def _as_real(tensor: torch.Tensor) -> torch.Tensor:
+    is_plain = type(tensor) in (torch.Tensor, nn.Parameter) and tensor.layout == torch.strided
+    has_view = is_plain and tensor.is_complex() and not tensor.is_conj()
+    return torch.view_as_real(tensor.detach()) if has_view else tensor
 
 
 def _on_cpu(tensor: torch.Tensor) -> torch.Tensor:

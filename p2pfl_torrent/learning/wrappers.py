@@ -95,6 +95,13 @@ def parameters_by_name(model: nn.Module) -> dict[str, tuple[str, nn.Parameter]]:
     return {name.removeprefix(OPACUS_PREFIX): entry for name, entry in found.items()} | found
 
 
+def real_parameters(model: nn.Module) -> dict[str, tuple[str, nn.Parameter]]:
+    """As ``parameters_by_name``, without the complex ones, whose gradients are left alone."""
+    return {
+        name: each for name, each in parameters_by_name(model).items() if not each[1].is_complex()
+    }
+
+
 def unwrap_optimizer(optimizer: _T) -> _T:
     """Return the optimizer inside the wrappers of Opacus and Accelerate, which take no hooks."""
     for attribute in ("original_optimizer", "optimizer"):

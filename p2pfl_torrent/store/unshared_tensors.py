@@ -78,6 +78,7 @@ class Unshared(msgspec.Struct, frozen=True):
         sent_frozen: checksums of the frozen tensors that are exchanged.
         sent_buffers: the names of the exchanged buffers. None before version 3.
         own_buffers: the site's own buffers whose values are in ``CONSTANTS``.
+        sent_complex: the complex tensors, which are exchanged as pairs of floats.
     """
 
     version: int
@@ -89,6 +90,7 @@ class Unshared(msgspec.Struct, frozen=True):
     sent_frozen: dict[str, str] = {}
     sent_buffers: tuple[str, ...] | None = None
     own_buffers: tuple[str, ...] = ()
+    sent_complex: tuple[str, ...] = ()
 
 
 def save_unshared(state_dir: Path, unshared: Unshared, constants: Arrays) -> None:

@@ -199,7 +199,7 @@ def test_peer_with_several_accelerators_trains_with_one_that_has_none() -> None:
     [
         (nn.ReLU(), "no tensor to exchange"),
         (nn.LazyLinear(2), "has no shape yet .run one forward pass first"),
-        (nn.Linear(2, 2, dtype=torch.complex64), "dtype complex64, which cannot be exchanged"),
+        (nn.Linear(2, 2).to(torch.float8_e5m2), "dtype float8_e5m2, which cannot be exchanged"),
     ],
 )
 def test_model_that_cannot_be_exchanged_is_refused_before_joining(

@@ -265,7 +265,7 @@ def test_pattern_that_matches_nothing_is_refused() -> None:
 @pytest.mark.parametrize(
     ("tensor", "message"),
     [
-        (torch.zeros(2, dtype=torch.complex64), "'w' has dtype complex64"),
+        (torch.zeros(2, dtype=torch.uint32), "'w' has dtype uint32"),
         (torch.zeros(2, dtype=torch.float8_e4m3fn), "'w' has dtype float8_e4m3fn"),
         (torch.zeros(2, device="meta"), "'w' is on the meta device"),
         (torch.eye(2).to_sparse(), "'w' has the layout sparse_coo"),

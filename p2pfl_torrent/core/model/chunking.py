@@ -22,6 +22,7 @@ from p2pfl_torrent.core.model import zstd_frames
 from p2pfl_torrent.core.model.codecs.codec import Field, SliceFormat, widen
 from p2pfl_torrent.core.model.compression import PLAIN, Compression, slice_format
 from p2pfl_torrent.core.model.tensors import (
+    FILE_DTYPES,
     NUMPY_DTYPES,
     Array,
     Arrays,
@@ -482,12 +483,12 @@ def safetensors_header(
     Args:
         tensors: name -> dtype and shape.
     """
-    order = sorted(tensors, key=lambda name: (-NUMPY_DTYPES[tensors[name][0]].itemsize, name))
+    order = sorted(tensors, key=lambda name: (-FILE_DTYPES[tensors[name][0]].itemsize, name))
     entries: dict[str, object] = {"__metadata__": metadata} if metadata else {}
     offset = 0
     for name in order:
         dtype, shape = tensors[name]
-        stop = offset + math.prod(shape) * NUMPY_DTYPES[dtype].itemsize
+        stop = offset + math.prod(shape) * FILE_DTYPES[dtype].itemsize
         entries[name] = {"dtype": dtype, "shape": shape, "data_offsets": [offset, stop]}
         offset = stop
     encoded = msgspec.json.encode(entries)

@@ -34,6 +34,18 @@ NUMPY_DTYPES: Mapping[str, np.dtype[np.generic]] = {
 }
 """safetensors dtype -> the numpy dtype that stores it."""
 
+FILE_DTYPES: Mapping[str, np.dtype[np.generic]] = {
+    **NUMPY_DTYPES,
+    **dict.fromkeys(
+        ("F8_E4M3", "F8_E4M3FNUZ", "F8_E5M2", "F8_E5M2FNUZ", "F8_E8M0"), np.dtype("u1")
+    ),
+    "U16": np.dtype("<u2"),
+    "U32": np.dtype("<u4"),
+    "U64": np.dtype("<u8"),
+    "C64": np.dtype("<c8"),
+}
+"""The same for an exported file, which may also have tensors that are not exchanged."""
+
 DTYPE_NAMES = {dtype: name for name, dtype in NUMPY_DTYPES.items()}
 HALF_DTYPES = frozenset({"F16", "BF16"})
 FLOAT_DTYPES = frozenset({"F64", "F32", "F16", "BF16"})

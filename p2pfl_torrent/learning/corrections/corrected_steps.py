@@ -27,7 +27,7 @@ from p2pfl_torrent.learning.optimizers import (
     uncompiled,
 )
 from p2pfl_torrent.learning.tensor_bytes import is_sharded
-from p2pfl_torrent.learning.wrappers import parameters_by_name
+from p2pfl_torrent.learning.wrappers import real_parameters
 
 SAMPLED_STEPS = 15  # of a round, whose gradients give the usual norm
 SPIKE = 5.0  # times that norm; a larger mean comes from a few outliers
@@ -140,7 +140,7 @@ class CorrectedSteps:
         self._last_step_counts = self._step_counts.copy()
         self._forget_round()
         self._is_resumed = is_resumed
-        self._parameters = {name: p for name, (_, p) in parameters_by_name(self._model).items()}
+        self._parameters = {name: p for name, (_, p) in real_parameters(self._model).items()}
         if not self.has_optimizer:
             return
         trained = {p for optimizer in self._optimizers for p in _parameters_of(optimizer)}

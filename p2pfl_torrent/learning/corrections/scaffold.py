@@ -19,7 +19,7 @@ from p2pfl_torrent.learning.optimizers import (
     records_cuda_graph,
     skips_step,
 )
-from p2pfl_torrent.learning.wrappers import parameters_by_name, unwrap_optimizer
+from p2pfl_torrent.learning.wrappers import real_parameters, unwrap_optimizer
 
 
 @dataclass(slots=True)
@@ -79,7 +79,7 @@ class Scaffold:
             for name, array in self._server.items()
         }
         self._tracked = {}
-        self._parameters = {name: p for name, (_, p) in parameters_by_name(self._model).items()}
+        self._parameters = {name: p for name, (_, p) in real_parameters(self._model).items()}
         for name, server in self._server.items():
             parameter = self._parameters.get(name.removesuffix(CONTROL_SUFFIX))
             if parameter is not None:

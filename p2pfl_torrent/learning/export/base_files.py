@@ -6,18 +6,19 @@ import json
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 from safetensors import SafetensorError, safe_open
 
 from p2pfl_torrent.core.errors import ConfigError, shorten
-from p2pfl_torrent.core.model.tensors import Array
-from p2pfl_torrent.learning.state import DTYPES, tensor_to_array
-from p2pfl_torrent.learning.tensor_bytes import checksum
+from p2pfl_torrent.core.model.tensors import FILE_DTYPES, Array
+from p2pfl_torrent.learning.state import STORED_DTYPES
+from p2pfl_torrent.learning.tensor_bytes import array_view, byte_parts, checksum
 from p2pfl_torrent.system.files import read_file
 
 WHOLE_FILE, INDEX_FILE = "model.safetensors", "model.safetensors.index.json"  # of transformers
 
-_TORCH_DTYPES = {name: dtype for dtype, name in DTYPES.items()}
+_TORCH_DTYPES = {name: dtype for dtype, name in STORED_DTYPES.items()}
 
 _WRONG_INDEX = (ValueError, LookupError, TypeError, AttributeError, RecursionError)
 
@@ -36,6 +37,7 @@ class BaseFiles:
         self.path = path
         self.shapes: dict[str, tuple[int, ...]] = {}
         self._files: dict[str, Path] = {}
+        self._complex: set[str] = set()
         self._checksums: dict[tuple[str, str], str] = {}
         try:
             for file in _files_of(path):
@@ -43,6 +45,8 @@ class BaseFiles:
                     for name in list(opened.keys()):
                         self.shapes[name] = tuple(opened.get_slice(name).get_shape())
                         self._files[name] = file
+                        if opened.get_slice(name).get_dtype() == "C64":
+                            self._complex.add(name)
         except (OSError, SafetensorError, *_WRONG_INDEX) as error:
             raise ConfigError(
                 f"{path} cannot be read ({shorten(str(error))}): give a safetensors file, or a "
@@ -57,6 +61,8 @@ class BaseFiles:
                 is tied to another, or if a library renames it when it loads it.
         """
         fitting = [each for each, found in self.shapes.items() if found == shape and dtype]
+        if dtype != "C64":  # a cast would drop the imaginary parts
+            fitting = [each for each in fitting if each not in self._complex]
         if not expected:
             return max(
                 (each for each in fitting if f".{name}".endswith(f".{each}")), key=len, default=None
@@ -71,9 +77,9 @@ class BaseFiles:
 
     def read(self, name: str, dtype: str) -> Array:
         """Return a tensor's values in a dtype."""
-        array = tensor_to_array(self._tensor(name, dtype))
-        assert array is not None
-        return array
+        parts = [array_view(part) for part in byte_parts(self._tensor(name, dtype))]
+        data = parts[0] if parts else np.empty(0, np.uint8)
+        return data.view(FILE_DTYPES[dtype]).reshape(self.shapes[name])
 
     def _checksum(self, name: str, dtype: str) -> str:
         if (name, dtype) not in self._checksums:

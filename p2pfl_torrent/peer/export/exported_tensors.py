@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
@@ -54,6 +54,13 @@ def exchanged_tensors(spec: ModelSpec, arrays: Arrays) -> Tensors:
     """Return a checkpoint's tensors under all their names, without the swarm's own state."""
     names = {tensor.name: tensor.name for tensor in weights_spec(spec).tensors} | dict(spec.aliases)
     return {name: _of_array(arrays[first], name) for name, first in names.items()}
+
+
+def as_complex(tensor: ExportedTensor) -> ExportedTensor:
+    """Return pairs of float32 as complex numbers. safetensors has no other complex dtype."""
+    return (
+        replace(tensor, dtype="C64", shape=tensor.shape[:-1]) if tensor.dtype == "F32" else tensor
+    )
 
 
 def own_tensors(state_dir: Path, names: Sequence[str]) -> Tensors:

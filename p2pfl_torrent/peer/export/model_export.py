@@ -14,7 +14,7 @@ from blake3 import blake3
 from p2pfl_torrent.core.errors import ConfigError, P2PFLError
 from p2pfl_torrent.core.genesis import Terms
 from p2pfl_torrent.core.model.chunking import safetensors_header
-from p2pfl_torrent.core.model.tensors import FROZEN_HASH, NUMPY_DTYPES, Arrays, array_bytes
+from p2pfl_torrent.core.model.tensors import FILE_DTYPES, FROZEN_HASH, Arrays, array_bytes
 from p2pfl_torrent.core.shared_metrics import Standing, read_standing, sites_without_score
 from p2pfl_torrent.learning.export.base_files import WHOLE_FILE, BaseFiles
 from p2pfl_torrent.peer.export.exported_tensors import (
@@ -22,6 +22,7 @@ from p2pfl_torrent.peer.export.exported_tensors import (
     ExportError,
     Tensors,
     adapter_tensors,
+    as_complex,
     below,
     exchanged_tensors,
     guessed_adapter_tensors,
@@ -120,6 +121,16 @@ def export_model(
         arrays = read(round)
     tensors = exchanged_tensors(spec, arrays)
     if unshared is not None:
+        tensors |= {
+            name: as_complex(tensors[name]) for name in unshared.sent_complex if name in tensors
+        }
+        if pairs := [
+            n for n in unshared.sent_complex if n in tensors and tensors[n].dtype != "C64"
+        ]:
+            notes.append(
+                f"The file has {some_of(pairs)} as pairs of floats, since safetensors lacks that "
+                "complex dtype: convert them with torch.view_as_complex."
+            )
         tensors |= own_tensors(state_dir, unshared.own_buffers)
         others = tuple(each for each in unshared.tensors if each.name not in tensors)
         unshared = msgspec.structs.replace(unshared, tensors=others)
@@ -219,7 +230,7 @@ def _others_in(base: BaseFiles, tensors: Tensors, prefix: str) -> Sequence[Unsha
     """Return the tensors of a base that were not exchanged, if nothing records which these are."""
     dtypes = {name: base.dtype(name) for name in base.shapes if prefix + name not in tensors}
     return [
-        UnsharedTensor(prefix + name, dtype if dtype in NUMPY_DTYPES else "", base.shapes[name], "")
+        UnsharedTensor(prefix + name, dtype if dtype in FILE_DTYPES else "", base.shapes[name], "")
         for name, dtype in dtypes.items()
     ]
 

@@ -6,7 +6,7 @@ import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import BinaryIO
+from typing import Any, BinaryIO
 
 import numpy as np
 from blake3 import blake3
@@ -14,7 +14,7 @@ from safetensors import SafetensorError, deserialize
 
 from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.core.genesis import Genesis
-from p2pfl_torrent.core.model.tensors import NUMPY_DTYPES, Arrays, ModelSpec, model_hash
+from p2pfl_torrent.core.model.tensors import FILE_DTYPES, Array, Arrays, ModelSpec, model_hash
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.record.earlier_runs import follow_chain
 from p2pfl_torrent.core.record.entries import weights_spec
@@ -141,13 +141,18 @@ def verify_files(model: Path, record: Path) -> Verified:
             "another export."
         )
     try:
-        arrays = {
-            name: np.frombuffer(each["data"], NUMPY_DTYPES[each["dtype"]]).reshape(each["shape"])
-            for name, each in deserialize(data)  # type: ignore[no-untyped-call]
-        }
+        entries = deserialize(data)  # type: ignore[no-untyped-call]
+        arrays = {name: _as_exchanged(entry) for name, entry in entries}
     except (SafetensorError, KeyError, ValueError) as error:
         raise VerificationError(f"{model} is no model that export writes ({error}).") from error
     return verify_model(contents, exporter, arrays, is_signed_by)
+
+
+def _as_exchanged(entry: Mapping[str, Any]) -> Array:
+    """Return the values of a file's tensor; complex ones as pairs of floats."""
+    if entry["dtype"] == "C64":
+        return np.frombuffer(entry["data"], FILE_DTYPES["F32"]).reshape((*entry["shape"], 2))
+    return np.frombuffer(entry["data"], FILE_DTYPES[entry["dtype"]]).reshape(entry["shape"])
 
 
 def _may_have_hash(file: BinaryIO, expected: bytes) -> bool:

@@ -18,7 +18,7 @@ from p2pfl_torrent.learning.export.peft_adapters import AdapterFile, adapter_fil
 from p2pfl_torrent.learning.export.transformers_models import inner_models
 from p2pfl_torrent.learning.frozen_parameters import frozen_names
 from p2pfl_torrent.learning.state import (
-    DTYPES,
+    STORED_DTYPES,
     Module,
     loss_buffers,
     named_tensors,
@@ -193,14 +193,15 @@ class UnsharedPart:
         if self.state_dir is None:
             return
         shared = _names_in(spec)
+        state = named_tensors(self._model)
         tensors = tuple(
             UnsharedTensor(
                 name,
-                DTYPES.get(tensor.dtype, ""),
+                STORED_DTYPES.get(tensor.dtype, ""),
                 tuple(tensor.shape) if has_values(tensor) or tensor.is_meta else (),
                 self._checksums.get(name, ""),
             )
-            for name, tensor in named_tensors(self._model).items()
+            for name, tensor in state.items()
             if name not in shared
         )
         constants = self._own_arrays()
@@ -219,6 +220,7 @@ class UnsharedPart:
             sent_frozen=self._sent_checksums(spec.frozen),
             sent_buffers=tuple(sorted(spec.buffers | tied_buffers)),
             own_buffers=own_buffers,
+            sent_complex=tuple(n for n, each in state.items() if n in shared and each.is_complex()),
         )
         save_unshared(self.state_dir, unshared, constants)
 
