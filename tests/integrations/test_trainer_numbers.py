@@ -112,9 +112,13 @@ def test_lightning_weighs_by_each_rounds_sampler_and_shares_its_mean_loss(weight
 
 @pytest.mark.filterwarnings("ignore")
 def test_lightning_asks_for_the_samples_if_it_cannot_know_them(weights):
-    with pytest.warns(P2PFLWarning, match="counts with 50 samples, .* pass num_samples"):
-        fit(lightning_callback(alone()), [loader(sampler=Odd())])
-    assert weights == [50, 50]
+    with pytest.raises(ConfigError, match=r"a Odd chooses the samples.* pass num_samples"):
+        fit(
+            lightning_callback(alone().with_values(bittorrent__enable=True)),
+            [loader(sampler=Odd())],
+        )
+    fit(lightning_callback(alone(), num_samples=70), [loader(sampler=Odd())])
+    assert weights == [70, 70]
 
 
 @pytest.mark.filterwarnings("ignore")

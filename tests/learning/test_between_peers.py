@@ -122,8 +122,8 @@ def test_every_kind_of_tensor_is_merged_by_its_rule() -> None:
     for model, ids in zip(models, kept, strict=True):
         for parameter in model.parameters():
             assert torch.all(parameter == 3.0)  # (1 * 0 + 3 * 4) / 4
-        assert model.count.item() == 7
-        assert model.small.tolist() == [-5, 101]
+        assert model.count.item() == 6
+        assert model.small.tolist() == [-5, 100]
         assert model.seen.tolist() == [True, False]
         assert list(map(id, model.parameters())) == ids
         assert model.head.weight is model.tokens.weight

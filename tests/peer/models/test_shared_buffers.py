@@ -12,8 +12,10 @@ from tests.peer.sites import Sites, are_equal, nudge, stopping_in
 
 def classifier(number=0, *, is_tied=True):
     weights = torch.tensor([1.0, 3.0])
-    losses = nn.CrossEntropyLoss(weights), nn.CrossEntropyLoss(weights if is_tied else weights + 0)
-    return nn.ModuleList([nn.Linear(8, 2), *losses])
+    holders = nn.Module(), nn.Module()
+    holders[0].register_buffer("weight", weights)
+    holders[1].register_buffer("weight", weights if is_tied else weights + 0)
+    return nn.ModuleList([nn.Linear(8, 2), *holders])
 
 
 def describe_as_earlier(model, **options):

@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from msgspec.structs import replace
 from torch import nn
 
 from p2pfl_torrent import GradientStats, Peer, PeerConfig, Scaffold
@@ -67,7 +68,7 @@ def test_a_torchscript_model_has_the_same_tensors_as_its_module(policy: str) -> 
         return LocalModel(config, model, evaluate=None, optimizer=None, calibration=[])
 
     script = local(torch.jit.script(model))
-    assert script.spec == local(model).spec
+    assert script.spec == replace(local(model).spec, compared=())  # its layers hide their classes
     changed = {name: np.asarray(array + 1) for name, array in script.copy().items()}
     script.load(changed)
     for name, array in script.arrays().items():
