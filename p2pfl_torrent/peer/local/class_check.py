@@ -82,7 +82,7 @@ class ClassCheck:
         """Return the other members' entries; none until this site has one."""
         machine = self._membership.machine
         return {
-            record.peer: entry
+            PeerId(record.peer): entry
             for record in (machine.member_table if self._entry else ())
             for entry in record.addrs
             if entry.startswith(CLASSES) and record.peer != machine.local
