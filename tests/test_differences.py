@@ -189,6 +189,7 @@ def test_control_characters_in_names_are_escaped() -> None:
 def test_an_empty_text_is_called_unset() -> None:
     shared = {"federate__shared_metrics": ["auc"]}
     found = explain_differences(
-        terms(LARGE, **shared), terms(LARGE, **shared, federate__best_metric="auc")
+        terms(LARGE, **shared),
+        terms(LARGE, **shared, federate__best_metric="auc", federate__greater_is_better=False),
     )
     assert found == "federate.best_metric is unset here and auc there"

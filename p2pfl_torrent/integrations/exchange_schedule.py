@@ -350,10 +350,9 @@ class ExchangeSchedule(ABC):
     def _check_trainer(self) -> None:
         training, peer = self._training, self._peer
         if training.uses_deepspeed:
-            problem = "DeepSpeed keeps copies of the weights, which undo each average: use FSDP2."
-            if self._joins:
-                raise ConfigError(problem)
-            warn_user(problem)
+            raise ConfigError(
+                "DeepSpeed keeps copies of the weights, which undo each average: use FSDP2."
+            )
         if self._joins and training.processes != count_ranks():
             raise ConfigError(
                 f"The trainer uses {training.processes} processes, but torch.distributed has "
@@ -378,6 +377,27 @@ class ExchangeSchedule(ABC):
                     f"{error} The model was rebuilt after the peer was created, for instance with "
                     "an adapter: give the callback the configuration instead."
                 ) from None
+
+    def stranding_error(self) -> PeerStoppedError | None:
+        """Return the error for a run that is unfinished because other sites have stayed away.
+
+        Without a state directory there is none, since only the program can save the last average.
+        """
+        state_dir = self.config.storage.state_dir
+        if self.ending is not Ending.STRANDED or not state_dir:
+            return None
+        round = self.reports[-1].round
+        message = (
+            f"This site has stopped after step {self.step_count} of {self.planned_steps}, because "
+            f"other sites have stayed away in round {round} of {self._plan.rounds}. To resume, "
+            "start all sites again, with their checkpoints if they have any."
+        )
+        if round == 1:
+            return PeerStoppedError(f"{message} No round has an average yet.")
+        return PeerStoppedError(
+            f"{message} To use the average of round {round - 1} instead, run `p2pfl-torrent export "
+            f'"{state_dir}" model.safetensors`.'
+        )
 
     def _count_samples(self) -> int:
         if self._num_samples is not None:

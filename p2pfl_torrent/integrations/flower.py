@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Mapping
-from functools import cache
+from functools import cache, partial
+from pathlib import Path
 from typing import Any
 
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message, RecordDict
@@ -13,12 +14,18 @@ from flwr.compat.common import recorddict_compat as compat
 from flwr.supercore.corestate.utils import context_from_bytes, context_to_bytes
 from flwr.supercore.task_identity import TaskIdentity
 
+from p2pfl_torrent.config.plain_names import PLAIN_NAMES
 from p2pfl_torrent.core.errors import UpdateError
 from p2pfl_torrent.integrations.caller_advice import FOR_FLOWER
 from p2pfl_torrent.integrations.flower_metrics import COUNT, Metrics, weighted_means
-from p2pfl_torrent.learning.tensor_module import Tensors, as_module
-from p2pfl_torrent.peer.entry_point import join
-from p2pfl_torrent.peer.local.program_state import load_program_state, save_program_state
+from p2pfl_torrent.learning.tensor_module import Tensors, as_module, may_have_unnamed_variances
+from p2pfl_torrent.peer import DistributedPeer, Peer
+from p2pfl_torrent.peer.entry_point import given_arguments, join, plan_peer
+from p2pfl_torrent.peer.local.program_state import (
+    has_run_with_codec,
+    load_program_state,
+    save_program_state,
+)
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 
 Reply = tuple[list[Any], int, Metrics]
@@ -49,7 +56,7 @@ def run_client_app(
     if not any(tensor.is_floating_point() for tensor in tensors.values()):
         tensors = {key: tensor.double() for key, tensor in tensors.items()}  # as FedAvg's result
     warn_once = cache(warn_user)
-    with join(as_module(tensors), **options) as peer:
+    with _make_peer(tensors, options) as peer:
         peer.schedule_link.set_advice(FOR_FLOWER)
         node_id = int.from_bytes(
             hashlib.sha256(peer.statistics().peer.encode()).digest()[:7], "big"
@@ -80,6 +87,18 @@ def run_client_app(
             if saved:
                 save_program_state(saved, context_to_bytes(context))
     return ArrayRecord(tensors), evaluations
+
+
+def _make_peer(tensors: Tensors, options: dict[str, Any]) -> Peer | DistributedPeer:
+    """As ``join``, but by default without layers if they could make a variance negative."""
+    plain = given_arguments(**{name: options.pop(name) for name in PLAIN_NAMES if name in options})
+    plan = partial(plan_peer, join, as_module(tensors), plain.pop("address", None))
+    usual = plan({}, **plain, **options)
+    if may_have_unnamed_variances(tensors) and not has_run_with_codec(
+        usual.config.storage.state_dir
+    ):
+        return plan({"chunk.compression": "none"}, **plain, **options).make_peer()
+    return usual.make_peer()
 
 
 def _load(tensors: Tensors, arrays: list[Any]) -> None:

@@ -175,11 +175,20 @@ class HuggingFaceCallback(TrainerCallback):
             self._check_reference(training.model)
 
     def _check_reference(self, model: Module) -> None:
-        """Warn if the trainer's reference model is a copy from before joining changed the model."""
+        """Refuse a reference model that is a copy from before joining changed the model."""
         trainer = calling_trainer()
         is_changed = uses_reference(trainer) and self.peer.schedule_link.has_other_start()
-        if is_changed and not is_reference_current(trainer, model):
+        if not is_changed or is_reference_current(trainer, model):
+            return
+        if (
+            self._schedule.step_count
+        ):  # the model has later weights, so the comparison shows nothing
             warn_user(STALE_REFERENCE)
+            return
+        error = ConfigError(STALE_REFERENCE)
+        self._schedule.close(error)  # the trainer reports no errors to its callbacks
+        self._sigterm.close()
+        raise error
 
     def _is_stopping(self, args: TrainingArguments) -> bool:
         """Whether SIGTERM will end the trainer. A handler of the program's own may let it go on."""

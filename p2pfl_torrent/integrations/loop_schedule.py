@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from p2pfl_torrent.core.advice import Advice
-from p2pfl_torrent.core.errors import ConfigError, PeerStoppedError
+from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.lifecycle.ending import Ending
 from p2pfl_torrent.core.step_plan import StepPlan
 from p2pfl_torrent.core.value_sums.origins import TrainerPhase
@@ -82,7 +82,8 @@ class LoopSchedule(ExchangeSchedule):
         has_length = self._has_total or steps_per_round is not None
         self._most_calls = total * (1 + SPARE_STEPS) if has_length else total
         self._has_left = self._has_undone = False
-        self._can_resume = has_checkpoints and bool(self.config.storage.state_dir)
+        self._has_checkpoints = has_checkpoints
+        self._has_raised = False  # for being stranded
         self._calls = 0  # of `step`
         self._schedulers = [LoopScheduler(each, self._plan) for each in schedulers]
         self._has_shortened = False
@@ -112,8 +113,8 @@ class LoopSchedule(ExchangeSchedule):
 
     @property
     def awaits_restart(self) -> bool:
-        """Whether the loop is stranded, and its checkpoint must stay fit to continue the run."""
-        return self.ending is Ending.STRANDED and self._can_resume
+        """Whether the loop is stranded, and must not run to its end as if the run were finished."""
+        return self.stranding_error() is not None
 
     @property
     def _has_missed_its_steps(self) -> bool:
@@ -191,7 +192,7 @@ class LoopSchedule(ExchangeSchedule):
         self._calls += 1
         if self.awaits_restart:
             self.peer.restore_weights()
-            raise PeerStoppedError(self._describe_stop())
+            self._raise_if_stranded()
         if self.is_over:
             is_undone = self.config.bittorrent.enable and self.peer.restore_weights()
             # Without the checkpoint's steps, since a resumed loop may repeat a part of an epoch.
@@ -215,7 +216,14 @@ class LoopSchedule(ExchangeSchedule):
             self._warn_of_result(warning)
         super().step(loss)
         self._leave_if_over()
+        if not self._has_checkpoints:  # otherwise the loop saves this step first
+            self._raise_if_stranded()
         return self.is_over
+
+    def _raise_if_stranded(self) -> None:
+        if (error := self.stranding_error()) is not None:
+            self._has_raised = True
+            raise error
 
     def _watch_schedulers(self) -> None:
         for scheduler in self._schedulers:
@@ -238,20 +246,6 @@ class LoopSchedule(ExchangeSchedule):
             self._has_shortened = True
             for scheduler in self._schedulers:
                 scheduler.skip(skipped)
-
-    def _describe_stop(self) -> str:
-        round = self.reports[-1].round
-        message = (
-            f"This site has stopped after step {self.step_count} of {self.planned_steps}, because "
-            f"other sites have stayed away in round {round} of {self._plan.rounds}. To resume, "
-            "start all sites again with their checkpoints."
-        )
-        if round == 1:
-            return f"{message} No round has an average yet."
-        return (
-            f"{message} To use the average of round {round - 1} instead, run `p2pfl-torrent export "
-            f'"{self.config.storage.state_dir}" model.safetensors`.'
-        )
 
     def _release_optimizer(self) -> None:
         super()._release_optimizer()
@@ -285,6 +279,8 @@ class LoopSchedule(ExchangeSchedule):
         finally:
             self.close()
             self.allow_tuning()
+        if error is None and not self._has_raised:
+            self._raise_if_stranded()
 
     def close(self, cause: BaseException | None = None) -> None:
         if self.has_peer:

@@ -9,9 +9,9 @@ from p2pfl_torrent.learning.state import Module, has_same_weights
 ATTRIBUTES = ("ref_model", "ref_policy", "reference_model")
 STALE_REFERENCE = (
     "The run began with other weights than this program has loaded, but the trainer's reference "
-    "model still has the program's. So it compares the model with the wrong one. Stop this run, "
-    "and let every site load the run's start weights before it creates the trainer: the first "
-    "site's pretrained model, or the previous run's result, which `p2pfl-torrent export` writes."
+    "model still has the program's. So it would compare the model with the wrong one. Let every "
+    "site load the run's start weights before it creates the trainer: the first site's pretrained "
+    "model, or the previous run's result, which `p2pfl-torrent export` writes."
 )
 
 

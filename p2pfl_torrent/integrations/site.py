@@ -195,9 +195,9 @@ class Site:
 
     @property
     def is_finished(self) -> bool:
-        """Whether the loop can end: the last round is over, or too few sites are left."""
+        """Whether the loop can end: the last round is over, or the other sites have left."""
         self._schedule.short_round_check.record_end_read()
-        return self._schedule.is_over
+        return self._schedule.is_over and not self._schedule.awaits_restart
 
     @property
     def is_between_rounds(self) -> bool:
@@ -230,7 +230,7 @@ class Site:
         model and leaves the swarm. Each later call loads that model again, until ``close``.
 
         If other sites stay away and too few remain, this site is *stranded*: the call loads the
-        last average, and sets ``is_finished``.
+        last average, and the run stays unfinished.
 
         Args:
             loss: a number or a tensor. A round's report has the mean over its steps, at rank 0.
@@ -241,8 +241,8 @@ class Site:
             if you can.
 
         Raises:
-            PeerStoppedError: an earlier call was stranded, and the loop has ``steps_done`` and a
-                state directory. That call has returned the true step, so its checkpoint can resume.
+            PeerStoppedError: the site is stranded, and has a state directory. In a loop with
+                ``steps_done``, the next call raises this, so that the loop can save its checkpoint.
             ConfigError: the loop trains on well beyond the steps of all rounds.
             P2PFLError: as ``Peer.exchange``.
         """

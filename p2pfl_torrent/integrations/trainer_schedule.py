@@ -272,6 +272,9 @@ class TrainerSchedule(ExchangeSchedule):
         Args:
             is_stopped: whether a signal or a time limit has ended the trainer.
             how_to_resume: the advice after such a stop.
+
+        Raises:
+            PeerStoppedError: the site is stranded.
         """
         try:
             self.release_report()
@@ -293,6 +296,8 @@ class TrainerSchedule(ExchangeSchedule):
         finally:
             self.close()
             self._release_optimizer()
+        if (error := self.stranding_error()) is not None:  # the trainer has saved its checkpoint
+            raise error
 
     def _warn_of_early_end(self, how_to_resume: str, *, is_away: bool) -> None:
         advice = STOP_TOGETHER

@@ -26,7 +26,7 @@ class ProgramWatch:
 
     Attributes:
         on_optimizer: called once with each optimizer of the model, before its first step.
-        on_training: called in each round before the first step of an optimizer of the model.
+        before_training: called in each round before the first step of an optimizer of the model.
         has_trained: whether an optimizer of the model has taken a step in this round.
         has_ever_trained: the same, in any round.
     """
@@ -34,7 +34,7 @@ class ProgramWatch:
     def __init__(self, model: nn.Module) -> None:
         self.model = model
         self.on_optimizer: Callable[[optim.Optimizer], object] = _ignore
-        self.on_training: Callable[[], object] = _ignore
+        self.before_training: list[Callable[[], object]] = []
         self._optimizers = _Objects()
         self._stepped = _Objects()  # in this round, on any tensors
         self._others = _Objects()
@@ -68,7 +68,7 @@ class ProgramWatch:
         """Stop watching."""
         _watches.discard(self)
         self.on_optimizer = _ignore
-        self.on_training = _ignore
+        self.before_training = []
 
     def record_step(self, optimizer: optim.Optimizer, *, has_closure: bool) -> None:
         """Record that an optimizer is about to take a step."""
@@ -87,7 +87,8 @@ class ProgramWatch:
         if not self.has_trained:
             self.has_trained = True
             self.has_ever_trained = True
-            self.on_training()
+            for function in self.before_training:
+                function()
 
 
 def parameters_of(optimizers: Iterable[Any]) -> list[torch.Tensor]:

@@ -13,6 +13,7 @@ from p2pfl_torrent.core.model.tensors import ModelSpec
 from p2pfl_torrent.learning.program_watch import instances_of, parameters_of, with_subclasses
 from p2pfl_torrent.learning.tensor_bytes import is_sharded
 from p2pfl_torrent.learning.tensor_memory import TensorMemory
+from p2pfl_torrent.learning.weight_sample import spaced_values
 from p2pfl_torrent.learning.wrappers import parameters_by_name
 
 COMPARED = 64  # values of each parameter
@@ -49,6 +50,18 @@ def find_keeping_optimizers(model: nn.Module) -> list[Any]:
         return []
     own = TensorMemory(model.parameters())
     return [each for each in found if any(tensor in own for tensor in parameters_of([each]))]
+
+
+def sample_state(optimizer: Any) -> bytes:
+    """Return a few values of each tensor of an optimizer's state that has its parameter's shape."""
+    samples = [
+        spaced_values(value).double().numpy().tobytes()
+        for parameter, state in getattr(optimizer, "state", {}).items()
+        if _has_state(parameter, state)
+        for value in state.values()
+        if _is_like(value, parameter)
+    ]
+    return b"".join(samples)
 
 
 def not_optimized(optimizers: Sequence[Any], model: nn.Module, spec: ModelSpec) -> list[str]:
@@ -99,8 +112,13 @@ def _has_state(parameter: object, state: object) -> bool:
     return is_whole and isinstance(state, dict) and bool(state)
 
 
-def _is_copy(value: object, parameter: torch.Tensor) -> bool:
-    if type(value) is not torch.Tensor or value.shape != parameter.shape or value.is_sparse:
+def _is_like(value: Any, parameter: torch.Tensor) -> bool:
+    is_dense = type(value) is torch.Tensor and not (value.is_sparse or value.is_complex())
+    return is_dense and value.shape == parameter.shape
+
+
+def _is_copy(value: Any, parameter: torch.Tensor) -> bool:
+    if not _is_like(value, parameter):
         return False
     ours, theirs = (t.detach().flatten()[:COMPARED].cpu().double() for t in (parameter, value))
     return torch.allclose(theirs, ours, rtol=TOLERANCE, atol=0)

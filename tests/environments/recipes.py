@@ -171,6 +171,17 @@ def test_fractions_for_an_array_of_integers_are_refused(monkeypatch):
         importlib.import_module("flower_site").run_client_app(app, ArrayRecord(start), **ALONE)
 
 
+def test_unnamed_variances_travel_exactly_unless_a_codec_is_set():
+    def codec(arrays, **options):
+        tensors = ArrayRecord(arrays).to_torch_state_dict()
+        options |= {"show_progress": False, "peers": None}
+        return flower._make_peer(tensors, options).config.chunk.compression
+
+    norm = [np.ones(3), np.zeros(3), np.zeros(3), np.ones(3)]
+    assert codec(norm) == "none"
+    assert codec(norm[:2]) == codec(norm, chunk__compression="progressive") == "progressive"
+
+
 def test_no_metric_ends_a_training():
     def program(number, _, options):
         class Client(NumPyClient):

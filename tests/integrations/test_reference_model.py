@@ -1,11 +1,12 @@
-"""A trainer whose reference model is a copy from before the joining is warned."""
+"""A trainer whose reference model is a copy from before the joining is refused."""
+
+from contextlib import nullcontext
 
 import pytest
 import torch
 from torch import nn
 
-from p2pfl_torrent import Peer, PeerConfig
-from tests.integrations.test_delivered_model import recorded_warnings
+from p2pfl_torrent import ConfigError, Peer, PeerConfig
 from tests.integrations.test_trainers import Model
 from tests.peer.sites import Sites
 
@@ -29,11 +30,11 @@ def tuned():
 
 
 @pytest.mark.parametrize(
-    ("model", "reference", "is_warned"),
+    ("model", "reference", "is_refused"),
     [(Model, Model, True), (tuned, tuned, False), (Model, tuned, False), (Model, None, False)],
     ids=["a stale copy", "loaded by the program", "a reference of its own", "no reference"],
 )
-def test_the_next_run(model, reference, is_warned, tmp_path):
+def test_the_next_run(model, reference, is_refused, tmp_path):
     hf = pytest.importorskip("transformers")
     from p2pfl_torrent import HuggingFaceCallback
 
@@ -47,10 +48,8 @@ def test_the_next_run(model, reference, is_warned, tmp_path):
     trainer.ref_model = reference and reference()
     trainer.add_callback(HuggingFaceCallback(config))
 
-    with recorded_warnings() as messages:
+    with pytest.raises(ConfigError, match="reference model") if is_refused else nullcontext():
         trainer.train()
-
-    assert sum("reference model" in message for message in messages) == is_warned
 
 
 @pytest.mark.parametrize(

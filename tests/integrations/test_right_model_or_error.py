@@ -266,3 +266,93 @@ def test_a_step_under_autocast_has_gradients_after_scores_without_them():
         site.step()
         model(x).backward()
     assert all(each.grad is not None for each in model.parameters())
+
+
+class WithMasterWeights(torch.optim.Optimizer):
+    """Steps a float32 copy in its state, and writes that into the parameter."""
+
+    def __init__(self, parameters):
+        super().__init__(parameters, {})
+
+    @torch.no_grad()
+    def step(self):
+        for parameter in self.param_groups[0]["params"]:
+            master = self.state[parameter].setdefault("master", parameter.float().clone())
+            parameter.copy_(master.sub_(parameter.grad))
+
+
+@pytest.mark.parametrize("entry", ENTRY_POINTS)
+def test_master_weights_in_an_optimizers_state_get_the_average(entry):
+    def program(number, options):
+        model = network().bfloat16()
+        optimizer = WithMasterWeights(model.parameters())
+        slope = SLOPES[number]
+        # Each site's own path would lead to the same mean, so the slope depends on the weights.
+        train = lambda _: descend(model, optimizer, slope * model[1].bias.item())  # noqa: E731
+        return values(federate(entry, model, train, options, rounds=2))
+
+    assert at_two_sites(program) == [{9}, {9}]
+
+
+@pytest.mark.parametrize("is_passed", [False, True])
+def test_float32_copies_that_are_trained_in_place_of_the_model_get_the_average(is_passed):
+    def program(number, options):
+        model = network().bfloat16()
+        masters = nn.ParameterList(each.detach().float() for each in model.parameters())
+        optimizer = SGD(masters, lr=1)
+
+        def train(round):
+            descend(masters, optimizer, SLOPES[number] * masters[0][0, 0].item())
+            for parameter, master in zip(model.parameters(), masters, strict=True):
+                parameter.data.copy_(master)
+
+        options = options | ({"optimizer": optimizer} if is_passed else {})
+        return values(federate("attach", model, train, options, rounds=2))
+
+    assert at_two_sites(program) == [{9}, {9}]
+
+
+def with_slow_weights(entry, remedy=""):
+    class SlowSGD(SGD):
+        """Moves a quarter of the way to weights of its own. It is known by its option."""
+
+        def __init__(self, parameters):
+            super().__init__(parameters, lr=1)
+            self.defaults["lookahead_alpha"] = 0.25
+
+        @torch.no_grad()
+        def step(self):
+            for parameter in self.param_groups[0]["params"]:
+                own = self.state[parameter].setdefault("own", parameter.clone())
+                parameter.lerp_(own.sub_(4 * parameter.grad), 0.25)
+
+    def program(number, options):
+        model = network()
+        optimizers = [SlowSGD(model.parameters())]
+        if remedy == "reset":
+            options = options | {"federate__on_merge": "reset", "optimizer": optimizers[0]}
+
+        def train(round):
+            if remedy == "anew":
+                optimizers.append(SlowSGD(model.parameters()))
+            for parameter, state in optimizers[0].state.items() if remedy == "copied" else ():
+                state["own"].data.copy_(parameter)
+            descend(model, optimizers[-1], SLOPES[number])
+
+        return values(federate(entry, model, train, options))
+
+    return program
+
+
+@pytest.mark.parametrize("entry", ENTRY_POINTS)
+def test_an_optimizer_that_returns_to_its_own_weights_is_refused_unless_it_is_reset(entry):
+    results = at_two_sites(with_slow_weights(entry))
+    assert_refused(results, UpdateError, "SlowSGD keeps weights of its own")
+    assert "federate.on_merge: reset" in str(results[0])
+    assert at_two_sites(with_slow_weights(entry, "reset")) == [{7}, {7}]
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("remedy", ["anew", "copied"])
+def test_a_program_may_renew_such_an_optimizer_itself(remedy):
+    assert at_two_sites(with_slow_weights("attach", remedy)) == [{7}, {7}]

@@ -6,7 +6,7 @@ A job has three epochs of four steps, and each epoch is a round.
 import json
 import threading
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 
 import pytest
@@ -286,8 +286,7 @@ def test_a_job_that_is_stranded_again_and_again_loses_no_training(kind, tmp_path
         return pytest.approx(sum(1 - step / 12 for step in range(2 * rounds)) / 2, abs=1e-5)
 
     for round in (1, 4, 6):
-        raises = kind == "loop" and round < 6
-        with pytest.raises(PeerStoppedError, match="To resume") if raises else nullcontext():
+        with pytest.raises(PeerStoppedError, match="To resume"):
             run_with_partners(job, ["b"], keys, round, 2 * round)
         assert job.model.weight[0].item() == undisturbed(round - 1)
     run_with_partners(job, ["b"], keys)

@@ -63,7 +63,7 @@ def left_alone(model, *, is_for_good=False, **options):
 def test_a_loop_that_can_resume_gets_its_true_step_and_then_an_error(monkeypatch):
     strand_at_once(monkeypatch)
     site = left_alone(model := Counter(), steps_done=0)
-    assert (site.step(), site.is_finished, model.value) == (2, True, 2)
+    assert (site.step(), site.is_finished, model.value) == (2, False, 2)
     model.learn()
     with pytest.raises(PeerStoppedError, match=r"after step 2 of 3.* start all sites") as raised:
         site.step()
@@ -73,11 +73,10 @@ def test_a_loop_that_can_resume_gets_its_true_step_and_then_an_error(monkeypatch
 
 
 @pytest.mark.first_level
-@pytest.mark.parametrize("cause", ["no steps_done", "left for good", "go-on"])
-def test_any_other_loop_runs_to_its_end_and_can_save_the_last_average(cause, monkeypatch):
+@pytest.mark.parametrize("cause", ["left for good", "go-on"])
+def test_a_loop_that_is_left_on_purpose_runs_to_its_end_with_the_last_average(cause, monkeypatch):
     monkeypatch.setattr(stored_absences, "INTERVAL", 0.1)
-    options = {} if cause == "no steps_done" else {"steps_done": 0}
-    site = left_alone(model := Counter(), is_for_good=cause == "left for good", **options)
+    site = left_alone(model := Counter(), is_for_good=cause == "left for good", steps_done=0)
     if cause == "go-on":
         Path("state-a/go-on").touch()
     else:
@@ -88,13 +87,26 @@ def test_any_other_loop_runs_to_its_end_and_can_save_the_last_average(cause, mon
     assert model.value == 2
 
 
+@pytest.mark.first_level
+@pytest.mark.parametrize("has_checkpoints", [False, True])
+def test_a_stranded_loop_ends_with_one_error_and_a_restart_finishes(has_checkpoints, monkeypatch):
+    with monkeypatch.context() as patch:
+        strand_at_once(patch)
+        site = left_alone(model := Counter(), **{"steps_done": 0} if has_checkpoints else {})
+        with pytest.raises(PeerStoppedError, match="start all sites again"), site:
+            site.step()  # a loop with checkpoints gets the error when it closes the site
+    assert model.value == 2
+    assert at_once(lambda: loop("a"), lambda: loop("b")) == [6, 6]
+
+
 def test_a_checkpoint_that_is_ahead_gets_advice_and_the_others_wait(monkeypatch):
     with monkeypatch.context() as patch:
         strand_at_once(patch)
-        saved_step = left_alone(Counter()).step()
+        with pytest.raises(PeerStoppedError):
+            left_alone(Counter()).step()
 
     def restarts():
-        attached(Counter(), steps_done=saved_step).close()
+        attached(Counter(), steps_done=3).close()
         farewells.extend(error_output._farewell)
         return loop("a")
 

@@ -7,7 +7,15 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl_torrent import ManifestSeen, MemberChanged, SumError, WaitingForMembers, attach, join
+from p2pfl_torrent import (
+    ManifestSeen,
+    MemberChanged,
+    PeerStoppedError,
+    SumError,
+    WaitingForMembers,
+    attach,
+    join,
+)
 from p2pfl_torrent.core.exchange import pace, waiting
 from p2pfl_torrent.core.lifecycle import stranding
 from p2pfl_torrent.peer.local import stored_absences
@@ -38,7 +46,7 @@ def loop(name, keys=None, stops=lambda round, events: False, steps_done=0):
     config = config_of(name, KEYS | (keys or {}))
     site = attach(model, config=config, num_samples=1, steps_done=steps_done, **QUIET)
     events = None if site.is_finished else site.peer.events()
-    with suppress(SystemExit), closing(site):
+    with suppress(SystemExit, PeerStoppedError), closing(site):
         while not site.is_finished and not stops(site.steps_done + 1, events):
             model.learn(1 if name == "a" else 3)
             site.step()

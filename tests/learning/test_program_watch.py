@@ -21,7 +21,7 @@ def test_the_optimizer_of_the_model_is_found_before_its_first_step():
     watch = ProgramWatch(model)
     calls = []
     watch.on_optimizer = lambda each: each.register_step_pre_hook(lambda *_: calls.append("step"))
-    watch.on_training = lambda: calls.append("round")
+    watch.before_training.append(lambda: calls.append("round"))
 
     other.step()
     assert (watch.optimizers, watch.stepped, watch.has_trained) == ([], [other], False)

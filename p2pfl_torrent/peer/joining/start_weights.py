@@ -77,8 +77,10 @@ def continue_previous_run(
     return {name: arrays.get(name, array) for name, array in weights.items()}
 
 
-def warn_of_other_base(config: PeerConfig, changes: Callable[[Unshared], Iterable[str]]) -> None:
-    """Warn if the previous run's weights will be loaded into another model than they belong to.
+def check_previous_base(config: PeerConfig, changes: Callable[[Unshared], Iterable[str]]) -> None:
+    """Raise ConfigError if the previous run's weights belong to another base than this model's.
+
+    With ``chunk.frozen: local``, the user has allowed other bases, and only gets a warning.
 
     Args:
         changes: describes what differs from that run, among what it has not exchanged.
@@ -90,13 +92,16 @@ def warn_of_other_base(config: PeerConfig, changes: Callable[[Unshared], Iterabl
         previous = load_unshared(Path(storage.previous_dir))
     except StoreError:  # the run can begin without that file
         return
-    if previous is not None and (found := list(changes(previous))):
-        warn_user(
-            f"The model differs from that of the previous run: {'; '.join(found)}. That run's "
-            "weights are loaded all the same, and may not fit: an adapter that was merged into the "
-            "base counts twice. If you do not want that, stop this run now. "
-            f"{_how_to_change_model(config)}"
-        )
+    if previous is None or not (found := list(changes(previous))):
+        return
+    message = (
+        f"The model differs from that of the previous run: {'; '.join(found)}. That run's weights "
+        "may not fit it: an adapter that was merged into the base counts twice. "
+        f"{_how_to_change_model(config)}"
+    )
+    if config.chunk.frozen != "local":
+        raise ConfigError(f"{message} To load them all the same, set chunk.frozen: local.")
+    warn_user(message)
 
 
 def _how_to_change_model(config: PeerConfig) -> str:

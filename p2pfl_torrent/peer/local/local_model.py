@@ -30,11 +30,12 @@ from p2pfl_torrent.learning.corrections.corrected_steps import CorrectedSteps
 from p2pfl_torrent.learning.corrections.scaffold import Scaffold
 from p2pfl_torrent.learning.frozen_parameters import frozen_tasks
 from p2pfl_torrent.learning.input_checksum import InputChecksum
+from p2pfl_torrent.learning.master_weights import Pair, find_master_weights, refresh_master_weights
 from p2pfl_torrent.learning.measuring import measure
 from p2pfl_torrent.learning.moving_averages import average_class_names
 from p2pfl_torrent.learning.norm_layers import RUNNING_STATISTICS, recalibrate, unset_ranges
 from p2pfl_torrent.learning.optimizer_reset import GraphWatch, reset_optimizers
-from p2pfl_torrent.learning.optimizers import Optimizers
+from p2pfl_torrent.learning.optimizers import Optimizers, all_optimizers
 from p2pfl_torrent.learning.program_watch import ProgramWatch
 from p2pfl_torrent.learning.state import (
     FINAL_SHAPES,
@@ -51,14 +52,14 @@ from p2pfl_torrent.learning.state import (
 )
 from p2pfl_torrent.learning.wrappers import OPACUS_PREFIX, name_unwrapper, without_opacus
 from p2pfl_torrent.peer.inputs import check_evaluate, scores
-from p2pfl_torrent.peer.joining.start_weights import warn_of_other_base
+from p2pfl_torrent.peer.joining.start_weights import check_previous_base
 from p2pfl_torrent.peer.local.optimizer_checks import (
     kept_weights_warnings,
     optimizer_warnings,
     outside_warnings,
     state_warnings,
 )
-from p2pfl_torrent.peer.local.program_checks import AverageCheck, CopyCheck
+from p2pfl_torrent.peer.local.program_checks import AverageCheck, CopyCheck, KeptWeightsCheck
 from p2pfl_torrent.peer.local.replaced_buffers import constant_warnings, replaced_buffers
 from p2pfl_torrent.peer.local.same_values import meanings, split_data_classes
 from p2pfl_torrent.peer.local.site_corrections import SiteCorrections
@@ -120,6 +121,8 @@ class LocalModel:
         ConfigError: the configuration requires an argument that is missing.
     """
 
+    _refreshes_copies = True  # of the weights, in optimizers
+
     def __init__(
         self,
         config: PeerConfig,
@@ -143,6 +146,11 @@ class LocalModel:
             raise ConfigError("federate.on_merge is reset: pass your optimizer, as optimizer=...")
         if config.chunk.norm_policy == "recalibrate" and calibration is None:
             raise ConfigError("chunk.norm_policy is recalibrate: pass batches, as calibration=...")
+        if config.privacy.max_epsilon and not config.storage.state_dir:
+            raise ConfigError(
+                "privacy.max_epsilon is set, but without a lasting account each start would spend "
+                "that budget again: set storage.state_dir."
+            )
         if evaluate is not None:
             check_evaluate(evaluate)
         for warning in config_warnings(config):
@@ -158,11 +166,13 @@ class LocalModel:
             earlier = describe_by_storage(self._exchanged, self.spec, _stored_ties(config))
         self.earlier_spec = None if earlier == self.spec else earlier
         self._check_left_out(config.chunk)
-        warn_of_other_base(config, partial(self._unshared.changes_since, spec=self.spec))
+        check_previous_base(config, partial(self._unshared.changes_since, spec=self.spec))
         if empty := unused_observers(self.spec):
             warn_user(f"Quantisation will resize {empty[0]} when the model runs. {FINAL_SHAPES}")
         if optimizer is not None:
-            for warning in optimizer_warnings(config, optimizer, self._trained, self.spec):
+            for warning in optimizer_warnings(
+                config, optimizer, self._trained, self.spec, refreshes_copies=self._refreshes_copies
+            ):
                 warn_user(warning)
         for warning in kept_weights_warnings(config, optimizer, self._trained):
             warn_user(warning)
@@ -171,8 +181,12 @@ class LocalModel:
         self.watch = ProgramWatch(self._trained)
         self._copy_check = CopyCheck()
         self._average_check = AverageCheck(config.chunk.exclude)
+        self._kept_weights_check = KeptWeightsCheck()
         if config.bittorrent.enable:
-            self.watch.on_training = self._average_check.begin_training
+            self.watch.before_training += [
+                self._average_check.begin_training,
+                self._kept_weights_check.begin_training,
+            ]
         self._config = config
         self._has_secure_sums = config.federate.secure_sums
         self._state_dir = config.storage.state_dir
@@ -301,6 +315,8 @@ class LocalModel:
         if self._config.bittorrent.enable:
             self._copy_check.check(self.watch, self.spec, partial(self.is_as_loaded, trained))
             self._average_check.check(self.watch, self.spec)
+            if not self._resets_optimizer:
+                self._kept_weights_check.check(self.watch, self._optimizer)
 
     def is_as_loaded(self, arrays: Arrays) -> bool:
         """Whether a result of ``arrays`` has the weights that this peer last put into the model."""
@@ -434,7 +450,15 @@ class LocalModel:
 
     def _write(self, arrays: Arrays) -> None:
         weights = {tensor.name: arrays[tensor.name] for tensor in self.spec.tensors}
+        copies = self._master_weights()
         load_arrays(self._exchanged, self.spec, weights)
+        refresh_master_weights(copies)
+
+    def _master_weights(self) -> list[Pair]:
+        if not self._refreshes_copies:
+            return []
+        optimizers = all_optimizers([*all_optimizers(self._optimizer), *self.watch.stepped])
+        return find_master_weights(optimizers, self._trained)
 
     def _start_from(self, arrays: Arrays, *, is_resumed: bool = False) -> None:
         self._given_hash = None
@@ -528,7 +552,8 @@ class LocalModel:
         elif self._resets_optimizer:
             self._reset_optimizer()
         for warning in state_warnings(self._optimizer):
-            self._emit(warning)
+            if not self._master_weights():
+                self._emit(warning)
 
     def _reset_optimizer(self) -> None:
         reset_optimizers(self._optimizer)

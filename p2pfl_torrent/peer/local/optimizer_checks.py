@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from collections.abc import Iterator
 
 from p2pfl_torrent.config import PeerConfig
@@ -9,6 +10,7 @@ from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.tensors import ModelSpec
 from p2pfl_torrent.core.user_events import WarningIssued
+from p2pfl_torrent.learning.master_weights import find_master_weights
 from p2pfl_torrent.learning.optimizer_reset import fails_after_reset
 from p2pfl_torrent.learning.optimizers import all_optimizers, has_state
 from p2pfl_torrent.learning.state import Module
@@ -29,9 +31,12 @@ COPY_BACK = (
 
 
 def optimizer_warnings(
-    config: PeerConfig, given: object, model: Module, spec: ModelSpec
+    config: PeerConfig, given: object, model: Module, spec: ModelSpec, *, refreshes_copies: bool
 ) -> Iterator[str]:
     """Yield the warnings about the optimizers that were passed to a peer.
+
+    Args:
+        refreshes_copies: whether the peer writes each average into their master weights.
 
     Raises:
         ConfigError: their state must be reset, and cannot be.
@@ -52,7 +57,8 @@ def optimizer_warnings(
     if not (names := not_optimized(optimizers, model, spec)):
         return
     if has_foreign_tensors(optimizers, model):
-        yield f"The optimizer's parameters are not the model's. {COPY_BACK}"
+        if not (refreshes_copies and find_master_weights(optimizers, model)):
+            yield f"The optimizer's parameters are not the model's. {COPY_BACK}"
     elif federate.on_merge == "reset":
         yield (
             f"The optimizer does not train {some_of(names)}, so federate.on_merge: reset does not "
@@ -74,6 +80,8 @@ def kept_weights_warnings(config: PeerConfig, given: object, model: Module) -> I
     """
     if not config.bittorrent.enable or config.federate.on_merge == "reset":
         return
+    if given is None and find_keeping_optimizers(model):
+        gc.collect()  # it may be left from an earlier training
     optimizers = find_keeping_optimizers(model) if given is None else all_optimizers(given)
     # The innermost one, since a wrapper such as Accelerate's offers its options as its own.
     if (keeping := next(filter(keeps_weights, reversed(optimizers)), None)) is not None:

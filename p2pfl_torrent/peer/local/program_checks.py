@@ -13,8 +13,15 @@ from typing import Any
 from p2pfl_torrent.core.errors import UpdateError
 from p2pfl_torrent.core.model.tensors import ModelSpec
 from p2pfl_torrent.learning.moving_averages import count_writes, is_average_of, outside_averages
+from p2pfl_torrent.learning.optimizer_reset import fails_after_reset
+from p2pfl_torrent.learning.optimizers import all_optimizers, has_state
 from p2pfl_torrent.learning.program_watch import ProgramWatch, attached_memory, parameters_of
 from p2pfl_torrent.learning.tensor_bytes import shapes_of
+from p2pfl_torrent.learning.weight_copies import (
+    find_keeping_optimizers,
+    keeps_weights,
+    sample_state,
+)
 from p2pfl_torrent.learning.wrappers import parameters_by_name
 
 TRAINED_COPY = (
@@ -100,4 +107,46 @@ def _follows_exchanged_part(average: object, watch: ProgramWatch, spec: ModelSpe
     return any(
         is_average_of(average, module) and not exchanged.isdisjoint(module.parameters())
         for module in watch.model.modules()
+    )
+
+
+class KeptWeightsCheck:
+    """Notices an optimizer that returns to weights of its own, and has kept them past an average.
+
+    A program is right if it creates that optimizer anew, or renews its state, after each exchange.
+    """
+
+    def __init__(self) -> None:
+        self._states: list[tuple[weakref.ref[Any], bytes]] = []  # at the last update
+        self._kept: list[tuple[weakref.ref[Any], bytes]] = []  # those that outlasted its average
+
+    def begin_training(self) -> None:
+        """Record which states are still the same at a round's first step."""
+        self._kept = [
+            (reference, sample)
+            for reference, sample in self._states
+            if sample and sample_state(reference()) == sample
+        ]
+
+    def check(self, watch: ProgramWatch, given: object) -> None:
+        """Raise UpdateError if such an optimizer has gone on with its state from before a merge."""
+        for reference, sample in self._kept:
+            optimizer = reference()
+            if optimizer is not None and sample_state(optimizer) != sample:
+                raise UpdateError(_describe_kept_weights(optimizer))
+        known = all_optimizers([*all_optimizers(given), *watch.optimizers])
+        keeping = [*filter(keeps_weights, known), *find_keeping_optimizers(watch.model)]
+        self._states = [
+            (weakref.ref(each), sample_state(each)) for each in keeping if has_state(each)
+        ]
+        self._kept = []
+
+
+def _describe_kept_weights(optimizer: object) -> str:
+    advice = "Create the optimizer anew after each exchange, or use another one."
+    if not fails_after_reset(optimizer):
+        advice = "Set federate.on_merge: reset, pass the optimizer as optimizer=, and start again."
+    return (
+        f"{type(optimizer).__name__} keeps weights of its own, which the last average has not "
+        f"reached. It moves the model back towards them, so this update was not shared. {advice}"
     )

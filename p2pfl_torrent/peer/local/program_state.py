@@ -2,10 +2,19 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 
-from p2pfl_torrent.store import StoreError
+from p2pfl_torrent.store import StoreError, load_genesis
 from p2pfl_torrent.store.checksums import read_checked, save_checked
+
+
+def has_run_with_codec(state_dir: str) -> bool:
+    """Whether there is a state directory, and its run began with a ``chunk.compression``."""
+    with suppress(StoreError):  # reported when the peer starts
+        if state_dir and (stored := load_genesis(Path(state_dir))) is not None:
+            return not stored.terms.compression.startswith("none")
+    return False
 
 
 def load_program_state(path: Path) -> bytes | None:

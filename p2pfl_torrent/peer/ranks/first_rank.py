@@ -108,6 +108,8 @@ class FirstRankPeer(WrappedPeer):
 class _SiteModel(LocalModel):
     """Gathers the weights before they are read, and scatters them after they are written."""
 
+    _refreshes_copies = False  # those of the other ranks would stay as they are
+
     def __init__(
         self, ranks: SiteRanks, spread: SpreadModel, config: PeerConfig, **options: Any
     ) -> None:

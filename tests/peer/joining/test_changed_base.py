@@ -1,4 +1,4 @@
-"""The next run warns if the previous run's weights belong to another base or adapter setting."""
+"""The next run is refused if the previous weights belong to another base or adapter setting."""
 
 import json
 import warnings
@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import nn
 
-from p2pfl_torrent import Peer, PeerConfig
+from p2pfl_torrent import ConfigError, Peer, PeerConfig
 
 
 def adapted(alpha=8, **settings):
@@ -33,7 +33,7 @@ def changed(part, *, is_trained=None):
     return model
 
 
-def run(model, folder, frozen="compare", previous=""):
+def run(model, folder, frozen="compare", previous="", **keys):
     """Return the warnings of a changed model that precede the first round."""
     config = PeerConfig().with_values(
         federate__client_num=1,
@@ -42,6 +42,7 @@ def run(model, folder, frozen="compare", previous=""):
         chunk__frozen=frozen,
         storage__state_dir=str(folder),
         storage__previous_dir=str(previous),
+        **keys,
     )
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
@@ -57,10 +58,19 @@ def run(model, folder, frozen="compare", previous=""):
 )
 def test_a_merged_base_is_named_with_the_steps_for_another_model(first, second, tmp_path):
     run(adapted(), tmp_path / "1", first)
-    [warning] = run(changed("base"), tmp_path / "2", second, tmp_path / "1")
+    with pytest.raises(ConfigError, match=r"base\.weight have other values.*next --fresh"):
+        run(changed("base"), tmp_path / "2", second, tmp_path / "1")
+    assert not run(changed("base"), tmp_path / "2", second, tmp_path / "1", storage__fresh=True)
+
+
+def test_another_base_may_be_allowed(tmp_path):
+    run(first := adapted(), tmp_path / "1")
+    model = changed("base")
+    model.head.weight.data.zero_()
+    [warning] = run(model, tmp_path / "2", "local", tmp_path / "1")
     assert "the frozen tensors base.weight have other values" in warning
-    assert "next --fresh" in warning
-    assert not run(changed("base"), tmp_path / "2", second, tmp_path / "1")  # a restart
+    assert torch.equal(model.head.weight, first.head.weight)
+    assert not run(model, tmp_path / "2", "local", tmp_path / "1")  # a restart
 
 
 @pytest.mark.parametrize("frozen", ["compare", "send"])
@@ -70,8 +80,8 @@ def test_a_merged_base_is_named_with_the_steps_for_another_model(first, second, 
 )
 def test_a_setting_of_the_adapter_is_named(settings, named, frozen, tmp_path):
     run(adapted(), tmp_path / "1", frozen)
-    [warning] = run(adapted(**settings), tmp_path / "2", frozen, tmp_path / "1")
-    assert named in warning
+    with pytest.raises(ConfigError, match=named):
+        run(adapted(**settings), tmp_path / "2", frozen, tmp_path / "1")
 
 
 @pytest.mark.parametrize(

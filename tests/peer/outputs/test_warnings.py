@@ -52,9 +52,9 @@ async def test_each_site_is_warned_once_of_a_member_that_is_gone(tmp_path):
     assert len(sites.warned(f"lacks members that were not running: {sites.ids[2]}")) == 2
 
 
-def test_an_optimizer_of_float32_copies_is_named():
+def test_an_optimizer_of_flattened_copies_is_named():
     model = nn.Linear(4, 2).bfloat16()
-    copies = [each.detach().float().requires_grad_() for each in model.parameters()]
+    copies = [nn.utils.parameters_to_vector(model.parameters()).detach().float().requires_grad_()]
 
     with pytest.warns(UserWarning, match="parameters are not the model's") as caught:
         Peer(ALONE, model, optimizer=torch.optim.SGD(copies))
@@ -70,7 +70,7 @@ def test_an_optimizer_may_train_more_or_less_than_is_exchanged():
 
 
 @pytest.mark.parametrize("has_copies", [True, False])
-async def test_copies_of_the_weights_in_an_optimizers_state_are_named(tmp_path, has_copies):
+async def test_inexact_copies_of_the_weights_in_an_optimizers_state_are_named(tmp_path, has_copies):
     optimizers = {}
 
     def options(site):
@@ -81,7 +81,7 @@ async def test_copies_of_the_weights_in_an_optimizers_state_are_named(tmp_path, 
         site.model(torch.ones(4)).sum().backward()
         optimizers[site.number].step()
         for parameter in site.model.parameters() if has_copies else ():
-            optimizers[site.number].state[parameter]["master"] = parameter.detach().double()
+            optimizers[site.number].state[parameter]["master"] = parameter.detach().double() * 1.001
 
     sites = Sites(tmp_path, 2)
 

@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from p2pfl_torrent import ConfigError, JoinError, PeerConfig
+from p2pfl_torrent import ConfigError, JoinError, Peer, PeerConfig
 from tests.peer.sites import NOISE, OVERLAP, SECURE, Sites, are_equal, stopping_in
 
 SAME = {"federate": {"start_weights": "same"}}
@@ -100,6 +100,12 @@ async def test_the_run_ends_before_epsilon_exceeds_the_budget(tmp_path, settings
     assert list(one.reports) == [1, 2]  # epsilon is 4.4, 6.6 and 8.4 after one to three updates
     assert are_equal(one.final, other.final)
     assert len(sites.warned("stops before round 3")) == 2
+
+
+def test_a_budget_needs_a_lasting_account():
+    config = {"privacy": NOISE["privacy"] | {"max_epsilon": 3}}
+    with pytest.raises(ConfigError, match=r"max_epsilon.*set storage\.state_dir"):
+        Peer(config, nn.Linear(2, 2))
 
 
 def test_a_budget_needs_noise():
