@@ -21,6 +21,7 @@ from p2pfl_torrent.core.user_input import is_sequence
 
 MODE, AUTO = "federate.mode", "auto"
 DEADLINE = "bittorrent.timeout"
+DIRECTION = "federate.greater_is_better"
 TIMING_KEYS: dict[Timing, str] = {
     "train_timeout": "federate.train_timeout",
     "exchange_timeout": DEADLINE,
@@ -29,6 +30,7 @@ TIMING_KEYS: dict[Timing, str] = {
 PACE_KEYS = (*TIMING_KEYS.values(), "federate.wait_timeout", "federate.absence_timeout")
 UNSET = "_unset"  # in the section federate of ``to_mapping``: the PACE_KEYS that were not given
 OPEN_KEYS = (
+    DIRECTION,
     "federate.server_lr", "federate.server_beta1", "topology.type", "chunk.compression",
     "chunk.frozen", *PACE_KEYS,
 )  # fmt: skip

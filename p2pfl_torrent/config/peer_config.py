@@ -18,7 +18,7 @@ from p2pfl_torrent.config.auto_mode import choose
 from p2pfl_torrent.config.combination_checks import check_config
 from p2pfl_torrent.config.config_schema import ChunkSection
 from p2pfl_torrent.config.key_validation import check_keys, flatten, merge_keys, readable_error
-from p2pfl_torrent.config.metric_settings import metric_terms, metric_warnings
+from p2pfl_torrent.config.metric_settings import metric_terms, metric_warnings, with_usual_direction
 from p2pfl_torrent.config.open_keys import (
     AUTO,
     DEADLINE,
@@ -476,6 +476,7 @@ def _build(kind: type[PeerConfig], keys: dict[str, Any], names: Mapping[str, str
         if "client_num" not in keys.get("federate", {}):
             config = with_settings(config, {"federate.client_num": _default_client_num(config)})
         config = fill(config, aggregator_defaults(config.federate.aggregator))
+        config = with_usual_direction(config)
         return choose(config) if config.federate.mode == AUTO else config.validated()
     except ConfigError as error:
         error.args = (name_arguments(str(error), names.items()),)

@@ -15,6 +15,7 @@ import trio
 from msgspec.structs import replace
 
 from p2pfl_torrent.config import PeerConfig, SiteNames, explain_differences
+from p2pfl_torrent.config.metric_settings import direction_warning, require_direction
 from p2pfl_torrent.config.open_keys import adopt_join_timeout
 from p2pfl_torrent.config.term_differences import explain_stored_differences
 from p2pfl_torrent.core.errors import GenesisMismatchError, JoinError, RemoteProtocolError
@@ -144,6 +145,8 @@ class SwarmSearch:
         except StoreError as error:
             damage = error
         previous = self._resume(local)
+        if not self._has_rounds:
+            require_direction(self._config)
         self._previous_run = link_previous_run(self._config)
         if self._agreement is not None:
             take_over(local, self._agreement)
@@ -198,6 +201,8 @@ class SwarmSearch:
             local.feed.emit(StorageChanged("damaged", detail))
         if self.setup.uses_old_rules and self.setup.model.float_buffers:
             local.feed.emit(WarningIssued("old rules", OLD_RULES_WARNING))
+        if message := direction_warning(self._config, found.genesis.terms.metrics):
+            local.feed.emit(WarningIssued("direction", message))
         if names := not_compared(self._compared, found.genesis.terms.compared):
             message = (
                 f"This run began without {some_of(names)} in same=, so the sites' values are not "

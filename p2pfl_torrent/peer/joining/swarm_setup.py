@@ -9,6 +9,7 @@ import msgspec
 
 from p2pfl_torrent.config import PeerConfig, tensor_order_in_swarm
 from p2pfl_torrent.config.auto_mode import adopt_choice
+from p2pfl_torrent.config.metric_settings import with_direction_of
 from p2pfl_torrent.core.genesis import EVEN_CUT, LATEST_CUT, Terms, coarse_cut_of, uses_thresholds
 from p2pfl_torrent.core.meanings import adopt_meanings
 from p2pfl_torrent.core.model.aggregators import make_aggregator
@@ -96,7 +97,7 @@ def adapt_setup(config: PeerConfig, ours: SwarmSetup, theirs: Terms) -> SwarmSet
     buffers, ``int8``, chunk sizes, layers, rounding and the best round. For labels, see
     ``adopt_meanings``.
     """
-    config = adopt_choice(config, theirs)
+    config = with_direction_of(adopt_choice(config, theirs), theirs.metrics)
     for model in (ours.model, without_scorers(ours.model)):
         if (order := tensor_order_in_swarm(model, theirs.model)) is not None:
             break
