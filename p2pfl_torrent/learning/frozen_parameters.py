@@ -149,27 +149,44 @@ class FrozenWatch:
         present = (name for name in self._checksums if name in tensors)
         now = {name: checksum(tensors[name]) for name in present if has_values(tensors[name])}
         changed = [name for name, value in now.items() if value != self._checksums[name]]
-        rounded = self._only_rounded(changed, tensors) if changed else []
-        for name in rounded:
+        harmless = self._harmless(changed, tensors) if changed else []
+        for name in harmless:
             self._checksums[name] = now[name]
             self._samples[name] = _sample(tensors[name])
-        return gone + [name for name in changed if name not in rounded]
+        return gone + [name for name in changed if name not in harmless]
 
-    def _only_rounded(self, names: Sequence[str], tensors: Mapping[str, torch.Tensor]) -> list[str]:
+    def _harmless(self, names: Sequence[str], tensors: Mapping[str, torch.Tensor]) -> list[str]:
         trained = trainable_names(self._model)
-        merging = _merging_layers(self._model)
-        rounded = []
-        for name in names:
+        merging = _prefixes(self._model, lambda layer: "merged" in dir(layer))  # PEFT and loralib
+        renorming = _prefixes(self._model, _renorms_rows)
+        harmless = []
+        for name in (name for name in names if name not in trained):
             before = self._samples[name]
             after = _sample(tensors[name])
-            if name in trained or before is None or after is None or before.shape != after.shape:
+            if before is None or after is None or before.shape != after.shape:
                 continue
-            if before.dtype != after.dtype or name.startswith(merging):
-                precision = max(torch.finfo(each.dtype).eps for each in (before, after))
-                error = (after.double() - before.double()).norm()
-                if error <= ROUNDINGS * precision * before.double().norm():
-                    rounded.append(name)
-        return rounded
+            is_unmerged = name.startswith(merging) and _is_close(before, after)
+            if is_unmerged or _is_cast(before, after) or name.startswith(renorming):
+                harmless.append(name)
+        return harmless
+
+
+def _is_cast(before: torch.Tensor, after: torch.Tensor) -> bool:
+    """Whether a cast, also there and back, explains a change of these samples."""
+    if before.dtype == after.dtype and before.equal(after):  # then other values have changed
+        return False
+    return any(before.to(cast).to(after.dtype).equal(after) for cast in CASTS)
+
+
+def _is_close(before: torch.Tensor, after: torch.Tensor) -> bool:
+    precision = max(torch.finfo(each.dtype).eps for each in (before, after))
+    error = (after.double() - before.double()).norm()
+    return bool(error <= ROUNDINGS * precision * before.double().norm())
+
+
+def _renorms_rows(layer: nn.Module) -> bool:
+    """Whether a layer shortens rows in place when it reads them, which changes no output."""
+    return isinstance(layer, (nn.Embedding, nn.EmbeddingBag)) and layer.max_norm is not None
 
 
 def _sample(tensor: Any) -> torch.Tensor | None:
@@ -181,12 +198,12 @@ def _sample(tensor: Any) -> torch.Tensor | None:
     return spaced_values(tensor).nan_to_num(posinf=0, neginf=0)
 
 
-def _merging_layers(model: nn.Module) -> tuple[str, ...]:
-    """Return the prefixes of the layers that can merge an adapter, as in PEFT and loralib."""
+def _prefixes(model: nn.Module, is_wanted: Callable[[nn.Module], bool]) -> tuple[str, ...]:
     unwrapped = name_unwrapper(model)
     modules = model.named_modules(remove_duplicate=False)
-    paths = (path for path, each in modules if "merged" in dir(each))
-    return tuple(unwrapped(f"{path}.".removeprefix(".")) for path in paths)
+    return tuple(
+        unwrapped(f"{path}.".removeprefix(".")) for path, each in modules if is_wanted(each)
+    )
 
 
 def frozen_tasks(model: nn.Module) -> dict[str, Callable[[Sequence[str]], Any]]:

@@ -48,6 +48,7 @@ SETTINGS: Mapping[str, str] = {
 }
 """The attributes to compare, by the names of classes in ``torch.nn``. Some lack a few of them."""
 
+_OUTPUTS = ("Identity()", "Sigmoid()", "LogSigmoid()")  # a site's loss may take logits instead
 _USUAL = {"dilation": 1, "groups": 1, "padding_mode": "zeros", "output_padding": 0, "eps": 1e-5}
 
 
@@ -57,7 +58,10 @@ def layer_settings(model: nn.Module, shared: Collection[str]) -> dict[str, str]:
     Args:
         shared: the names of the tensors that are equal at all sites.
     """
-    return dict(_SharedLayers(model, shared).describe(model, "", is_shared=True))
+    layers = _SharedLayers(model, shared)
+    texts = dict(layers.describe(model, "", is_shared=True))
+    last = layers.after_weights
+    return {path: text for path, text in texts.items() if not (path in last and text in _OUTPUTS)}
 
 
 class _SharedLayers:
@@ -68,10 +72,14 @@ class _SharedLayers:
         self._with_tensors = _prefixes(named_tensors(model))
         self._with_shared = _prefixes(shared)
         self._has_passed_weights = False
+        self.after_weights: set[str] = set()  # the paths of the layers since the last tensors
 
     def describe(
         self, module: nn.Module, path: str, *, is_shared: bool
     ) -> Iterator[tuple[str, str]]:
+        if next(module.parameters(recurse=False), None) is not None:
+            self.after_weights.clear()
+        self.after_weights.add(self._unwrapped(path).removesuffix("."))
         if is_shared and (text := _describe(module)):
             yield self._unwrapped(path).removesuffix("."), text
         children = {f"{path}{name}.": child for name, child in module.named_children()}

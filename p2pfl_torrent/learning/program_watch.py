@@ -15,6 +15,7 @@ import torch
 from torch import nn, optim
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from p2pfl_torrent.learning.tensor_bytes import shapes_of
 from p2pfl_torrent.learning.tensor_memory import TensorMemory
 
 
@@ -29,6 +30,8 @@ class ProgramWatch:
         before_training: called in each round before the first step of an optimizer of the model.
         has_trained: whether an optimizer of the model has taken a step in this round.
         has_ever_trained: the same, in any round.
+        other_shapes: of the tensors that other optimizers have trained in this round, and that no
+            peer was given. These optimizers may no longer exist.
     """
 
     def __init__(self, model: nn.Module) -> None:
@@ -37,7 +40,7 @@ class ProgramWatch:
         self.before_training: list[Callable[[], object]] = []
         self._optimizers = _Objects()
         self._stepped = _Objects()  # in this round, on any tensors
-        self._others = _Objects()
+        self.other_shapes: Counter[tuple[int, ...]] = Counter()
         self.has_trained = False
         self.has_ever_trained = False
         _install_hook()
@@ -53,15 +56,10 @@ class ProgramWatch:
         """All optimizers of this process that have taken a step in this round."""
         return self._stepped.alive()
 
-    @property
-    def others(self) -> list[optim.Optimizer]:
-        """Those of ``stepped`` that had gradients, but no parameter of the model."""
-        return self._others.alive()
-
     def begin_round(self) -> None:
         """Forget the steps so far."""
         self._stepped = _Objects()
-        self._others = _Objects()
+        self.other_shapes = Counter()
         self.has_trained = False
 
     def close(self) -> None:
@@ -80,7 +78,8 @@ class ProgramWatch:
             tensors = parameters_of([optimizer])
             if not any(tensor in own for tensor in tensors):
                 if has_closure or any(each.is_leaf and each.grad is not None for each in tensors):
-                    self._others.add(optimizer)
+                    attached = attached_memory()
+                    self.other_shapes.update(shapes_of(t for t in tensors if t not in attached))
                 return
             self._optimizers.add(optimizer)
             self.on_optimizer(optimizer)

@@ -145,7 +145,9 @@ class PeerParts:
         arrays = {**self.model.arrays(), **self._resumed_controls}
         is_shared = samples > 0 and self.inner.is_drawn
         if is_shared and not self.has_published():
-            self.model.check_program(arrays)
+            self.model.check_program(
+                arrays, is_last=self.inner.round >= self.inner.member.life.total
+            )
             self.output.check_training(partial(self.model.is_as_loaded, arrays))
         self._resumed_controls = {}
         self._controls = self._controls_in(arrays)

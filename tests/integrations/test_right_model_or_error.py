@@ -38,12 +38,11 @@ def copying(entry, *, trains_copy, writes_back=()):
     def program(number, options):
         given = network()
         model = copy.deepcopy(given) if trains_copy else given
-        optimizer = SGD(model.parameters(), lr=1)
 
         def train(round):
             if writes_back:
                 model.load_state_dict(given.state_dict())
-            descend(model, optimizer, SLOPES[number])
+            descend(model, SGD(model.parameters(), lr=1), SLOPES[number])
             if round in writes_back:
                 given.load_state_dict(model.state_dict())
 
@@ -65,7 +64,10 @@ def test_a_copy_may_be_trained_if_it_is_sometimes_written_back():
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize(("rounds_of_copy", "is_refused"), [({2}, False), ({2, 3}, True)])
+@pytest.mark.parametrize(
+    ("rounds_of_copy", "is_refused"),
+    [({2}, False), ({2, 3}, True), ({1}, False), ({1, 2, 3}, True)],
+)
 def test_a_copy_that_is_made_later_is_told_from_a_teacher_that_takes_turns(
     rounds_of_copy, is_refused
 ):
@@ -138,6 +140,22 @@ def test_a_moving_average_that_begins_late_is_refused_too():
 @pytest.mark.thorough
 def test_a_moving_average_of_the_swarms_models_needs_no_exchange():
     assert at_two_sites(averaging("attach", of_swarm=True)) == [{3}, {3}]
+
+
+@pytest.mark.thorough
+def test_a_moving_average_may_follow_a_private_model_of_the_same_shapes():
+    def program(number, options):
+        models = [network(), network()]
+        average = AveragedModel(models[1])
+
+        def train(round):
+            for model in models:
+                descend(model, SGD(model.parameters(), lr=1), SLOPES[number])
+            average.update_parameters(models[1])
+
+        return values(federate("attach", models[0], train, options))
+
+    assert at_two_sites(program) == [{7}, {7}]
 
 
 def unfreezing(entry, folder, run):

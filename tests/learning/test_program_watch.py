@@ -37,11 +37,11 @@ def test_the_optimizer_of_the_model_is_found_before_its_first_step():
 def test_other_optimizers_count_only_with_gradients():
     watch = ProgramWatch(nn.Linear(2, 2))
     other = nn.Linear(2, 2)
-    idle, with_closure, plain = sgd(other), sgd(other), sgd(other)
-    idle.step()
-    with_closure.step(lambda: other(torch.ones(2)).sum().backward())
-    plain.step()
-    assert watch.others == [with_closure, plain]
+    sgd(other).step()
+    assert not watch.other_shapes
+    sgd(other).step(lambda: other(torch.ones(2)).sum().backward())
+    sgd(other).step()
+    assert watch.other_shapes == {(2, 2): 2, (2,): 2}
 
 
 def test_a_watch_keeps_no_optimizer_alive_and_sees_nothing_once_closed():

@@ -310,10 +310,11 @@ class LocalModel:
         """Whether the model has adapters of PEFT."""
         return bool(adapter_kinds(self._trained))
 
-    def check_program(self, trained: Arrays) -> None:
+    def check_program(self, trained: Arrays, *, is_last: bool) -> None:
         """Raise UpdateError if the program's training would not end in the swarm's model."""
         if self._config.bittorrent.enable:
-            self._copy_check.check(self.watch, self.spec, partial(self.is_as_loaded, trained))
+            is_unchanged = partial(self.is_as_loaded, trained)
+            self._copy_check.check(self.watch, self.spec, is_unchanged, is_last=is_last)
             self._average_check.check(self.watch, self.spec)
             if not self._resets_optimizer:
                 self._kept_weights_check.check(self.watch, self._optimizer)

@@ -15,7 +15,12 @@ from p2pfl_torrent.core.model.tensors import ModelSpec
 from p2pfl_torrent.learning.moving_averages import count_writes, is_average_of, outside_averages
 from p2pfl_torrent.learning.optimizer_reset import fails_after_reset
 from p2pfl_torrent.learning.optimizers import all_optimizers, has_state
-from p2pfl_torrent.learning.program_watch import ProgramWatch, attached_memory, parameters_of
+from p2pfl_torrent.learning.program_watch import (
+    ProgramWatch,
+    instances_of,
+    parameters_of,
+)
+from p2pfl_torrent.learning.state import Optimizer
 from p2pfl_torrent.learning.tensor_bytes import shapes_of
 from p2pfl_torrent.learning.weight_copies import (
     find_keeping_optimizers,
@@ -45,7 +50,14 @@ class CopyCheck:
         self._has_changed = False  # the model, in any round
         self._was_suspect = False  # the last round
 
-    def check(self, watch: ProgramWatch, spec: ModelSpec, is_unchanged: Callable[[], bool]) -> None:
+    def check(
+        self,
+        watch: ProgramWatch,
+        spec: ModelSpec,
+        is_unchanged: Callable[[], bool],
+        *,
+        is_last: bool,
+    ) -> None:
         """Raise UpdateError if the model is as the round began, and a copy was trained."""
         if watch.has_trained or not is_unchanged():
             self._has_changed = True
@@ -54,18 +66,24 @@ class CopyCheck:
         # A program that copies its results into the model may discard those of a round.
         writes_back = self._has_changed and not watch.has_ever_trained
         is_suspect = not writes_back and _trains_copy(watch, spec)
-        # One that has trained the model itself may take turns with a teacher of the same shapes.
-        if is_suspect and (self._was_suspect or not self._has_changed):
+        if is_suspect and self._has_changed:  # it may take turns with a teacher of the same shapes
+            is_certain = self._was_suspect
+        else:  # with an optimizer for the model, it may begin by training such a teacher
+            is_certain = is_suspect and (is_last or not _has_optimizer(watch))
+        if is_certain:
             raise UpdateError(TRAINED_COPY)
         self._was_suspect = is_suspect
 
 
 def _trains_copy(watch: ProgramWatch, spec: ModelSpec) -> bool:
     """Whether this round's steps went to other tensors with the shapes of all trainable ones."""
-    attached = attached_memory()
-    foreign = [each for each in parameters_of(watch.others) if each not in attached]
     wanted = Counter(shapes_of(p for p in _exchanged(watch, spec) if p.requires_grad))
-    return bool(wanted) and wanted <= Counter(shapes_of(foreign))
+    return bool(wanted) and wanted <= watch.other_shapes
+
+
+def _has_optimizer(watch: ProgramWatch) -> bool:
+    own = set(watch.model.parameters())
+    return not own.isdisjoint(parameters_of(instances_of(Optimizer)))
 
 
 def _exchanged(watch: ProgramWatch, spec: ModelSpec) -> list[Any]:
@@ -93,8 +111,8 @@ class AverageCheck:
 
     def check(self, watch: ProgramWatch, spec: ModelSpec) -> None:
         """Raise UpdateError if an average of exchanged layers was updated since that step."""
-        if not watch.has_trained:
-            return
+        if not (watch.has_trained and self._writes) or _trains_copy(watch, spec):
+            return  # an average may follow a private model of the same shapes
         for reference, writes in self._writes:
             average = reference()
             is_updated = average is not None and count_writes(average) > writes

@@ -97,6 +97,12 @@ def test_what_changes_no_weights_meaning_may_differ(ours, theirs):
     assert not refusal(terms_of(between(theirs)), terms_of(between(ours)))
 
 
+def test_a_sigmoid_may_differ_only_at_the_output():
+    assert refusal(terms_of(between(nn.Sigmoid())), terms_of(between(nn.Identity())))
+    ours, theirs = (terms_of(between().append(last)) for last in (nn.Sigmoid(), nn.Identity()))
+    assert not refusal(ours, theirs)
+
+
 def test_wrappers_hide_no_difference():
     ours = nn.DataParallel(between(checkpoint_wrapper(encoder(heads=4))))
     assert "'1.self_attn'" in refusal(terms_of(ours), terms_of(between(encoder())))

@@ -74,11 +74,20 @@ def test_a_frozen_tensor_may_need_gradients_or_be_cast_as_long_as_it_keeps_its_v
     with Peer(alone(), model) as peer:
         model.teacher.requires_grad_()
         peer.exchange(1)
-        model.teacher.requires_grad_(False).bfloat16()
+        model.teacher.requires_grad_(False).half().float()
+        peer.exchange(1)
+        model.teacher.bfloat16()
         peer.exchange(1)
         model.teacher.float().weight.mul_(2)
         with pytest.raises(UpdateError, match=r"changed teacher\.weight"):
             peer.exchange(1)
+
+
+def test_a_frozen_embedding_may_shorten_its_rows():
+    model = nn.Sequential(nn.Embedding(4, 50, max_norm=1).requires_grad_(False), nn.Linear(50, 1))
+    with Peer(alone(), model) as peer:
+        model(torch.arange(4))
+        assert peer.exchange(1).round == 1
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
