@@ -89,7 +89,7 @@ class UnsharedPart:
         if config.chunk.frozen in ("compare", "local"):
             self.frozen = frozen_names(model, is_earlier_run=self.earlier_names is not None)
         # A stored run keeps the tensors with which it began.
-        self.own_buffers = loss_buffers(model) - _stored_names(self._state_dir)
+        self.own_buffers = loss_buffers(model) - _stored_names(self.state_dir)
         self.own_buffers -= set(config.chunk.include)
         self._watched = [name for name in self.frozen if not self._is_excluded(name)]
         self._effective: list[str] = []  # those of the watched tensors that the outputs depend on
@@ -181,11 +181,9 @@ class UnsharedPart:
             self.record(spec)
 
     def _how_to_go_on(self) -> str:
-        if self._state_dir is None:
-            return "This site has no storage.state_dir, from which that run could take the model."
         return (
             "To begin that run with the swarm's last model, use `p2pfl-torrent next`, or set "
-            f"storage.previous_dir to {self._state_dir} and storage.state_dir to a new directory."
+            f"storage.previous_dir to {self.state_dir} and storage.state_dir to a new directory."
         )
 
     def record(self, spec: ModelSpec) -> None:
