@@ -131,7 +131,8 @@ async def test_reports_warn_of_a_missing_member_and_of_cut_values(tmp_path: Path
     start = training.starts[1]
     changes = [m.num_samples * (training.weights[1, m.number] - start) for m in members]
     assert_average(flat(members[3]), start + np.clip(changes, -2, 2).sum(axis=0) / 60)
-    assert {member.reports[0].unsummed for member in members} == {(members[3].id,)}
+    for member in members:  # one that has signed no list of some chunk must name itself, too
+        assert set(member.reports[0].unsummed) in ({members[3].id}, {members[3].id, member.id})
     assert [member.reports[0].values_cut > 0 for member in members] == [True, True, True, False]
     text = describe_round(members[0].reports[0], lambda peer: "D")
     assert "sums lacked D, and comparing" in text
