@@ -33,6 +33,7 @@ from p2pfl_torrent.core.model.importance import sum_squared_changes
 from p2pfl_torrent.core.model.kernels import Replacements, using
 from p2pfl_torrent.core.model.layered_files import add_change, find_change
 from p2pfl_torrent.core.model.layered_mean import add_mean, add_mean_of, add_weighted
+from p2pfl_torrent.core.model.line_scales import encode_scales, enlarge_small_lines
 from p2pfl_torrent.core.model.robust_rules import squared_distance, trimmed_mean
 from p2pfl_torrent.core.model.rounding_errors import round_with_error
 from p2pfl_torrent.core.model.server_optimizers import Kind, ServerOptimizer, step_slice
@@ -134,6 +135,9 @@ def _layers(codec: LayeredCodec, dtype: str) -> Iterator[Array]:
         yield np.frombuffer(coded, np.uint8)
         for prefix in codec.decode(coded, [change.size for change in changes]):
             yield from (prefix.values, np.array(prefix.factor))
+    shapes = [(len(scales), len(rows))]
+    table = encode_scales(enlarge_small_lines(changes[:1], shapes), shapes)
+    yield from (np.frombuffer(table, np.uint8), changes[0])
 
 
 def _averages(dtype: str) -> Iterator[Array]:

@@ -6,7 +6,7 @@ HASHES = {
     "bf16": "c0cb4b1119c9509e",
     "int8": "053875583f1316ac",
     "topk": "c04358ac3acfeb73",
-    "progressive": "463325d2e0784f4f",
+    "progressive": "90b48a3f212fe4bc",
     "averages": "e3ae53ec0b5f099a",
     "means of layers": "206bbccf2ea11557",
     "rounding errors": "bd8015fcb6835de3",

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import math
 from itertools import pairwise
+from typing import Any
 
 import numpy as np
 
 from p2pfl_torrent.core.model.chunk_files import split_chunk_file
 from p2pfl_torrent.core.model.codecs.layered_codec import Prefix
 from p2pfl_torrent.core.model.depths import EXACT as EXACT_DEPTH
+from p2pfl_torrent.core.model.line_scales import apply_scales, enlarge_small_lines
 from p2pfl_torrent.core.round.plan import Plan
 from p2pfl_torrent.core.transfer.manifest import Level, Manifest
 from p2pfl_torrent.simulation.arithmetic import (
@@ -99,9 +102,13 @@ class LayeredArithmetic(Arithmetic):
             boosts = [self._sent[update].boosts[chunk][depth] for update, depth in counted]
             expected = self._merged(rows, weights, boosts, before)
         if manifest.file_depths[chunk] != EXACT_DEPTH:
-            ends = np.cumsum([each.size for each in self._layout.slices(start, chunk)])[:-1]
-            slices = np.split(found - before, ends), np.split(expected - before, ends)
-            return all(map(_is_stretched, *slices))
+            shapes = [each.shape for each in self._layout.slices(start, chunk)]
+            ends = np.cumsum(list(map(math.prod, shapes)))[:-1]
+            coded: list[Any] = np.split(found - before, ends)
+            changes: list[Any] = np.split(expected - before, ends)
+            # Layers are stretched while the small lines are enlarged.
+            apply_scales(coded, shapes, enlarge_small_lines(changes, shapes), 1)
+            return all(map(_is_stretched, coded, changes))
         tolerance = FLOAT32_ERROR * norm(expected - before) if manifest.depths[chunk] else 0.0
         return norm(found - expected) <= EXACT + tolerance
 

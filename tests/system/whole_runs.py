@@ -120,7 +120,7 @@ def hash_of_run(name: str) -> str:
         federate__client_num=len(peers),
         federate__total_round_num=ROUNDS,
         topology__type="full",
-        **RUNS[name],
+        **{"federate__mode": "swarm"} | RUNS[name],
     )
     spec = make_aggregator(config.federate.aggregator).update_spec(MODEL)
     cut = cut_model(spec, num_chunks=3, block_size=1 << 14)

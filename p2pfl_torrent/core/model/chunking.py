@@ -21,6 +21,7 @@ from p2pfl_torrent.core.errors import ConfigError, LocalProtocolError, RemotePro
 from p2pfl_torrent.core.model import zstd_frames
 from p2pfl_torrent.core.model.codecs.codec import Field, SliceFormat, widen
 from p2pfl_torrent.core.model.compression import PLAIN, Compression, slice_format
+from p2pfl_torrent.core.model.line_scales import max_table_bytes
 from p2pfl_torrent.core.model.tensors import (
     FILE_DTYPES,
     NUMPY_DTYPES,
@@ -326,9 +327,9 @@ class Layout:
             return 1, zstd_frames.largest_frame(self.chunk_format(index).size)
         if self.compression.is_layered:
             chunk, count = self.chunks[index], len(self.chunks[index].slices)
-            layers = count + sum(
-                self.compression.layers.layer_sizes(self.count_values(index), count)
-            )
+            values = self.count_values(index)
+            layers = count + max_table_bytes(values, count)
+            layers += sum(self.compression.layers.layer_sizes(values, count))
             return 1, max(chunk.max_file_bytes, self.chunk_format(index).size + layers)
         if not self.compression.is_plain:
             return self.chunk_format(index).size, self.chunk_format(index).size

@@ -5,7 +5,8 @@ A file has either the exact values, as without compression, or these parts:
 1. the *head*: a safetensors file with the chunk's buffers and integers, and for an average the hash
    of the values that it changes;
 2. one bit for each slice of parameters, set if it has changed;
-3. one or more layers of the changes of these slices.
+3. in an average, a table of ``line_scales`` if it has any;
+4. one or more layers of the changes of these slices.
 
 So a file can be cut after any layer, and each further layer can be sent as a file of its own.
 """
@@ -22,6 +23,12 @@ from p2pfl_torrent.core.model.chunking import Layout, decode_plain_chunk, encode
 from p2pfl_torrent.core.model.codecs.codec import SliceFormat, Wide, largest_finite, widen
 from p2pfl_torrent.core.model.depths import EXACT, USUAL_DEPTH
 from p2pfl_torrent.core.model.kernels import kernel
+from p2pfl_torrent.core.model.line_scales import (
+    apply_scales,
+    decode_scales,
+    encode_scales,
+    enlarge_small_lines,
+)
 from p2pfl_torrent.core.model.slice_files import Bases, Prefixes, SliceFiles
 from p2pfl_torrent.core.model.tensors import Array
 from p2pfl_torrent.core.model.thresholds import (
@@ -51,7 +58,9 @@ class LayeredFiles(SliceFiles):
         Raises:
             CompressionError: a change does not fit into float32.
         """
-        bits, changes = [], []
+        bits = []
+        changes = []
+        shapes = []
         for position, form in coded_slices(self.layout, self.index).items():
             base = bases[position]
             assert base is not None
@@ -60,17 +69,19 @@ class LayeredFiles(SliceFiles):
                 with np.errstate(over="ignore"):
                     change = find_change(form, slices[position], base)
                     changes.append(change.astype(np.float32, copy=False))
+                shapes.append(form.shape)
         codec = self.layout.compression.layers
         if not all(all_finite("F32", change) for change in changes):
             raise CompressionError(
                 "A parameter has changed by more than float32 can hold, which chunk.compression: "
                 f"{codec.name} cannot code: lower the learning rate."
             )
-        first, *others = (
-            codec.encode_average(changes, depth)
-            if is_average
-            else codec.encode(changes, depth, least)
-        )
+        if is_average:
+            table = encode_scales(enlarge_small_lines(changes, shapes), shapes)
+            first, *others = codec.encode_average(changes, depth)
+            first = table + first
+        else:
+            first, *others = codec.encode(changes, depth, least)
         head = self._encode_fields(slices, bases)
         return [b"".join([head, np.packbits(np.array(bits, bool)).tobytes(), first]), *others]
 
@@ -90,8 +101,10 @@ class LayeredFiles(SliceFiles):
         first = head_bytes - (-len(coded) // 8)
         bits = np.unpackbits(np.frombuffer(view[head_bytes:first].tobytes() + b"\0", np.uint8))
         changed = [position for position, bit in zip(coded, bits, strict=False) if bit]
-        sizes = [math.prod(coded[position].shape) for position in changed]
-        prefixes = self.layout.compression.layers.decode(view[first:], sizes)
+        shapes = [coded[position].shape for position in changed]
+        scales, layers = decode_scales(view[first:], shapes)
+        prefixes = self.layout.compression.layers.decode(layers, list(map(math.prod, shapes)))
+        apply_scales([prefix.values for prefix in prefixes], shapes, scales, -1)
         return slices, dict(zip(changed, prefixes, strict=True))
 
     def is_prefix(self, read: Callable[[], bytes | memoryview]) -> bool:
