@@ -40,7 +40,7 @@ class Digits(LightningModule):
 
 
 module = Digits()
-callback = LightningCallback(address=address, chunk__norm_policy="auto")
+callback = LightningCallback(address=address)
 trainer = Trainer(
     max_epochs=EPOCHS,
     callbacks=[callback],

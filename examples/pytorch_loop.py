@@ -15,7 +15,7 @@ import p2pfl_torrent
 
 EPOCHS = 20
 # Drift is corrected because the peers have different classes: see docs/how-to/good-model.md.
-CONFIG = {"federate.drift_correction": "auto", "chunk.norm_policy": "auto"}
+CONFIG = {"federate.drift_correction": "auto"}
 
 
 def digits(place: int) -> tuple[torch.Tensor, ...]:

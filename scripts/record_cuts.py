@@ -27,6 +27,7 @@ MODEL = ModelSpec((TensorSpec("w", "F32", (600, 64)),))  # 154 kB
 def new_setup(members: int, topology: str) -> SwarmSetup:
     """Return the setup with which this version would start a swarm in the mode ``auto``."""
     keys = {"federate.mode": "auto", "federate.client_num": members, "topology.type": topology}
+    keys["federate.join_timeout"] = 120  # as in the recorded terms
     keys["security.admission"] = "open"  # as in the recorded swarms
     return make_setup(combine_sources(keys), MODEL, None, {})
 

@@ -64,7 +64,12 @@ def merged(*layers: Sections) -> dict[str, dict[str, Any]]:
 
 
 COMMON: Sections = {
-    "federate": {"client_num": 2, "total_round_num": TOTAL_ROUNDS, "join_timeout": PATIENCE},
+    "federate": {
+        "mode": "swarm",
+        "client_num": 2,
+        "total_round_num": TOTAL_ROUNDS,
+        "join_timeout": PATIENCE,
+    },
     "bittorrent": {"timeout": PATIENCE},
     "chunk": {"block_size": 1024},
 }
@@ -271,8 +276,11 @@ async def run_swarm(
         if (place / "invitation").exists():
             own["security"] = {"invitation": str(place / "invitation")}
         config = PeerConfig.from_mapping(merged(shared, own))
-        is_plain = (config.chunk.compression, config.federate.aggregator) == ("none", "fedavg")
-        is_corrected = config.chunk.norm_policy == "auto"
+        # The model must not depend on today's defaults.
+        codec = config.chunk.compression if "mode" in shared["federate"] else None
+        codec = codec or shared["chunk"].get("compression", "none")
+        is_plain = (codec, config.federate.aggregator) == ("none", "fedavg")
+        is_corrected = shared["chunk"].get("norm_policy") == "auto"
         is_large = config.swarm.name == LARGE["swarm"]["name"]
         is_bfloat16 = config.swarm.name == BFLOAT16["swarm"]["name"]
         model = small_model(has_buffers=is_corrected or not is_plain, is_large=is_large)

@@ -87,7 +87,7 @@ def test_a_local_key_does_not_change_the_choice():
         ({}, BEST, "compare"),
         ({"compression": "none", "frozen": "auto"}, "none", "compare"),
         ({"compression": "int8", "frozen": "send"}, "int8", "send"),
-        ({"include": ["body.*"]}, BEST, "auto"),
+        ({"include": ["body.*"]}, BEST, "send"),
     ],
 )
 def test_given_values_are_kept_in_every_copy(chunk, codec, frozen):
@@ -101,7 +101,9 @@ def test_given_values_are_kept_in_every_copy(chunk, codec, frozen):
 
 def test_a_copy_with_other_values_chooses_again():
     assert route_of(auto().with_values(federate__client_num=100)) == ("reduce", "groups")
-    assert auto(peers=2).with_values(federate__mode="swarm") == PeerConfig()
+    assert auto(peers=2).with_values(federate__mode="swarm") == PeerConfig(
+        federate=FederateSection(mode="swarm")
+    )
     assert PeerConfig().with_values(federate__mode="auto") == auto(peers=2)
     assert PeerConfig(federate=FederateSection(mode="auto")).validated() == auto(peers=2)
 

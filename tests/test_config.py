@@ -121,7 +121,8 @@ KRUM = MEDIAN.replace("fedmedian", "krum")
         ("{federate: {mode: reduce}, topology: {type: ring}}", "not work with topology.type: ring"),
         ("{federate: {mode: reduce, aggregator: krum, client_num: 9}, topology: {type: full}}",
          "krum needs whole updates in one place"),
-        ("topology: {type: groups}", "does not work with federate.mode: swarm: change one"),
+        ("{federate.mode: swarm, topology: groups}",
+         "does not work with federate.mode: swarm: change one"),
         (GROUPS.format("aggregator: fedmedian"), "fedmedian needs each member's own values"),
         (GROUPS.format("clip_norm: 3"), "not work with topology.type: groups"),
         ("{federate: {mode: fragment}, bittorrent: {fill: recycle}}", "recycle needs the same wei"),
@@ -245,7 +246,7 @@ def test_a_configuration_survives_a_round_trip_through_yaml(tmp_path: Path) -> N
 @pytest.mark.parametrize(("rows", "chunks"), [(1, 1), (200, 1), (1024, 5), (10_000, 20)])
 def test_a_tiny_model_has_fewer_chunks(rows: int, chunks: int) -> None:
     spec = ModelSpec((TensorSpec("w", "F32", (rows, 10)),))
-    assert len(PeerConfig().plan_layout(spec).chunks) == chunks
+    assert len(PeerConfig().with_values(federate__mode="swarm").plan_layout(spec).chunks) == chunks
 
 
 @pytest.mark.parametrize(
@@ -320,7 +321,7 @@ def test_genesis_keys_change_the_terms_and_local_keys_do_not() -> None:
         "federate.sample": 0.5, "storage.fresh": True, "storage.agreement_dir": "a",
         "security.secret": "a secret that is long enough",
     }  # fmt: skip
-    base = PeerConfig().with_values(federate__client_num=4, federate__min_members=2)
+    base = PeerConfig().with_values(federate__mode="swarm", federate__client_num=4)
     spec = ModelSpec((TensorSpec("w", "F32", (10_000, 10)), TensorSpec("b", "F32", (10,))))
     ours = base.terms(spec, base.plan_layout(spec))
     scopes = {row.path: row.scope for row in list_keys()}

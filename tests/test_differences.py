@@ -23,7 +23,7 @@ LARGE = model("w 200 300", "b 300")  # large enough for several chunks
 
 
 def terms(spec: ModelSpec = LINEAR, **values: object) -> Terms:
-    config = PeerConfig().with_values(**values)
+    config = PeerConfig().with_values(**{"federate__mode": "swarm"} | values)
     return config.terms(spec, config.plan_layout(spec))
 
 
@@ -116,8 +116,9 @@ def test_if_the_architecture_setting_differs_the_layout_is_not_mentioned() -> No
         "large",
         (TensorGroup("linear", (TensorRef("b"),)), TensorGroup("linear", (TensorRef("w"),))),
     )
-    uniform = PeerConfig().with_values(chunk__architecture="uniform")
-    ours = PeerConfig().terms(LARGE, PeerConfig().plan_layout(LARGE, layers))
+    config = PeerConfig().with_values(federate__mode="swarm")
+    uniform = config.with_values(chunk__architecture="uniform")
+    ours = config.terms(LARGE, config.plan_layout(LARGE, layers))
     theirs = uniform.terms(LARGE, uniform.plan_layout(LARGE, layers))
     assert ours.layout != theirs.layout
     assert explain_differences(ours, theirs) == "chunk.architecture is auto here and uniform there"

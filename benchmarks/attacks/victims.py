@@ -95,7 +95,7 @@ def config(bootstrap: list[str], admission: str) -> PeerConfig:
     """Return a configuration in which all are neighbours, with a deadline of half a minute."""
     return PeerConfig.from_mapping(
         {
-            "federate": {"client_num": PEERS, "total_round_num": ROUNDS},
+            "federate": {"mode": "swarm", "client_num": PEERS, "total_round_num": ROUNDS},
             "bittorrent": {"timeout": 30.0, "linger": 0.0},
             "chunk": {"num_chunks": CHUNKS, "block_size": 1024 * 64, "architecture": "uniform"},
             "topology": {"type": "full"},

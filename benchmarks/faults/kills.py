@@ -79,7 +79,12 @@ class KillResult:
 def config(peers: int, **topology: object) -> dict[str, dict[str, Any]]:
     """Return the configuration of a swarm that runs until it is stopped."""
     return {
-        "federate": {"client_num": peers, "total_round_num": 100_000, "train_timeout": 60.0},
+        "federate": {
+            "mode": "swarm",
+            "client_num": peers,
+            "total_round_num": 100_000,
+            "train_timeout": 60.0,
+        },
         "topology": topology,
         "bittorrent": {"timeout": 30.0},
         "chunk": {"num_chunks": 16, "block_size": 4096},

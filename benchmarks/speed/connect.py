@@ -43,7 +43,12 @@ class MeshResult:
 def specs(peers: int) -> list[MemberSpec]:
     """Return peers that listen and wait until they may connect."""
     config: dict[str, object] = {
-        "federate": {"client_num": peers, "total_round_num": 1, "join_timeout": 120.0},
+        "federate": {
+            "mode": "swarm",
+            "client_num": peers,
+            "total_round_num": 1,
+            "join_timeout": 120.0,
+        },
         "topology": {"type": "full", "timeout": 120.0},
         "bittorrent": {"linger": 0.0},
     }

@@ -57,7 +57,12 @@ def specs(
 ) -> list[MemberSpec]:
     """Return the peers of a swarm that exchanges random noise for some rounds."""
     config: dict[str, object] = {
-        "federate": {"client_num": peers, "total_round_num": rounds + 1, "join_timeout": 300.0},
+        "federate": {
+            "mode": "swarm",
+            "client_num": peers,
+            "total_round_num": rounds + 1,
+            "join_timeout": 300.0,
+        },
         "topology": topology,
         "bittorrent": {"timeout": 600.0},
     }

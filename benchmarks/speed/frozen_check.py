@@ -28,7 +28,7 @@ def main(argv: Sequence[str]) -> int:
     count = max(1, round(args.megabytes * 1e6 / (2 * WIDTH * (WIDTH + 1))))
     base = nn.Sequential(*(nn.Linear(WIDTH, WIDTH, dtype=torch.bfloat16) for _ in range(count)))
     model = nn.Sequential(base.requires_grad_(False), nn.Linear(WIDTH, 2))
-    config = PeerConfig().with_values(federate__mode="auto")
+    config = PeerConfig().checked()
     local = LocalModel(config, model, evaluate=None, optimizer=None, calibration=None)
     seconds = []
     for _ in range(args.repeats):

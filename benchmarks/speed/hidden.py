@@ -87,7 +87,11 @@ def swarm_at_sites(kinds: Sequence[str], settings: Settings) -> Iterator[list[Ch
             limit = f"tbf rate {settings.uplink:g}mbit burst 64kb latency {QUEUE}"
             lab.run(site, ["tc", "qdisc", "add", "dev", DEVICE, "root", *limit.split()])
             config: dict[str, object] = {
-                "federate": {"client_num": len(sites), "total_round_num": settings.rounds + 1},
+                "federate": {
+                    "mode": "swarm",
+                    "client_num": len(sites),
+                    "total_round_num": settings.rounds + 1,
+                },
                 "topology": {"type": "mesh"},
                 "bittorrent": {"timeout": 300.0, "linger": 0.0},
                 "network": {

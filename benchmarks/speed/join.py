@@ -31,7 +31,7 @@ METER_SECONDS = 4.0
 def seconds_to_join(namespaces: Sequence[NetworkNamespace], megabytes: float) -> float:
     """Start members in all namespaces but the last, and return how long a newcomer there needs."""
     *members, last = namespaces
-    federate = {"client_num": len(members), "join_timeout": 300.0}
+    federate = {"mode": "swarm", "client_num": len(members), "join_timeout": 300.0}
     entry: list[str] = []
 
     def spec(place: int) -> MemberSpec:

@@ -208,7 +208,7 @@ def run(
     layout = cut_model(spec, num_chunks=CHUNKS, block_size=64 << 10)
     config = PeerConfig().with_values(
         federate__client_num=len(peers), federate__total_round_num=1, topology__type="full",
-        bittorrent__timeout=100 * seconds,
+        federate__mode="swarm", bittorrent__timeout=100 * seconds,
     )  # fmt: skip
     terms = config.terms(spec, layout)
     genesis = Genesis(terms=terms, run_id="run", creator=peers[0], initial_hash="00" * 32)

@@ -153,7 +153,12 @@ class TransferSetup:
 def member_spec(megabytes: float, rounds: int, place: int, bootstrap: Sequence[str]) -> MemberSpec:
     """Return the settings of one of the two peers."""
     config: dict[str, object] = {
-        "federate": {"client_num": 2, "total_round_num": rounds, "join_timeout": 300.0},
+        "federate": {
+            "mode": "swarm",
+            "client_num": 2,
+            "total_round_num": rounds,
+            "join_timeout": 300.0,
+        },
         "bittorrent": {"timeout": 600.0, "linger": 0.0},
         # Only one end has torch, which would choose chunks by the model's architecture.
         "chunk": {"include": ["layer*"], "architecture": "uniform"},

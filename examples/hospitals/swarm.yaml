@@ -3,9 +3,6 @@ swarm:
 federate:
   client_num: 3
   total_round_num: 3  # a short rehearsal; docs/how-to/good-model.md has the settings for a study
-  mode: auto
   start_weights: same  # every hospital loads the pretrained model itself
   # Each hospital here has mostly its own classes. If yours do not, delete this key before the run.
   drift_correction: auto
-chunk:
-  norm_policy: auto  # one BatchNorm for all scanners

@@ -72,7 +72,7 @@ trainer = SFTTrainer(
     peft_config=LoraConfig(r=8, lora_alpha=16, task_type="CAUSAL_LM"),
 )
 config = {
-    "federate": {"mode": "auto", "client_num": 3, "total_round_num": ROUNDS, "join_timeout": 600},
+    "federate": {"client_num": 3, "total_round_num": ROUNDS, "join_timeout": 600},
     "network": {"bootstrap": options.bootstrap},
     "storage": {"state_dir": folder / "state"},
 }

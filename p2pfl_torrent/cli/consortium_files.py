@@ -19,12 +19,6 @@ from p2pfl_torrent.core.membership.credentials import DAY, MAX_DATE, format_date
 from p2pfl_torrent.wording import printable, some_of
 
 SITE_HEADER = "# Only {site} needs this file. Its settings replace those in {common}.\n"
-SECURE_SUMS = {
-    "federate.secure_sums": True,
-    "federate.secure_absent": 0,
-    "federate.start_weights": "same",
-}
-"""The keys of ``--secure-sums``: those that protect best."""
 
 
 def member_keys(

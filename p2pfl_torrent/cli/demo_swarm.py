@@ -41,8 +41,7 @@ def demo_config(arguments: Namespace) -> PeerConfig:
         {
             "swarm": {"name": "demo", "seed": arguments.seed},
             "federate": {
-                **_given(aggregator=arguments.aggregator),
-                "mode": arguments.mode or "auto",
+                **_given(aggregator=arguments.aggregator, mode=arguments.mode),
                 "client_num": peers,
                 "total_round_num": arguments.rounds or recipe.rounds,
                 # All processes start at once and slow each other down, so allow time per peer.

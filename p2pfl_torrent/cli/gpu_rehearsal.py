@@ -102,7 +102,7 @@ async def _run_swarm(device: str) -> list[_Record]:
         async with trio.open_nursery() as nursery:
             for record in records:
                 config = PeerConfig.from_mapping({
-                    "federate": {"mode": "auto", "client_num": PEERS, "total_round_num": ROUNDS},
+                    "federate": {"client_num": PEERS, "total_round_num": ROUNDS},
                     "chunk": {"compression": "none"},  # layers may be lossy on a busy machine
                     "network": {"bootstrap": addresses[:1]},
                 })  # fmt: skip

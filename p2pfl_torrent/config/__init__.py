@@ -11,6 +11,7 @@ address_validation  rejects malformed addresses and PeerIds
 combination_checks  checks bounds, and which settings can be combined
 peer_config       PeerConfig, and the terms and layout that follow from it
 stages            what each setting needs, prevents and reads; refusals follow from that
+stored_runs       lets a stored run keep the defaults with which it began
 privacy_settings  checks the keys about privacy, and derives their terms
 site_settings     checks the keys about sites, and gives PeerIds their names
 term_differences  lists the keys in which two peers' configurations differ

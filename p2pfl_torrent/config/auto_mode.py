@@ -10,7 +10,7 @@ from itertools import product
 
 from p2pfl_torrent.config.combination_checks import check_config
 from p2pfl_torrent.config.config_schema import TopologySection
-from p2pfl_torrent.config.open_keys import AUTO, MODE, Settings, fill, is_auto, with_settings
+from p2pfl_torrent.config.open_keys import MODE, Settings, fill, is_auto, with_settings
 from p2pfl_torrent.config.sections import Config, Sections
 from p2pfl_torrent.config.stages import unread_keys
 from p2pfl_torrent.core.errors import ConfigError
@@ -33,9 +33,6 @@ def choose(config: Config) -> Config:
     Raises:
         ConfigError: no candidate is valid.
     """
-    if config.chunk.frozen == AUTO and config.chunk.include == type(config)().chunk.include:
-        # This rule must stay as it is: it decides which tensors a peer has before it finds a swarm.
-        config = fill(config, {"chunk.frozen": "compare"})
     valid, reasons = [], {}
     for settings in _candidates(config):
         candidate = fill(config, settings)
@@ -49,7 +46,9 @@ def choose(config: Config) -> Config:
         valid.append(candidate)
     if valid:
         return min(valid, key=_count_unread)
-    if len(distinct := set(reasons.values())) == 1:
+    # A mistake that is not about the mode must be mended in any case.
+    distinct = {reason for reason in reasons.values() if MODE not in reason} or {*reasons.values()}
+    if len(distinct) == 1:
         raise ConfigError(distinct.pop())
     listed = " ".join(f"With {mode}: {reason}" for mode, reason in reasons.items())
     raise ConfigError(f"federate.mode is auto, and no mode fits the other settings. {listed}")

@@ -41,8 +41,12 @@ def annotated_yaml(config: PeerConfig, keys: Collection[str], commented: Collect
         keys: keys to write even if they have their default, such as ``swarm.name``.
         commented: keys to write as comments, if they are not written anyway.
     """
-    shown = {path: attrgetter(path)(config) for path in commented}
-    return yaml_with_comments(HEADER, written_keys(config, keys), shown)
+    return yaml_with_comments(HEADER, written_keys(config, keys), commented_keys(config, commented))
+
+
+def commented_keys(config: PeerConfig, keys: Collection[str]) -> dict[str, Any]:
+    """Return the values to show in comments."""
+    return {path: attrgetter(path)(_as_written(config)) for path in keys}
 
 
 def written_keys(config: PeerConfig, keys: Collection[str]) -> dict[str, Any]:
@@ -52,7 +56,7 @@ def written_keys(config: PeerConfig, keys: Collection[str]) -> dict[str, Any]:
     """
     keys = {*keys} - {*PACE_KEYS} | {path for path in PACE_KEYS if is_given(config, path)}
     default = PeerConfig()
-    as_written = with_settings(config, {MODE: AUTO}) if is_auto(config) else config
+    as_written = _as_written(config)
     filled = dict(config._origin.filled).keys() - {MODE}
     values = {path: attrgetter(path)(as_written) for path, _, _ in iterate_keys(PeerConfig)}
     return {
@@ -60,6 +64,10 @@ def written_keys(config: PeerConfig, keys: Collection[str]) -> dict[str, Any]:
         for path, value in values.items()
         if path not in filled and (path in keys or value != attrgetter(path)(default))
     }
+
+
+def _as_written(config: PeerConfig) -> PeerConfig:
+    return with_settings(config, {MODE: AUTO}) if is_auto(config) else config
 
 
 def yaml_with_comments(header: str, written: Settings, commented: Settings) -> str:

@@ -6,16 +6,15 @@ a copy with other settings gets new values for the rest.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from operator import attrgetter
 from typing import Any
 
-from msgspec.structs import replace as replace_fields
-
+from p2pfl_torrent.config.config_schema import ChunkSection
 from p2pfl_torrent.config.sections import Config, Origin, Sections
 from p2pfl_torrent.core.exchange.waiting import Patience
-from p2pfl_torrent.core.genesis import TIMING_DEFAULTS, Terms, Timing
+from p2pfl_torrent.core.genesis import TIMING_DEFAULTS, Timing
 from p2pfl_torrent.core.model.aggregators import defaults_of
 from p2pfl_torrent.core.user_input import is_sequence
 
@@ -29,13 +28,19 @@ TIMING_KEYS: dict[Timing, str] = {
 }
 PACE_KEYS = (*TIMING_KEYS.values(), "federate.wait_timeout", "federate.absence_timeout")
 UNSET = "_unset"  # in the section federate of ``to_mapping``: the PACE_KEYS that were not given
+FROZEN = "chunk.frozen"
+JOIN_TIMEOUT = "federate.join_timeout"
+NORM_KEY = "chunk.norm_policy"
+ROUNDS = "federate.total_round_num"
+SECURE_ABSENT = "federate.secure_absent"
+START_WEIGHTS = "federate.start_weights"
+KEPT_KEYS = (FROZEN, NORM_KEY, SECURE_ABSENT, START_WEIGHTS)
+"""The keys whose defaults a state directory records, so that its run keeps them."""
 OPEN_KEYS = (
     DIRECTION,
     "federate.server_lr", "federate.server_beta1", "topology.type", "chunk.compression",
-    "chunk.frozen", *PACE_KEYS,
+    JOIN_TIMEOUT, ROUNDS, *KEPT_KEYS, *PACE_KEYS,
 )  # fmt: skip
-
-LONG_JOIN_TIMEOUT = 86400.0  # seconds; the default of ``join``, as sites start hours apart
 
 Settings = Mapping[str, Any]
 """Values by the dotted name of their key."""
@@ -44,14 +49,14 @@ Settings = Mapping[str, Any]
 def given_in(data: Mapping[str, Any]) -> Origin:
     """Return the origin of a configuration that is read from nested dictionaries."""
     parts = (key.split(".") for key in OPEN_KEYS)
-    values = {f"{name}.{key}": data.get(name, {}).get(key, AUTO) for name, key in parts}
-    origin = Origin(
-        given=frozenset(path for path, value in values.items() if value not in (AUTO, None)),
-        removed=frozenset(path for path in PACE_KEYS if values[path] is None),
+    values = {f"{name}.{key}": data[name][key] for name, key in parts if key in data.get(name, ())}
+    unset = {path for path, value in values.items() if value is None}
+    if values.get(FROZEN) == AUTO:  # which stands for one of its other values
+        unset.add(FROZEN)
+    return Origin(
+        given=frozenset(values.keys() - unset),
+        removed=frozenset(unset.intersection(PACE_KEYS)),
     )
-    if "join_timeout" in data.get("federate", {}):
-        return replace(origin, default_join_timeout=None)
-    return origin
 
 
 def unset_word(path: str) -> str:
@@ -79,7 +84,7 @@ def without_removed(data: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def is_given(config: Sections, path: str) -> bool:
-    """Whether the user has set one of ``PACE_KEYS``, if only to its default."""
+    """Whether the user has set ``ROUNDS`` or one of ``PACE_KEYS``, if only to its default."""
     return path in config._origin.given or attrgetter(path)(config) != attrgetter(path)(Sections())
 
 
@@ -103,18 +108,6 @@ def timings_set_to_defaults(config: Sections) -> tuple[Timing, ...]:
     return tuple(
         term for term in given if attrgetter(TIMING_KEYS[term])(config) == TIMING_DEFAULTS[term]
     )
-
-
-def adopt_join_timeout(config: Sections, ours: Terms, theirs: Terms) -> Terms:
-    """Return our terms with a swarm's ``join_timeout``, if that is a default and ours is not set.
-
-    `Peer` and ``join`` have different defaults, which must not keep them apart.
-    """
-    is_set = config.federate.join_timeout != config._origin.default_join_timeout
-    seconds = theirs.rounds.join_timeout
-    if is_set or seconds not in (Sections().federate.join_timeout, LONG_JOIN_TIMEOUT):
-        return ours
-    return replace_fields(ours, rounds=replace_fields(ours.rounds, join_timeout=seconds))
 
 
 def with_unset(config: Sections, data: dict[str, Any]) -> dict[str, Any]:
@@ -147,12 +140,14 @@ def is_auto(config: Sections) -> bool:
     return (MODE, config.federate.mode) in config._origin.filled
 
 
-def as_given(config: Sections, data: dict[str, Any]) -> dict[str, Any]:
+def as_given(
+    config: Sections, data: dict[str, Any], paths: Iterable[str] = OPEN_KEYS
+) -> dict[str, Any]:
     """Undo in the nested dictionaries of a configuration what was filled in, and return them."""
     if config._origin.filled and is_auto(config):
         data["federate"]["mode"] = AUTO
     origin, defaults = config._origin, type(config)()
-    for path in set(OPEN_KEYS) - origin.given:
+    for path in set(paths) - origin.given:
         name, key = path.split(".")
         unset = dict(origin.filled).get(path, attrgetter(path)(defaults))
         section = data[name]
@@ -170,12 +165,40 @@ def with_settings(config: Config, settings: Settings) -> Config:
     return config
 
 
+def proposes_rounds(config: Sections) -> bool:
+    """Whether the number of rounds is only this site's proposal, and yields to the swarm's."""
+    return ROUNDS in dict(config._origin.filled)
+
+
+def as_proposal(config: Config) -> Config:
+    """Return a copy for which ``proposes_rounds`` is true."""
+    filled = (*config._origin.filled, (ROUNDS, config.federate.total_round_num))
+    return replace(config, _origin=replace(config._origin, filled=filled))
+
+
+def with_rounds(config: Config, rounds: int) -> Config:
+    """Return a copy with the number of rounds that its swarm has settled on."""
+    return with_settings(config, {ROUNDS: rounds})
+
+
 def fill(config: Config, settings: Settings) -> Config:
     """Return a copy with these values for the open keys that were not given."""
     origin = config._origin
     new = {path: value for path, value in settings.items() if path not in origin.given}
     filled = tuple({**dict(origin.filled), **new}.items())
     return replace(with_settings(config, new), _origin=replace(origin, filled=filled))
+
+
+def dependent_defaults(config: Sections) -> Settings:
+    """Return the defaults that follow from other keys, except those that ``auto`` chooses."""
+    defaults = dict(aggregator_defaults(config.federate.aggregator))
+    if config.chunk.frozen == AUTO:
+        defaults[FROZEN] = "compare" if config.chunk.include == ChunkSection().include else "send"
+    if config.federate.secure_sums:
+        defaults[START_WEIGHTS] = "same"
+        if not config.privacy.noise_multiplier:
+            defaults[SECURE_ABSENT] = 0
+    return defaults
 
 
 def aggregator_defaults(name: str) -> Settings:

@@ -6,6 +6,7 @@ import math
 import os
 import secrets
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from importlib.util import find_spec
 from pathlib import Path
@@ -22,14 +23,20 @@ from p2pfl_torrent.config.metric_settings import metric_terms, metric_warnings, 
 from p2pfl_torrent.config.open_keys import (
     AUTO,
     DEADLINE,
+    JOIN_TIMEOUT,
+    KEPT_KEYS,
     MODE,
+    OPEN_KEYS,
     PACE_KEYS,
-    aggregator_defaults,
+    ROUNDS,
     as_given,
+    as_proposal,
+    dependent_defaults,
     fill,
     given_in,
     is_auto,
     is_given,
+    proposes_rounds,
     timings_set_to_defaults,
     with_settings,
     with_unset,
@@ -106,13 +113,16 @@ SMALL_OUTER_RATE = 0.1  # with less, even a momentum of 0.9 moves a model less t
 class PeerConfig(Sections):
     """The configuration of a peer, built in code or loaded from YAML.
 
-    With ``federate.mode: auto``, its attributes have the chosen values.
+    With ``federate.mode: auto``, its attributes have the chosen values once it is loaded or
+    ``checked``.
     """
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, PeerConfig):
             return NotImplemented
-        return Sections.__eq__(self, other) is True and _left_open(self) == _left_open(other)
+        ours = _resolved(self)
+        theirs = _resolved(other)
+        return Sections.__eq__(ours, theirs) is True and _left_open(ours) == _left_open(theirs)
 
     @property
     def address(self) -> list[str]:
@@ -188,12 +198,14 @@ class PeerConfig(Sections):
     def to_mapping(self) -> dict[str, Any]:
         """Return nested dictionaries, which ``from_mapping`` reads.
 
-        With ``federate.mode: auto`` they have that value, and lack the keys that it has chosen.
+        They lack keys that are not set and follow others, such as those that ``auto`` has chosen.
         ``federate._unset`` lists the time-outs that were not set, and so are no deadlines.
         """
         data = cast("dict[str, Any]", msgspec.to_builtins(self, str_keys=False))
         data.pop("_origin", None)
-        return with_unset(self, as_given(self, data) if is_auto(self) else data)
+        is_open = is_auto(self) or self.federate.mode == AUTO
+        paths = OPEN_KEYS if is_open else (JOIN_TIMEOUT, ROUNDS, *KEPT_KEYS)
+        return with_unset(self, as_given(self, data, paths))
 
     def to_yaml(self) -> str:
         """Return YAML text, which ``load`` reads."""
@@ -451,6 +463,14 @@ ConfigSources = ConfigSource | Sequence[ConfigSource]
 """One source, or a list in which the keys of later sources replace those of earlier ones."""
 
 
+def _resolved(config: PeerConfig) -> PeerConfig:
+    """Return a configuration that was built from its sections with the values for ``auto``."""
+    if AUTO in (config.federate.mode, config.chunk.frozen):
+        with suppress(ConfigError):
+            return config.checked()
+    return config
+
+
 def _left_open(config: PeerConfig) -> set[str]:
     """Return the keys whose values a peer does not take as fixed."""
     unset = {path for path in PACE_KEYS if not is_given(config, path)}
@@ -475,7 +495,7 @@ def _build(kind: type[PeerConfig], keys: dict[str, Any], names: Mapping[str, str
         config = replace(_convert(kind, keys), _origin=origin)
         if "client_num" not in keys.get("federate", {}):
             config = with_settings(config, {"federate.client_num": _default_client_num(config)})
-        config = fill(config, aggregator_defaults(config.federate.aggregator))
+        config = fill(config, dependent_defaults(config))
         config = with_usual_direction(config)
         return choose(config) if config.federate.mode == AUTO else config.validated()
     except ConfigError as error:
@@ -527,24 +547,26 @@ def dotted(values: Mapping[str, object]) -> dict[str, object]:
 
 
 class MergedSources(NamedTuple):
-    """The keys of some sources and the files among these; the rest is as in ``Origin``."""
+    """The keys of some sources and the files among these; the rest is as in ``Origin``.
+
+    Attributes:
+        is_proposal: as ``proposes_rounds``.
+    """
 
     keys: dict[str, Any]
     files: list[Path]
     state_beside_file: str
     arguments: dict[str, str]
-    default_join_timeout: float | None
+    is_proposal: bool
 
 
-def merge_sources(
-    *sources: ConfigSource, defaults: Mapping[str, Any] | None = None
-) -> MergedSources:
-    """Merge sources as ``combine_sources`` does, but add no other defaults than those passed."""
-    merged = check_keys(PeerConfig, defaults)
+def merge_sources(*sources: ConfigSource) -> MergedSources:
+    """Merge sources as ``combine_sources`` does, but add no defaults."""
+    merged: dict[str, Any] = {}
     files: list[Path] = []
     names: dict[str, str] = {}
     beside = ""
-    join_timeout = merged.get("federate", {}).get("join_timeout", Origin().default_join_timeout)
+    is_proposal = False
     for source in sources:
         if isinstance(source, PeerConfig):
             keys, origin = _read_config(source), source._origin
@@ -565,30 +587,27 @@ def merge_sources(
         names.update(origin.arguments)
         if "storage.state_dir" in replaced:
             beside = origin.state_beside_file
-        if "federate.join_timeout" in replaced:
-            join_timeout = origin.default_join_timeout
-    return MergedSources(merged, files, beside, names, join_timeout)
+        if ROUNDS in replaced:
+            is_proposal = isinstance(source, PeerConfig) and proposes_rounds(source)
+    return MergedSources(merged, files, beside, names, is_proposal)
 
 
-def combine_sources(
-    *sources: ConfigSource, defaults: Mapping[str, Any] | None = None
-) -> PeerConfig:
+def combine_sources(*sources: ConfigSource) -> PeerConfig:
     """Return the configuration in which each key of a later source replaces an earlier one.
-
-    Args:
-        defaults: values of keys that no source sets, in place of the usual defaults.
 
     Raises:
         ConfigError: the text names the wrong key, and its file if there is one.
     """
-    merged = merge_sources(*sources, defaults=defaults)
+    merged = merge_sources(*sources)
     try:
         config = _build(PeerConfig, merged.keys, merged.arguments)
     except ConfigError as error:
         if not merged.files:
             raise
         raise ConfigError(f"{' with '.join(map(str, merged.files))}: {error}") from error
-    origin = replace(config._origin, default_join_timeout=merged.default_join_timeout)
+    if merged.is_proposal:
+        config = as_proposal(config)
+    origin = config._origin
     # OVERRIDES_VARIABLE may have replaced the directory.
     if config.storage.state_dir == merged.keys.get("storage", {}).get("state_dir"):
         origin = replace(origin, state_beside_file=merged.state_beside_file)
@@ -612,8 +631,8 @@ def _check_same_run(before: Mapping[str, Any], new: Mapping[str, Any], files: li
 
 
 def _origin_of(data: object) -> Origin:
-    """Return the origin of a file or dictionary, in which no value counts as a default."""
-    return Origin(arguments=tuple(_plain_names_in(data).items()), default_join_timeout=None)
+    """Return the origin of a file or dictionary."""
+    return Origin(arguments=tuple(_plain_names_in(data).items()))
 
 
 def _read_config(config: PeerConfig) -> dict[str, Any]:

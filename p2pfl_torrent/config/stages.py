@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from operator import attrgetter
 
-from p2pfl_torrent.config.open_keys import TIMING_KEYS, is_given
+from p2pfl_torrent.config.open_keys import NORM_KEY, TIMING_KEYS, is_given
 from p2pfl_torrent.config.sections import Sections
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.model.aggregators import Aggregator, make_aggregator, terms_read_by
@@ -88,12 +88,11 @@ READ_BY = {
 }
 """Each key that only some stages read, and the settings with which it has an effect."""
 
-WRITTEN_BY_INIT = (("federate.secure_absent", 0),)  # for whoever turns on secure sums later
+WRITTEN_BY_INIT = (("federate.secure_absent", 0),)  # in the files of stored runs, from before 0.4
 
 
 ADAM_KEY = "federate.adam_correction"
 DRIFT_KEY = "federate.drift_correction"
-NORM_KEY = "chunk.norm_policy"
 
 _IN_STEP = (Need.COMMON_MODEL, Need.TIMELY_MODEL, Need.SAME_MEMBERS)
 _MEAN_GRADIENTS = (Need.PLAIN_MEAN, Need.CURRENT_VALUES, Need.WIDE_RANGE, Need.OWN_CONTROLS)
@@ -144,13 +143,13 @@ def is_in_force(config: Sections, key: str) -> bool:
 
 
 def yielded_corrections(config: Sections) -> Iterator[str]:
-    """Yield a warning if ``auto`` leaves out corrections."""
+    """Yield a warning if ``auto`` leaves out corrections that the user has asked for."""
     if is_in_force(config, ADAM_KEY) and (deadline := deadline_key(config)):
         yield (
             f"{ADAM_KEY} has no effect while {deadline} is set, because the other sites' changes "
             "would be scaled too much whenever a site misses a round."
         )
-    keys = [key for key in _CORRECTIONS if attrgetter(key)(config) == "auto"]
+    keys = [key for key in (DRIFT_KEY, ADAM_KEY) if attrgetter(key)(config) == "auto"]
     if causes := {key: cause for key in keys if (cause := conflicting_setting(config, key))}:
         plain = (f"{key}: {attrgetter(key)(Sections())}" for key in causes)
         yield (

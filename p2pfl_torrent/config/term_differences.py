@@ -345,7 +345,7 @@ def advise(ours: Terms, theirs: Terms, other: str) -> str:
     if advice := advise_on_agreement(ours, theirs):
         return advice
     if (ours.mode, theirs.mode) == ("swarm", "reduce"):
-        return "Set federate.mode: auto here, which follows the swarm."
+        return "Leave out federate.mode here, and this site follows the swarm."
     unequal = set(adopt_meanings(ours.compared, theirs.compared)) ^ set(theirs.compared)
     if any(is_meaning(subject) for subject, _ in unequal):
         return (

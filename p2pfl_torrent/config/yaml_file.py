@@ -24,7 +24,7 @@ _PARSER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)  # in C, 10 to 20 times 
 _STANDARD = "tag:yaml.org,2002:"
 _SCALARS = ("str", "int", "float", "bool", "timestamp")  # explicit tags of plain values
 _NULLS = ("", "~", "null", "Null", "NULL")
-_YIELDING = ("norm_policy", "auto")  # `init` writes this line; scripts may add their own beside it
+_YIELDING = ("norm_policy", "auto")  # in files from `init` before 0.4; scripts add their own
 
 _Event = Any  # one of yaml's event classes, which have different attributes
 

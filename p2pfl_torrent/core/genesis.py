@@ -221,6 +221,10 @@ class Terms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
         )
         return msgspec.structs.replace(self, rounds=changed)
 
+    def with_total(self, total: int) -> Terms:
+        """Return a copy with another number of rounds."""
+        return self.with_schedule(msgspec.structs.replace(self.rounds, total=total))
+
     def least_updates(self) -> int:
         """Return the number of updates without which a round has no average."""
         if self.secure_sums is not None:
@@ -265,6 +269,8 @@ class Genesis(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defa
             not encoded, if none was, or if no stage of the round would change it.
         previous: None, and not encoded, unless the initial weights are the model of another run.
         preferred: whether the creator is the first listed site, with ``start_weights: listed``.
+        has_open_rounds: whether the number of rounds is only a proposal, which a site may still
+            lower or fix before round 1; False is not encoded.
     """
 
     terms: Terms
@@ -274,6 +280,7 @@ class Genesis(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defa
     frozen: Annotated[str, msgspec.Meta(pattern="^[0-9a-f]*$", max_length=1 << 14)] = ""
     previous: PreviousRun | None = None
     preferred: bool = False
+    has_open_rounds: bool = False
 
     @property
     def run_number(self) -> int:
@@ -286,6 +293,21 @@ class Genesis(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defa
         if self.previous is None:
             return 0, -self.preferred
         return -self.previous.number, -self.previous.round
+
+    @property
+    def rounds_rank(self) -> tuple[bool, int]:
+        """Sorts swarms by their number of rounds: a fixed one, then the smallest proposal."""
+        return self.has_open_rounds, self.terms.rounds.total if self.has_open_rounds else 0
+
+    @property
+    def rank(self) -> tuple[int, ...]:
+        """Before round 1, members move to a swarm with a lower rank."""
+        return *self.start_rank, *self.rounds_rank
+
+    def with_rounds_of(self, other: Genesis) -> Genesis:
+        """Return a copy with another swarm's number of rounds, and whether that is open."""
+        terms = self.terms.with_total(other.terms.rounds.total)
+        return msgspec.structs.replace(self, terms=terms, has_open_rounds=other.has_open_rounds)
 
     def encode(self) -> bytes:
         """Canonical encoding, as for ``encode_terms``."""

@@ -36,6 +36,10 @@ class StepPlan:
         """Return the round that has this step: 0 for step 0, ``rounds`` + 1 beyond the last."""
         return bisect_left(range(self.rounds + 1), step, key=self.end_of)
 
+    def has_steps(self, round: int) -> bool:
+        """Whether the site trains in a round. A site with few steps sits some rounds out."""
+        return round > self.rounds or self.end_of(round) > self.end_of(round - 1)
+
     def with_added_round(self) -> StepPlan:
         """Return the plan with one more round, of at least the usual length."""
         rounds = self.rounds + 1

@@ -357,7 +357,9 @@ class MembershipDriver:
         while request is not None:
             response = await self._request(effect.peer, effect.addrs, request, effect.timeout)
             if not isinstance(response, Statements):
-                if isinstance(response, Refused) and effect.peer not in table:
+                # A member may have moved to a swarm with another number of rounds.
+                may_know_other = effect.peer not in table or self._genesis.has_open_rounds
+                if isinstance(response, Refused) and may_know_other:
                     await self._register(effect)
                 return
             self.mark_seen(effect.peer)

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
-from p2pfl_torrent.config import ConfigSource, ConfigSources, PeerConfig, combine_sources
+from p2pfl_torrent.config import ConfigSources, PeerConfig, combine_sources
 from p2pfl_torrent.core.errors import ConfigError, quoted
 from p2pfl_torrent.core.user_input import is_sequence
-from p2pfl_torrent.integrations.round_counts import DEFAULT_ROUNDS
 from p2pfl_torrent.learning.optimizers import Optimizers
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer import DistributedPeer, Peer
@@ -41,24 +40,21 @@ class CallbackArguments:
         first, options: the callback's first argument, and those that it has in common with `join`.
 
     Attributes:
-        is_like_attach: False if the first argument is a single configuration. The defaults are then
-            those of `Peer`, and the rounds do not follow the trainer's length.
-        may_lack_rounds: whether the number of rounds may be a default that nobody has chosen.
+        has_single_config: whether the first argument is a single configuration.
         usage: of the callback.
 
     Raises:
         ConfigError: an argument is wrong.
     """
 
+    has_single_config = False
+
     def __init__(self, caller: type, first: object, options: Mapping[str, Any]) -> None:
         self._caller = caller
         self._options = dict(options)
         self.usage = Usage()
-        self.is_like_attach = True
         if unwanted := options.keys() & {"total_steps", "steps_done", "epochs", "model"}:
             raise ConfigError(f"The callback reads {min(unwanted)} from the trainer: leave it out.")
-        chosen = options.keys() & {"rounds", "federate__total_round_num"}
-        self.may_lack_rounds = False
         if _is_address(first):
             self._add("address", first)
         elif is_sequence(first):
@@ -66,8 +62,7 @@ class CallbackArguments:
         elif isinstance(first, (PeerConfig, str, os.PathLike, Mapping)):
             self._add("config", combine_sources(first))
             self._options.setdefault("on_address", None)
-            self.is_like_attach = False
-            self.may_lack_rounds = not chosen and _may_lack_rounds(first)
+            self.has_single_config = True
         elif first is not None:
             raise ConfigError(
                 f"The callback got {quoted(first)}: give it a PeerConfig or a Peer, or pass your "
@@ -77,7 +72,7 @@ class CallbackArguments:
     @cached_property
     def config(self) -> PeerConfig:
         """The configuration without the trainer's part; ConfigError if a key is wrong."""
-        return self.plan_peer(Module(), None, None).config
+        return self.plan_peer(Module(), None).config
 
     def __getstate__(self) -> dict[str, Any]:
         """Leave out what was read from the files, which list the members and their addresses."""
@@ -88,26 +83,13 @@ class CallbackArguments:
             raise ConfigError(f"The callback's first argument is its {name}: leave out {name}=.")
         self._options[name] = value
 
-    def plan_peer(
-        self, model: Module, optimizer: Optimizers | None, rounds: int | None
-    ) -> PeerPlan:
-        """Return the plan of a peer for a trainer; ``rounds`` applies unless the user sets it."""
+    def plan_peer(self, model: Module, optimizer: Optimizers | None) -> PeerPlan:
+        """Return the plan of a peer for a trainer."""
         options: dict[str, Any] = {"optimizer": optimizer, **self._options}
-        defaults = {} if rounds is None else {"federate.total_round_num": rounds}
-        plan = plan_peer(self._caller, model, options.pop("address", None), defaults, **options)
-        if (config := plan.config).chunk.frozen == "auto":
-            plan = replace(plan, config=config.with_values(chunk__frozen="compare"))
-        return plan
+        return plan_peer(self._caller, model, options.pop("address", None), **options)
 
 
 def _is_address(value: object) -> bool:
     if is_sequence(value):
         return all(map(_is_address, value))
     return isinstance(value, str) and (not value or value.startswith(_ADDRESS_PREFIXES))
-
-
-def _may_lack_rounds(source: ConfigSource) -> bool:
-    rounds = combine_sources(source).federate.total_round_num
-    if rounds != DEFAULT_ROUNDS or isinstance(source, PeerConfig):  # which has a value for each key
-        return rounds == DEFAULT_ROUNDS
-    return combine_sources({"rounds": rounds + 1}, source).federate.total_round_num != rounds

@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.config.open_keys import proposes_rounds, with_rounds
 from p2pfl_torrent.core.advice import Advice
 from p2pfl_torrent.core.errors import ConfigError, PeerStoppedError
 from p2pfl_torrent.core.lifecycle.ending import Ending
@@ -262,9 +263,10 @@ class ExchangeSchedule(ABC):
             return PlanHistory(self._plan)
         return self._stored.followed_by(self._plan, self._training.step)
 
-    def _checkpoint_round(self, round: int, stored: PlanHistory | None) -> int:
+    def _checkpoint_round(self, round: int, rounds: int, stored: PlanHistory | None) -> int:
         """Return the round of the checkpoint's step, while the peer joins the swarm's round."""
         self._stored = stored
+        self._take_rounds(rounds)
         return self._plan.round_of(self._checkpoint_step(round))
 
     def _checkpoint_step(self, round: int) -> int:
@@ -315,6 +317,8 @@ class ExchangeSchedule(ABC):
             f"plan: {counted(steps, 'step')} in {counted(rounds, 'round')} of "
             f"{'' if first == last else 'up to '}{counted(max(first, last), 'step')}"
         )
+        if steps < rounds:
+            self._link.print(f"  this site sits out {counted(rounds - steps, 'round')}")
         if self.config.bittorrent.enable and (self.config.federate.overlap or steps > rounds):
             which = "the last round" if self.config.federate.overlap else "a round"
             self._link.print(f"  the model is the swarm's only at the end of {which}")
@@ -429,7 +433,10 @@ class ExchangeSchedule(ABC):
 
     def _join(self) -> None:
         if self._peer is not None and self._peer.model is self._training.model:
-            return  # the trainer begins again after an error, for instance with a smaller batch
+            # The trainer begins again after an error, for instance with a smaller batch.
+            if proposes_rounds(self.config):
+                self._take_rounds(self._peer.config.rounds)
+            return
         self.close()
         _close_abandoned()
         assert self._peer_plan is not None
@@ -439,10 +446,16 @@ class ExchangeSchedule(ABC):
         peer.schedule_link.expect_checkpoint(self._checkpoint_round)
         with self._waiting(peer):
             self._peer = peer.__enter__()
+        self._take_rounds(peer.config.rounds)
         _joined[self] = os.getpid(), threading.current_thread()
         # Not every trainer tells its callbacks of an error.
         atexit.register(self._at_exit, os.getpid(), ProgramEnd())
         self._stored = peer.schedule_link.load_plans()  # now at every rank
+
+    def _take_rounds(self, rounds: int) -> None:
+        """Divide the steps among the swarm's rounds, which may not be those that were proposed."""
+        self._plan = replace(self._plan, rounds=rounds)
+        self.config = with_rounds(self.config, rounds)
 
     def _undo_loading(self) -> None:
         """Undo what was loaded into the model since the peer joined."""
@@ -460,13 +473,14 @@ class ExchangeSchedule(ABC):
 
         If there is none, it sets ``ending``.
         """
-        while (round := next(self._rounds, None)) is not None and not self.peer.is_drawn:
+        while (round := next(self._rounds, None)) is not None:
+            if self.peer.is_drawn and self._plan.has_steps(round):
+                return round
             self._exchange(0, {})
             if self.is_over:
                 return None
-        if round is None:
-            self.ending = Ending.FINISHED
-        return round
+        self.ending = Ending.FINISHED
+        return None
 
     def _begin_round(self) -> None:
         """Skip the steps of rounds that were missed, and decide at which step this round ends.

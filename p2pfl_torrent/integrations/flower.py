@@ -20,6 +20,7 @@ from p2pfl_torrent.integrations.flower_metrics import COUNT, Metrics, weighted_m
 from p2pfl_torrent.learning.tensor_module import Tensors, as_module, may_have_unnamed_variances
 from p2pfl_torrent.peer import DistributedPeer, Peer
 from p2pfl_torrent.peer.entry_point import given_arguments, join, plan_peer
+from p2pfl_torrent.peer.inputs import list_sources
 from p2pfl_torrent.peer.local.program_state import (
     has_run_with_codec,
     load_program_state,
@@ -92,11 +93,15 @@ def _make_peer(tensors: Tensors, options: dict[str, Any]) -> Peer | DistributedP
     """As ``join``, but by default without layers if they could make a variance negative."""
     plain = given_arguments(**{name: options.pop(name) for name in PLAIN_NAMES if name in options})
     plan = partial(plan_peer, join, as_module(tensors), plain.pop("address", None))
-    usual = plan({}, **plain, **options)
+    usual = plan(**plain, **options)
     if may_have_unnamed_variances(tensors) and not has_run_with_codec(
         usual.config.storage.state_dir
     ):
-        return plan({"chunk.compression": "none"}, **plain, **options).make_peer()
+        options["config"] = [
+            {"chunk.compression": "none"},
+            *list_sources(options.get("config", ())),
+        ]
+        return plan(**plain, **options).make_peer()
     return usual.make_peer()
 
 

@@ -50,11 +50,10 @@ class HuggingFaceCallback(TrainerCallback):
     are not exchanged. A site that has missed rounds skips to the current step and learning rate.
 
     Args:
-        peer: another peer's address, or a list of files. Or a peer that has joined, or a single
-            configuration, which has the defaults of `Peer`: with these two, a round is an epoch or
-            ``steps_per_round``, whatever the trainer's length.
+        peer: another peer's address, a configuration, a list of files, or a peer that has joined.
         steps_per_round: optimizer steps per round. By default, the trainer's steps are divided
-            evenly among the rounds, and there is a round for each epoch, or 10 with ``max_steps``.
+            evenly among the rounds, and there is a round for each epoch. With ``max_steps``, the
+            sites agree on the number of rounds as with `attach`.
         num_samples: the update's weight in the average; None for the size of the training set.
         address, peers, rounds, topology, importance, deadline, state_dir, listen: as `join`.
         config, evaluate, options: as `join`.

@@ -85,6 +85,7 @@ class LoopSchedule(ExchangeSchedule):
         self._has_checkpoints = has_checkpoints
         self._has_raised = False  # for being stranded
         self._calls = 0  # of `step`
+        self._given_schedulers = schedulers
         self._schedulers = [LoopScheduler(each, self._plan) for each in schedulers]
         self._has_shortened = False
         self._has_warned_of_lag = False
@@ -123,6 +124,10 @@ class LoopSchedule(ExchangeSchedule):
 
     def _make_plan(self) -> StepPlan:
         return self._plan
+
+    def _take_rounds(self, rounds: int) -> None:
+        super()._take_rounds(rounds)
+        self._schedulers = [LoopScheduler(each, self._plan) for each in self._given_schedulers]
 
     def _advice(self) -> Advice:
         return advice_for_loop(self._plan, has_total=self._has_total, joins=self._joins)
@@ -253,6 +258,7 @@ class LoopSchedule(ExchangeSchedule):
             for scheduler in self._schedulers:
                 scheduler.finish()
         self._schedulers = []
+        self._given_schedulers = []
 
     def _leave_if_over(self) -> None:
         if self.is_over:

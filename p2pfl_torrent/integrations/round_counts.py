@@ -4,18 +4,43 @@ from __future__ import annotations
 
 import math
 
+from p2pfl_torrent.config import OVERRIDES_VARIABLE
 from p2pfl_torrent.config.config_schema import FederateSection
+from p2pfl_torrent.config.peer_config import keys_from_environment, merge_sources
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.step_plan import StepPlan
+from p2pfl_torrent.peer.entry_point import PeerPlan
 
-DEFAULT_ROUNDS = FederateSection().total_round_num
+FEW_ROUNDS = FederateSection().total_round_num
+USUAL_ROUNDS = 100
+MOST_STEPS = 100  # of a round; the sites drift apart in longer ones
+LEAST_STEPS = 2  # of a round; BatchNorm is corrected only from the second on
 
 
-def default_rounds(total_steps: int, steps_per_round: int | None) -> int:
-    """Return the number of rounds for a program that sets none."""
+def advised_rounds(total_steps: int, *, has_noise: bool) -> int:
+    """Return the number of rounds that docs/how-to/good-model.md advises for a program's steps.
+
+    With noise, each round spends privacy. A program with very few steps probably counts epochs, so
+    it gets ``FEW_ROUNDS`` even if those have single steps.
+    """
+    few = min(total_steps, FEW_ROUNDS)
+    many = min(max(USUAL_ROUNDS, math.ceil(total_steps / MOST_STEPS)), total_steps // LEAST_STEPS)
+    return few if has_noise else max(few, many)
+
+
+def with_default_rounds(plan: PeerPlan, total_steps: int, steps_per_round: int | None) -> PeerPlan:
+    """Return the plan with a number of rounds that suits the program, unless the user has set it.
+
+    Without ``steps_per_round``, that number is only this site's proposal.
+    """
+    keys = merge_sources(*plan.sources, keys_from_environment(OVERRIDES_VARIABLE)).keys
+    if "total_round_num" in keys.get("federate", {}):
+        return plan
     if steps_per_round is None:
-        return min(total_steps, DEFAULT_ROUNDS)
-    return math.ceil(total_steps / steps_per_round)
+        rounds = advised_rounds(total_steps, has_noise=plan.config.privacy.noise_multiplier > 0)
+    else:
+        rounds = math.ceil(total_steps / steps_per_round)
+    return plan.with_rounds(rounds, is_proposal=steps_per_round is None)
 
 
 def how_to_set_rounds(rounds: int) -> str:

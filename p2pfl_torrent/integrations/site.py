@@ -15,7 +15,7 @@ from p2pfl_torrent.core.number_conversion import as_int
 from p2pfl_torrent.integrations.exchange_schedule import Training
 from p2pfl_torrent.integrations.loop_schedule import LoopSchedule
 from p2pfl_torrent.integrations.loop_schedulers import list_schedulers
-from p2pfl_torrent.integrations.round_counts import default_rounds
+from p2pfl_torrent.integrations.round_counts import with_default_rounds
 from p2pfl_torrent.learning.gradient_stats import GradientStats
 from p2pfl_torrent.learning.ranks.rank_group import count_ranks
 from p2pfl_torrent.learning.running_loss import RunningLoss
@@ -69,8 +69,9 @@ def attach(
     swarm's weights, or still the checkpoint's if this site continues the round in which it was
     saved. A *step* is whatever you call ``Site.step`` after: a batch or an epoch.
 
-    Say when to average, with ``steps_per_round`` or ``rounds``. Within a round, the model contains
-    this site's own training, so validate between two rounds.
+    Unless you pass ``steps_per_round`` or ``rounds``, the sites agree on a number of rounds that
+    suits their ``total_steps``, usually 100. Within a round, the model contains this site's own
+    training, so validate between two rounds.
 
     Args:
         model: any ``torch.nn.Module``. Or a peer inside its ``with`` block, which then stays in the
@@ -107,10 +108,8 @@ def attach(
     if steps_per_round is not None:
         steps_per_round = _count("steps_per_round", steps_per_round, least=1)
     schedulers = list_schedulers(scheduler)
-    defaults = {}
     if total_steps is not None:
         total_steps = _count("total_steps", total_steps, least=1)
-        defaults["federate.total_round_num"] = default_rounds(total_steps, steps_per_round)
     peer: Peer | DistributedPeer | PeerPlan
     if isinstance(model, (Peer, DistributedPeer)):
         if address or options:
@@ -118,7 +117,10 @@ def attach(
             raise ConfigError(f"attach got a peer, so it takes no {name}: pass that to join.")
         peer, processes = model, 1
     else:
-        peer, processes = plan_peer(attach, model, address, defaults, **options), count_ranks()
+        peer = plan_peer(attach, model, address, **options)
+        processes = count_ranks()
+        if total_steps is not None:
+            peer = with_default_rounds(peer, total_steps, steps_per_round)
     rounds = rounds or options.get("federate__total_round_num")
     knows_rounds = bool(steps_per_round or rounds) or peer is model
     schedule = LoopSchedule(

@@ -12,6 +12,7 @@ from multiprocessing.context import get_spawning_popen
 from typing import Any
 
 from p2pfl_torrent.config import PeerConfig, SiteNames
+from p2pfl_torrent.config.open_keys import ROUNDS, is_given
 from p2pfl_torrent.core.advice import Advice
 from p2pfl_torrent.core.errors import ConfigError, PeerStoppedError
 from p2pfl_torrent.core.number_conversion import as_float
@@ -20,10 +21,8 @@ from p2pfl_torrent.integrations.callback_arguments import CallbackArguments, Pee
 from p2pfl_torrent.integrations.caller_advice import advice_for_trainer
 from p2pfl_torrent.integrations.exchange_schedule import ExchangeSchedule, Training
 from p2pfl_torrent.integrations.round_counts import (
-    DEFAULT_ROUNDS,
     check_plan,
-    default_rounds,
-    how_to_set_rounds,
+    with_default_rounds,
 )
 from p2pfl_torrent.integrations.validation_rhythm import (
     describe_mismatch,
@@ -32,6 +31,7 @@ from p2pfl_torrent.integrations.validation_rhythm import (
 from p2pfl_torrent.peer import DistributedPeer, Peer
 from p2pfl_torrent.peer.outputs.departures import STOP_TOGETHER
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
+from p2pfl_torrent.peer.stored_settings import has_unrecorded_defaults
 
 RESUME = "Resume it from its last checkpoint."
 SAVED_COPY = (
@@ -144,45 +144,32 @@ class TrainerSchedule(ExchangeSchedule):
     def _make_plan(self) -> StepPlan:
         training = self._training
         steps = self._steps_per_round
-        is_like_attach = self._arguments is not None and self._arguments.is_like_attach
-        self._follows_trainer = is_like_attach and 1 <= training.total < math.inf
+        self._follows_trainer = 1 <= training.total < math.inf and not self._may_stop_trainer()
         if steps is not None or not self._follows_trainer:
             steps = _round_length(training.epoch if steps is None else steps)
         epoch = int(training.epoch) if training.counts_epochs and steps is None else None
         if self._arguments is not None:
-            default = None
+            peer_plan = self._arguments.plan_peer(training.model, training.optimizer)
             if self._follows_trainer:
-                default = default_rounds(int(training.total), steps or epoch)
-            self._peer_plan = self._arguments.plan_peer(training.model, training.optimizer, default)
-            self.config = self._peer_plan.config
+                peer_plan = with_default_rounds(peer_plan, int(training.total), steps or epoch)
+            self._peer_plan = peer_plan
+            self.config = peer_plan.config
         rounds = self.config.federate.total_round_num
         if self._follows_trainer or steps is None:
             plan = StepPlan(int(training.total), rounds, steps, self._count_samples(), epoch)
             check_plan(plan, "trainer", "let it train longer")
             return plan
-        plan = StepPlan(rounds * steps, rounds, steps, self._count_samples())
-        self._check_length(plan)
-        return plan
+        return StepPlan(rounds * steps, rounds, steps, self._count_samples())
 
-    def _check_length(self, plan: StepPlan) -> None:
-        """Compare rounds of a fixed length with the trainer's length."""
-        if (total := self._training.total) == math.inf:
-            return
-        possible = int(total // plan.end_of(1))
-        may_lack_rounds = plan.rounds == DEFAULT_ROUNDS
-        advice = f"set federate.total_round_num to {possible} at every site"
-        if self._arguments is not None:
-            may_lack_rounds = self._arguments.may_lack_rounds
-            advice = how_to_set_rounds(possible)
-            if total < plan.total:
-                fewer = f", or {advice}" if possible else ""
-                raise _too_short(total, plan.rounds, plan.total, fewer)
-        if may_lack_rounds and possible > plan.rounds:
-            warn_user(
-                f"The swarm has the default of {plan.rounds} rounds, so the training will end "
-                f"after {plan.total} of the trainer's {total:.0f} steps. To train them all, "
-                f"{advice}."
-            )
+    def _may_stop_trainer(self) -> bool:
+        """Whether the rounds may end before a trainer that has a limit, instead of covering it."""
+        if self._arguments is not None and not self._arguments.has_single_config:
+            return False
+        config = self.given_config
+        steps = self._steps_per_round
+        if steps is not None and is_given(config, ROUNDS):  # the program has planned both
+            return config.rounds * steps < self._training.total
+        return has_unrecorded_defaults(config)  # such a run began with a round for each epoch
 
     def _check_late_start(self, round: int) -> None:
         left = self._training.total - self.step_count

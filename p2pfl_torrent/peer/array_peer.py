@@ -106,7 +106,6 @@ class ArrayPeer:
     ) -> None:
         self.config = config
         self.feed = feed or EventFeed()
-        self.total_rounds = config.federate.total_round_num
         self.model_bytes = spec.nbytes
         self._method = choose_method(config.chunk, architecture, gradients)
         self._gradients = gradients
@@ -154,6 +153,11 @@ class ArrayPeer:
         return self._member
 
     @property
+    def total_rounds(self) -> int:
+        """The planned number of rounds; the swarm's, once this peer has joined."""
+        return self.config.federate.total_round_num
+
+    @property
     def state_dir(self) -> Path | None:
         """The state directory; None until the peer listens."""
         return None if self._local is None else self._local.state_dir
@@ -183,16 +187,23 @@ class ArrayPeer:
                 self._on_address(address)
         assert self._search is not None
         swarm = await self._search.run(local)
-        self.config = self._search.setup.config  # `auto` has adopted the swarm's choice
-        self._local = replace(local, config=self.config)
+        self._take_config(self._search)
         if self.config.bittorrent.enable:
             await local.traversal.wait_for_first_result()
         return swarm
 
+    def _take_config(self, search: SwarmSearch) -> None:
+        """Take what the search has adopted: the choice of ``auto``, and the number of rounds."""
+        self.config = search.setup.config
+        self._local = replace(self.local, config=self.config)
+        self.losses = LossCheck(self.config)
+
     async def join(self, nursery: trio.Nursery, swarm: SwarmInfo) -> SwarmInfo | None:
         """Join a swarm, and return when there is a round to train. As ``SwarmMember.join``."""
         assert self._search is not None
+        swarm = await self._search.settle_rounds(self.local, swarm)
         await self._search.prepare_to_join(self.local, swarm)
+        self._take_config(self._search)
         self.start_note = describe_start(self.local, swarm.genesis, self._search.setup)
         is_brought = self._search.setup.start.hash.hex() == swarm.genesis.initial_hash
         self.has_other_start = self._has_taken_previous or not is_brought

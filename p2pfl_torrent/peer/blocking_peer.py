@@ -77,9 +77,9 @@ class Peer:
             An error after the merge does not undo the round. The model's mode and running
             statistics, and torch's random state, are restored after each call.
         optimizer: one, or a list of all; needed by ``federate.adam_correction``,
-            ``federate.drift_correction``, ``chunk.norm_policy: restate`` and
-            ``federate.on_merge: reset``. The peer also warns if one has copies of the weights, with
-            which it would undo each average, or trains tensors outside the model.
+            ``federate.drift_correction`` and ``federate.on_merge: reset``. The peer also warns if
+            one has copies of the weights, with which it would undo each average,
+            or trains tensors outside the model.
         calibration: batches, required by ``chunk.norm_policy: recalibrate``.
         gradients: `GradientStats` of the model and optimizer. Required by the importance methods
             ``magnitude``, ``snip`` and ``fisher``, and by ``adaptive`` if it uses one of them. With

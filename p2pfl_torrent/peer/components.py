@@ -13,6 +13,7 @@ import msgspec
 import trio
 
 from p2pfl_torrent.config.open_keys import patience_of
+from p2pfl_torrent.config.stored_runs import defaults_in_use
 from p2pfl_torrent.core.decoding import MALFORMED, prepared
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
@@ -52,6 +53,7 @@ from p2pfl_torrent.store import (
     quarantine,
     save_genesis,
 )
+from p2pfl_torrent.store.stored_defaults import save_defaults
 from p2pfl_torrent.store.stored_model import save_spec
 
 
@@ -66,7 +68,9 @@ def open_store(
         StoreError: the state directory cannot be used for this swarm.
     """
     if not has_database(local.state_dir):
-        # First: a kill in between must not leave a database without its swarm.
+        # First: a kill in between must not leave a database without its swarm, nor a swarm
+        # without its defaults.
+        save_defaults(local.state_dir, defaults_in_use(setup.config))
         save_genesis(local.state_dir, genesis)
     try:
         store = _make_store(local, genesis, setup.layout)

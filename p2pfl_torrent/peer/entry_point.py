@@ -1,4 +1,4 @@
-"""`join`: the short way to make a peer, with the settings that suit most programs."""
+"""`join`: the short way to make a peer, which prints its address and its progress."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from types import EllipsisType
 from typing import Any
 
 from p2pfl_torrent.config import ConfigSource, ConfigSources, PeerConfig, combine_sources
-from p2pfl_torrent.config.open_keys import LONG_JOIN_TIMEOUT
-from p2pfl_torrent.config.peer_config import DEFAULTS_VARIABLE, dotted, keys_from_environment
+from p2pfl_torrent.config.open_keys import as_proposal
+from p2pfl_torrent.config.peer_config import dotted
 from p2pfl_torrent.config.plain_names import PLAIN_NAME_OF, PLAIN_NAMES
 from p2pfl_torrent.config.site_settings import name_arguments
 from p2pfl_torrent.config.unknown_keys import similar_key
@@ -26,9 +26,6 @@ from p2pfl_torrent.peer.inputs import list_sources
 from p2pfl_torrent.peer.local.local_model import Evaluate
 from p2pfl_torrent.peer.outputs.error_output import print_errors_briefly
 from p2pfl_torrent.peer.ranks.distributed_peer import DistributedPeer
-
-DEFAULTS = {"federate.mode": "auto", "federate.join_timeout": LONG_JOIN_TIMEOUT}
-"""The values that ``init`` writes, too."""
 
 USUAL_ARGUMENTS = ("address", "listen", "peers", "rounds")
 """Messages advise these arguments to a program without ``config=``, even if it passes none."""
@@ -57,9 +54,7 @@ def join(
 ) -> Peer | DistributedPeer:
     """Return a peer for a ``with`` block, which prints its address and shows its progress.
 
-    It is a `Peer`, or a `DistributedPeer` in a process group of several ranks. Two defaults differ
-    from theirs, unless ``config`` is a `PeerConfig`: ``federate.mode`` is ``auto``, and
-    ``federate.join_timeout`` is a day.
+    It is a `Peer`, or a `DistributedPeer` in a process group of several ranks.
 
     Args:
         model: any ``torch.nn.Module``.
@@ -87,7 +82,7 @@ def join(
         state_dir=state_dir, listen=listen, evaluate=evaluate, optimizer=optimizer,
         gradients=gradients,
     )  # fmt: skip
-    return plan_peer(join, model, address, {}, config=config, **options).make_peer()
+    return plan_peer(join, model, address, config=config, **options).make_peer()
 
 
 def given_arguments(**arguments: Any) -> dict[str, Any]:
@@ -113,6 +108,13 @@ class PeerPlan:
     options: Mapping[str, Any]
     sources: tuple[ConfigSource, ...]
 
+    def with_rounds(self, rounds: int, *, is_proposal: bool) -> PeerPlan:
+        """Return a copy with a number of rounds that follows from the program."""
+        config = self.config.with_values(federate__total_round_num=rounds)
+        origin = replace(config._origin, arguments=self.config._origin.arguments)
+        config = replace(config, _origin=origin)
+        return replace(self, config=as_proposal(config) if is_proposal else config)
+
     def make_peer(self) -> Peer | DistributedPeer:
         return self.kind(self.config, self.model, **self.options)
 
@@ -121,7 +123,6 @@ def plan_peer(
     caller: Callable[..., object],
     model: Module,
     address: Addresses | None,
-    defaults: Mapping[str, Any],
     /,
     *,
     config: ConfigSources = (),
@@ -131,7 +132,6 @@ def plan_peer(
 
     Args:
         caller: the public function, which errors name.
-        defaults: keys that ``config`` and the other arguments replace.
         options: a result of ``given_arguments``, and the caller's other keywords.
     """
     function = caller.__name__
@@ -167,9 +167,7 @@ def plan_peer(
         {PLAIN_NAMES[name]: value for name, value in given.items()},
     )
     try:
-        combined = combine_sources(
-            keys_from_environment(DEFAULTS_VARIABLE), defaults, *sources, defaults=DEFAULTS
-        )
+        combined = combine_sources(*sources)
     except ConfigError as error:
         error.args = (name_arguments(str(error), arguments.items()),)
         raise

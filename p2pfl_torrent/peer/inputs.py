@@ -15,6 +15,7 @@ from p2pfl_torrent.core.number_conversion import as_float, as_int
 from p2pfl_torrent.core.user_input import is_sequence
 from p2pfl_torrent.peer.outputs.error_output import print_errors_briefly
 from p2pfl_torrent.peer.outputs.event_logging import log
+from p2pfl_torrent.peer.stored_settings import with_stored_settings
 
 _P = ParamSpec("_P")
 
@@ -39,7 +40,7 @@ def read_config(config: ConfigSources, *, show_progress: bool) -> PeerConfig:
     """Return the validated configuration of a new peer; ConfigError if it is wrong."""
     if show_progress:
         print_errors_briefly()
-    return combine_sources(*list_sources(config))
+    return with_stored_settings(combine_sources(*list_sources(config)))
 
 
 def list_sources(config: ConfigSources) -> list[ConfigSource]:

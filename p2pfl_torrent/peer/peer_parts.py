@@ -34,6 +34,7 @@ from p2pfl_torrent.peer.outputs.replaced_model import cancel_watch
 from p2pfl_torrent.peer.program_sensor import ProgramSensor
 from p2pfl_torrent.peer.progress_output import ProgressOutput
 from p2pfl_torrent.peer.stored_open_run import IS_OPEN, continues_open_run, with_stored_admission
+from p2pfl_torrent.peer.stored_settings import with_stored_settings
 
 
 class PeerParts:
@@ -69,7 +70,7 @@ class PeerParts:
         cancel_watch()
         feed = EventFeed(SiteNames(config))
         if continues_open_run(config):
-            config = with_stored_admission(config)
+            config = with_stored_settings(with_stored_admission(config))
             feed.emit(WarningIssued("open", IS_OPEN))
         self.model = make_model(config, model, controls=controls, emit=feed.emit, **options)
         self.inner = ArrayPeer(

@@ -121,12 +121,15 @@ class ScheduleLink:
             for line in self._parts.model.corrections.plan_lines():
                 self.print(f"  {line}")
 
-    def expect_checkpoint(self, round_of: Callable[[int, PlanHistory | None], int]) -> None:
-        """Set ``PeerParts.checkpoint_round``, before joining. It also gets ``load_plans``."""
+    def expect_checkpoint(self, round_of: Callable[[int, int, PlanHistory | None], int]) -> None:
+        """Set ``PeerParts.checkpoint_round``, before joining.
+
+        The function also gets the swarm's number of rounds, and the result of ``load_plans``.
+        """
         if self._parts is not None:
             inner = self._parts.inner
             self._parts.checkpoint_round = lambda round: round_of(
-                round, load_plans(inner.local.state_dir)
+                round, inner.total_rounds, load_plans(inner.local.state_dir)
             )
 
     def check_model(self) -> None:

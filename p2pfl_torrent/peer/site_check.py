@@ -9,7 +9,8 @@ from msgspec.structs import replace
 
 from p2pfl_torrent.config import PeerConfig, SiteNames
 from p2pfl_torrent.config.auto_mode import adopt_choice
-from p2pfl_torrent.config.open_keys import adopt_join_timeout
+from p2pfl_torrent.config.open_keys import ROUNDS, is_given
+from p2pfl_torrent.config.stored_runs import adopt_join_timeout
 from p2pfl_torrent.config.term_differences import as_configured, explain_stored_differences
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.genesis import (
@@ -34,6 +35,7 @@ from p2pfl_torrent.peer.joining.swarm_discovery import (
 )
 from p2pfl_torrent.peer.site_key import existing_key
 from p2pfl_torrent.peer.site_secret import site_secret
+from p2pfl_torrent.peer.stored_settings import with_stored_settings
 from p2pfl_torrent.store import StoreError, has_finished_round, load_genesis, locked
 from p2pfl_torrent.store.previous_run import previous_models
 
@@ -87,7 +89,7 @@ def differences_from_stored_run(config: PeerConfig) -> str:
     stored = load_genesis(folder) if config.storage.state_dir else None
     if stored is None or not has_finished_round(folder):
         return ""
-    ours = _with_model_of(config, stored.terms)
+    ours = _with_model_of(with_stored_settings(config), stored.terms)
     return explain_stored_differences(ours, stored.terms)
 
 
@@ -98,7 +100,9 @@ def compare_with_members(config: PeerConfig) -> dict[str, str]:
         For each that is in a swarm, its name or address, and why it would refuse this site; an
         empty text if it would not.
     """
-    names, found = SiteNames(config), {}
+    config = with_stored_settings(config)
+    names = SiteNames(config)
+    found = {}
     for address, answer in trio.run(_ask, config).items():
         where = names.at(address)
         if isinstance(answer, Refused) and NOT_STARTED not in answer.reason:
@@ -110,6 +114,8 @@ def compare_with_members(config: PeerConfig) -> dict[str, str]:
                 found[where] = f"{where} refuses this site: {error}"
                 continue
             ours = adopt_join_timeout(config, _with_model_of(config, theirs), theirs)
+            if not is_given(config, ROUNDS):  # the program may choose it
+                ours = ours.with_total(theirs.rounds.total)
             found[where] = "" if ours == theirs else str(mismatch_error(ours, theirs, where))
     return found
 

@@ -87,10 +87,11 @@ def resolve_auto(settings: Settings, peers: int) -> Settings:
 def configure(settings: Settings) -> PeerConfig:
     """Return a configuration; ConfigError if its stages do not work together.
 
-    Other checks are left out, because simulated peers have no real ids or addresses.
+    Other checks are left out, because simulated peers have no real ids or addresses. Nothing is
+    chosen here: without a mode it is ``swarm``, and ``auto`` needs ``resolve_auto`` first.
     """
     defaults = aggregator_defaults(settings.get("federate.aggregator", ""))
-    config = with_settings(_defaults(settings), {**defaults, **settings})
+    config = with_settings(_defaults(settings), {MODE: "swarm", **defaults, **settings})
     if MODES[config.federate.mode].needs_direct_links and config.topology.type != "groups":
         config = replace(config, topology=replace(config.topology, type="full"))
     check_stages(config, make_aggregator(config.federate.aggregator))

@@ -98,6 +98,7 @@ def delete_swarm(state_dir: Path) -> None:
         "losses.json",
         "model.json",
         "genesis.json",
+        "defaults.json",
     )
     for pattern in names:
         for path in state_dir.glob(pattern):

@@ -27,7 +27,7 @@ def load_plans(state_dir: Path) -> PlanHistory | None:
     except (OSError, *MALFORMED):
         return None
     plans = filter(None, (history.current, history.previous))
-    return history if all(0 < plan.rounds <= plan.total for plan in plans) else None
+    return history if all(min(plan.rounds, plan.total) > 0 for plan in plans) else None
 
 
 def save_plans(state_dir: Path, history: PlanHistory) -> None:

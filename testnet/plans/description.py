@@ -322,9 +322,7 @@ def own_topology(fleet: Fleet) -> str:
 
 def _defaults(fleet: Fleet) -> dict[str, object]:
     """Return the defaults that differ from a peer's. A user's own swarm gets no time-outs."""
-    if fleet.workload.program:
-        return {"federate.mode": "auto"}  # as in `join`
-    if fleet.workload.files:
+    if fleet.workload.program or fleet.workload.files:
         return {}
     return {
         "federate.join_timeout": max(JOIN_LEAST, JOIN_EACH * fleet.peers),

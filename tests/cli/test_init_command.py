@@ -19,10 +19,12 @@ import torch
 from p2pfl_torrent import PeerConfig
 from p2pfl_torrent.cli import main
 from p2pfl_torrent.cli.training_task import choose_part
-from p2pfl_torrent.config import annotated_yaml, config_warnings, list_keys
-from p2pfl_torrent.config.stages import unread_keys, yielded_corrections
+from p2pfl_torrent.config import annotated_yaml, combine_sources, config_warnings, list_keys
+from p2pfl_torrent.config.open_keys import NORM_KEY, is_auto
+from p2pfl_torrent.config.stages import DRIFT_KEY, is_in_force, unread_keys, yielded_corrections
 from p2pfl_torrent.core.model.aggregators import FEDAVG
 from p2pfl_torrent.integrations.exchange_schedule import _close_abandoned
+from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.peer.peer_identity import identity_of
 
 
@@ -105,7 +107,7 @@ def test_new_files_have_the_recommended_settings(options) -> None:
     assert (config.federate.drift_correction, config.chunk.norm_policy) == ("off", "auto")
     assert not list(yielded_corrections(config))
     assert not list(unread_keys(config, FEDAVG))
-    assert ("mode: auto" in Path("swarm.yaml").read_text()) == ("--mode" not in options)
+    assert is_auto(config) == ("--mode" not in options)
 
 
 @pytest.mark.parametrize("options", ["", "--site a --site b", "--sites 3 --secure-sums"])
@@ -121,7 +123,8 @@ def test_commented_keys_show_the_values_in_force(options) -> None:
 def test_a_run_without_a_common_model_has_no_corrections(mode) -> None:
     assert main(["init", "--mode", mode]) == 0
     config = PeerConfig.load("swarm.yaml")
-    assert (config.federate.drift_correction, config.chunk.norm_policy) == ("off", "average")
+    assert not any(is_in_force(config, key) for key in (DRIFT_KEY, NORM_KEY))
+    assert not list(yielded_corrections(config))
 
 
 @pytest.mark.parametrize("options", ["", "--sites 2", "--sites 3 --secure-sums"])
@@ -144,10 +147,11 @@ def test_the_correction_of_drift_is_refused_without_a_common_model(capsys) -> No
 
 
 @pytest.mark.parametrize("line", ["\nchunk:\n", "  norm_policy: auto\n"])
-def test_a_script_can_add_its_own_norm_policy_to_a_new_file(line) -> None:
+def test_a_script_can_add_its_own_norm_policy_to_a_file_with_auto(line) -> None:
     assert main(["init"]) == 0
     file = Path("swarm.yaml")
-    file.write_text(file.read_text().replace(line, f"{line}  norm_policy: local\n"))
+    written_before = file.read_text().replace("\nchunk:\n", "\nchunk:\n  norm_policy: auto\n")
+    file.write_text(written_before.replace(line, f"{line}  norm_policy: local\n"))
     assert PeerConfig.load(file).chunk.norm_policy == "local"
 
 
@@ -187,7 +191,7 @@ def test_secure_sums_for_five_sites_need_three_more_keys(folder: Path) -> None:
 def test_every_commented_key_is_valid_without_its_comment_sign() -> None:
     every = [row.path for row in list_keys()]
     names = "|".join({path.rpartition(".")[2] for path in every})
-    text = annotated_yaml(PeerConfig(), (), every)
+    text = annotated_yaml(PeerConfig().checked(), (), every)
     used, count = re.subn(rf"^( *)# ({names}): ", r"\1\2: ", text, flags=re.MULTILINE)
     assert count == len(every)
     Path("all.yaml").write_text(text)
@@ -260,9 +264,12 @@ def test_sites_at_one_address_get_ports_of_their_own(is_asked: bool, monkeypatch
 @pytest.mark.parametrize("options", ["--sites 5", "--all"])
 def test_a_file_that_offers_secure_sums_lets_no_member_be_absent(options: str) -> None:
     assert main(["init", *options.split(), "--yes"]) == 0
-    for line in ("# secure_sums: false", "# start_weights: first", "# allow: []"):
+    for line in ("# secure_sums: false", "# allow: []"):
         assert line in Path("swarm.yaml").read_text()
-    assert PeerConfig.load("swarm.yaml").federate.secure_absent == 0
+    members = [Identity.ephemeral().peer_id for _ in range(5)]
+    keys = {"peers": 5, "security.admission": "allowlist", "security.allow": members}
+    federate = combine_sources("swarm.yaml", keys, {"federate.secure_sums": True}).federate
+    assert (federate.secure_absent, federate.start_weights) == (0, "same")
     assert not list(unread_keys(PeerConfig.load("swarm.yaml"), FEDAVG))
 
 

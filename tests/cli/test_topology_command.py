@@ -14,7 +14,7 @@ from p2pfl_torrent.core.user_events import ManifestSeen
 from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.runlog import RunLogWriter, Sample
 
-SWARM = "federate: {{client_num: {peers}}}\ntopology: {{type: {type}, {more}}}\n"
+SWARM = "federate: {{mode: swarm, client_num: {peers}}}\ntopology: {{type: {type}, {more}}}\n"
 
 
 def shown(
@@ -124,7 +124,7 @@ def test_missing_sizes_and_rates_are_read_from_the_logs(
     [
         ("federate: {client_num: 10, mode: auto}", "0.17 Mbit/s down and 0.093 Mbit/s up"),
         ("federate: {client_num: 10, mode: auto}\ntopology: {type: ring}", "0.49 Mbit/s down"),
-        ("federate: {client_num: 10}", "7.5 Mbit/s down"),
+        ("federate: {client_num: 10, mode: swarm}", "7.5 Mbit/s down"),
     ],
     ids=["reduce", "swarm with layers", "exact updates"],
 )

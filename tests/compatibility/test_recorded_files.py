@@ -10,6 +10,7 @@ import pytest
 
 from p2pfl_torrent import PeerConfig, PeerEvent
 from p2pfl_torrent.cli import main
+from p2pfl_torrent.config.config_schema import ChunkSection, FederateSection
 from p2pfl_torrent.runlog import read_events
 from scripts.record_swarms import SWEEP
 from testnet import entry as testnet
@@ -17,9 +18,12 @@ from tests.compatibility.archives import each_recorded, unpack
 
 
 @each_recorded("swarm.yaml")
-def test_a_configuration_with_all_keys_still_has_the_default_values(path: Path) -> None:
+def test_a_configuration_with_all_keys_keeps_the_defaults_of_its_release(path: Path) -> None:
     config = PeerConfig.load(path)
-    assert repr(config) == repr(PeerConfig().with_values(security__admission="open"))
+    federate = FederateSection(mode="swarm", join_timeout=120.0)
+    chunk = ChunkSection(frozen="compare", norm_policy="average")
+    former = PeerConfig(federate=federate, chunk=chunk).with_values(security__admission="open")
+    assert repr(config) == repr(former)
     assert config.deadline == 600  # the file sets it, so the two are not equal
 
 

@@ -3,7 +3,8 @@
 import pytest
 
 from p2pfl_torrent import ConfigError, PeerConfig
-from p2pfl_torrent.config.stages import DRIFT_KEY, NORM_KEY, is_in_force, yielded_corrections
+from p2pfl_torrent.config.open_keys import NORM_KEY
+from p2pfl_torrent.config.stages import DRIFT_KEY, is_in_force, yielded_corrections
 from p2pfl_torrent.config.term_differences import explain_differences
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 
@@ -46,7 +47,8 @@ def test_auto_yields_with_one_warning_where_an_explicit_choice_is_refused(key, v
     config = configured(settings)
 
     assert [each for each in BOTH if not is_in_force(config, each)] == list(prevented)
-    assert [key in warning for warning in yielded_corrections(config)] == [True] * bool(prevented)
+    warns = DRIFT_KEY in prevented  # for BatchNorm, `auto` is the default
+    assert [key in warning for warning in yielded_corrections(config)] == [True] * warns
     assert (terms_of(settings) == terms_of({key: value})) == (DRIFT_KEY in prevented)
     for correction in prevented:
         with pytest.raises(ConfigError, match=f"(?=.*{key})(?=.*{correction}).* needs "):

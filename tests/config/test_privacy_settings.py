@@ -20,6 +20,7 @@ def secure(members: int = 10, **values: Any) -> PeerConfig:
     common = {
         "federate__mode": "reduce",
         "federate__secure_sums": True,
+        "federate__secure_absent": -1,
         "federate__client_num": members,
         "topology__type": "full",
         "security__admission": "allowlist",

@@ -38,6 +38,9 @@ def test_a_mapping_has_the_default_number_and_can_be_changed():
 
 
 def test_peers_compare_what_is_written_as_part_of_the_schedule():
-    unset, written = terms(PeerConfig()), terms(PeerConfig().with_values(bittorrent__timeout=600))
+    unset, written = (
+        terms(PeerConfig().checked()),
+        terms(PeerConfig().with_values(bittorrent__timeout=600)),
+    )
     assert unset.is_compatible(written)
     assert explain_differences(unset, written) == "bittorrent.timeout is unset here and 600.0 there"

@@ -21,7 +21,7 @@ SEEDS = range(3)
 TOLERANCE = 3.0
 """The points that a score may lose against plain averaging, with any seed."""
 
-PLAIN = PeerConfig()
+PLAIN = PeerConfig().with_values(federate__mode="swarm", chunk__norm_policy="average")
 
 
 @cache

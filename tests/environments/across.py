@@ -105,7 +105,10 @@ def continues(begun: dict, model: str) -> bool:
 
 @pytest.mark.parametrize(
     "sections",
-    [{"chunk": {"progressive_share": 0.1}}, {"federate": {"secure_sums": True}}],
+    [
+        {"chunk": {"progressive_share": 0.1}},
+        {"federate": {"secure_sums": True, "start_weights": "first", "secure_absent": -1}},
+    ],
     ids=["layers", "secure sums"],
 )
 def test_four_systems_end_with_one_model_although_windows_is_killed(

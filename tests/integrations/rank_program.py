@@ -102,6 +102,7 @@ class Rank:
         is_alone = case in FAILING
         bootstrap = [self.addresses.get()] if self.site and not self.rank else []
         return PeerConfig().with_values(
+            federate__mode="swarm",
             federate__client_num=1 if is_alone else 2,
             federate__total_round_num=ROUNDS,
             federate__shared_metrics=["site"] if case == "ddp" else [],

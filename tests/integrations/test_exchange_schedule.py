@@ -74,15 +74,12 @@ def test_settings_that_do_not_fit_the_swarm_are_refused_before_training(peer: Pe
 
     assert "give the callback the configuration" in refusal(processes=2)
     assert "another model than the peer" in refusal(nn.Linear(4, 4))
-    assert "pass steps_per_round" in refusal(epoch=math.inf)
+    assert "pass steps_per_round" in refusal(epoch=math.inf, total=math.inf)
     assert "pass steps_per_round" in refusal(steps=0)
     assert "pass num_samples" in refusal(data=lambda: None)
-    assert refusal(total=5) == (
-        "The trainer would stop after 5 steps, but the swarm's 2 rounds take 6: let it train "
-        "longer, or lower federate.total_round_num. It stops after the last round."
-    )
-    assert "after 6 steps, but the swarm's 2 rounds take 8" in refusal(steps=4)
-    assert "after 0 steps, but the swarm's 2 rounds take 6" in refusal(step=6)
+    assert "would end in round 1 of the swarm's 2: let it train longer" in refusal(total=1)
+    assert "round 1 of the swarm's 2: let it train longer, lower steps_per" in refusal(steps=6)
+    assert "checkpoint is from step 6 of 6" in refusal(step=6)
 
 
 def test_a_model_that_got_an_adapter_after_joining_is_refused_before_training(peer, monkeypatch):

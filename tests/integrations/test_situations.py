@@ -187,19 +187,13 @@ def test_the_rounds_of_a_swarms_file_divide_the_trainers_steps(kind, tmp_path):
 @pytest.mark.first_level
 @both_trainers
 @pytest.mark.parametrize(
-    ("first", "rounds", "warns"),
-    [
-        (None, 11, False),
-        ({}, 10, True),
-        (PeerConfig(), 10, True),
-        ({"federate.total_round_num": 10}, 10, False),
-    ],
+    ("first", "rounds"), [(None, 11), ({}, 11), (PeerConfig(), 11), ({"rounds": 10}, 10)]
 )
-def test_no_default_cuts_the_training_short_in_silence(kind, first, rounds, warns, tmp_path):
+def test_no_default_cuts_the_training_short(kind, first, rounds, tmp_path):
     job = Job(kind, tmp_path, ALONE | {"peer": first}, epochs=11, batches=1, saves=99)
     with recorded_warnings() as messages:
-        assert trained(job)[1] == rounds
-    assert ["pass rounds=11" in each for each in messages] == [True] * warns
+        assert trained(job) == (list(range(1, rounds + 1)), 11)
+    assert not messages
 
 
 @both_trainers

@@ -123,9 +123,9 @@ def test_lightning_asks_for_the_samples_if_it_cannot_know_them(weights):
 
 @pytest.mark.filterwarnings("ignore")
 def test_lightnings_steps_with_accumulation_and_several_optimizers(tmp_path):
-    with pytest.raises(ConfigError, match="would stop after 14 steps"):  # 4 + 4 + 2, and 4
+    with pytest.raises(ConfigError, match="end at step 13 of the trainer's 14"):  # 4 + 4 + 2, and 4
         fit(
-            lightning_callback(alone(), steps_per_round=8),
+            lightning_callback([alone(1)], steps_per_round=13),
             [loader()],
             max_steps=4,
             accumulate_grad_batches=4,

@@ -20,6 +20,7 @@ PLAIN = {
     "federate.join_timeout": 120,
     "federate.absence_timeout": 120,
     "chunk.compression": "none",
+    "chunk.norm_policy": "average",
 }
 CORRECTED = {**PLAIN, "federate.drift_correction": "on", "chunk.norm_policy": "restate"}
 FOR_ADAM = {**PLAIN, "federate.adam_correction": "on", "chunk.norm_policy": "restate"}

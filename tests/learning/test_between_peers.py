@@ -43,10 +43,13 @@ def exchanged(
         config = PeerConfig.from_mapping(
             {
                 "federate": {
-                    "client_num": 2, "total_round_num": rounds, "join_timeout": PATIENCE,
+                    "mode": "swarm", "client_num": 2, "total_round_num": rounds,
+                    "join_timeout": PATIENCE,
                 },
                 "bittorrent": {"timeout": PATIENCE},
-                "chunk": {"norm_policy": norm_policy, "architecture": architecture},
+                "chunk": {
+                    "norm_policy": norm_policy, "architecture": architecture, "frozen": "send",
+                },
                 "network": {"bootstrap": list(addresses)},
             }
         )  # fmt: skip

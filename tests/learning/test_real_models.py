@@ -34,7 +34,7 @@ def test_model_survives_in_chunks_of_its_family(
     spec = describe(model)
     made_of = architecture_of(model, spec)
     assert made_of.family == family
-    layout = PeerConfig().plan_layout(spec, made_of)
+    layout = PeerConfig().with_values(federate__mode="swarm").plan_layout(spec, made_of)
     assert first in " ".join(map(layout.slice_name, layout.chunks[0].slices))
     low, high = CHUNK_SIZE_RANGES[made_of.family]
     sizes = [chunk.payload_bytes for chunk in layout.chunks]
@@ -54,7 +54,11 @@ def test_own_resnet18_has_torchvisions_chunks() -> None:
     layouts = []
     for model in (ours, theirs):
         spec = describe(model)
-        layouts.append(PeerConfig().plan_layout(spec, architecture_of(model, spec)))
+        layouts.append(
+            PeerConfig()
+            .with_values(federate__mode="swarm")
+            .plan_layout(spec, architecture_of(model, spec))
+        )
     assert layouts[0].digest == layouts[1].digest
 
 

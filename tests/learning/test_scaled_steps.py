@@ -50,7 +50,10 @@ def test_scaffold_corrects_every_kind_of_step_alike(way):
 def test_gradient_statistics_are_unscaled():
     def moments(way):
         model, optimizer = parts(way)
-        stats, layout = GradientStats(model, optimizer), PeerConfig().plan_layout(describe(model))
+        stats, layout = (
+            GradientStats(model, optimizer),
+            PeerConfig().with_values(federate__mode="swarm").plan_layout(describe(model)),
+        )
         stats.watch(layout, "snip", history_window=1, max_steps=9, from_samples=False)
         scaler = torch.amp.GradScaler("cpu", enabled="scaler" in way)
         scaler.scale(model.weight.square().sum()).backward()

@@ -25,7 +25,7 @@ FOREVER = 3600.0
 def config(state_dir: str, bootstrap: list[str], **bittorrent: object) -> PeerConfig:
     return PeerConfig.from_mapping(
         {
-            "federate": {"client_num": 2, "join_timeout": FOREVER},
+            "federate": {"mode": "swarm", "client_num": 2, "join_timeout": FOREVER},
             "bittorrent": bittorrent,
             "network": {"bootstrap": bootstrap},
             "storage": {"state_dir": state_dir},

@@ -12,7 +12,7 @@ import trio
 
 from p2pfl_torrent import AsyncPeer, PeerConfig
 from p2pfl_torrent.core.model.thresholds import make_thresholds, round_by_thresholds
-from tests.peer.swarms import TEST_TIMEOUT, identities
+from tests.peer.swarms import PLAIN_SWARM, TEST_TIMEOUT, identities
 
 REDUCE = {"federate": {"mode": "reduce"}, "topology": {"type": "full"}}
 SECURE = {
@@ -107,7 +107,7 @@ class Sites:
         base = {
             "federate": {"client_num": count, "total_round_num": 2, "join_timeout": TEST_TIMEOUT},
         }
-        self.settings = merged(base, *settings)
+        self.settings = merged(PLAIN_SWARM, base, *settings)
         if self.settings["federate"].get("secure_sums") and "security" not in self.settings:
             self.settings["security"] = {"admission": "allowlist", "allow": self.ids}
 

@@ -24,6 +24,8 @@ TEST_TIMEOUT = 60.0  # seconds for any step, also on a busy machine
 NUM_CHUNKS = 8
 LAYERS = {"federate": {"mode": "auto"}, "chunk": {"progressive_share": 0.09}}
 """Sections for `auto` with layers in use; without a share, loopback carries exact values."""
+PLAIN_SWARM = {"federate": {"mode": "swarm", "start_weights": "first", "secure_absent": -1}}
+"""Sections for exact updates that every peer fetches. In secure sums, members may be missing."""
 ANY_SECRET = "/secret/" + "a" * 32
 """Completes an address that no peer has printed."""
 SECRET = "the secret of sites with fixed addresses"
@@ -148,7 +150,12 @@ def config(
     count: int, bootstrap: list[str], state_dir: str, sections: dict[str, dict[str, Any]]
 ) -> PeerConfig:
     mapping: dict[str, dict[str, Any]] = {
-        "federate": {"client_num": count, "total_round_num": 2, "join_timeout": TEST_TIMEOUT},
+        "federate": {
+            **PLAIN_SWARM["federate"],
+            "client_num": count,
+            "total_round_num": 2,
+            "join_timeout": TEST_TIMEOUT,
+        },
         "chunk": {"num_chunks": NUM_CHUNKS, "block_size": 1024},
         "topology": {"type": "full"},
         "network": {"bootstrap": bootstrap},

@@ -137,7 +137,7 @@ def test_join_waits_as_long_as_the_files_of_init_do():
     assert main(["init", "--yes"]) == 0
     written = PeerConfig.load("swarm.yaml").federate.join_timeout
     assert join(nn.Linear(2, 2)).config.federate.join_timeout == written == 24 * 3600
-    assert join(nn.Linear(2, 2), config=PeerConfig()).config.federate.join_timeout == 120
+    assert join(nn.Linear(2, 2), config=PeerConfig()).config.federate.join_timeout == written
 
 
 def test_a_peer_that_nobody_finds_says_that_the_others_need_its_address(capsys):

@@ -29,7 +29,7 @@ def set_address(address):
 def take_part(model, is_first):
     assert is_first or is_listening.wait(60)
     config = PeerConfig.from_mapping({
-        "federate": {"client_num": 3, "total_round_num": 1, "join_timeout": 60},
+        "federate": {"mode": "swarm", "client_num": 3, "total_round_num": 1, "join_timeout": 60},
         "topology": {"type": "ring"},
         "chunk": {"norm_policy": "recalibrate"},
         "network": {"bootstrap": [] if is_first else addresses[0]},

@@ -19,7 +19,12 @@ ROUNDS = 2
 def config(bootstrap: list[str], **sections: object) -> PeerConfig:
     return PeerConfig.from_mapping(
         {
-            "federate": {"client_num": 2, "total_round_num": ROUNDS, "join_timeout": 60.0},
+            "federate": {
+                "mode": "swarm",
+                "client_num": 2,
+                "total_round_num": ROUNDS,
+                "join_timeout": 60.0,
+            },
             "network": {"bootstrap": bootstrap},
             **sections,
         }
@@ -172,6 +177,7 @@ def test_an_unreachable_bootstrap_node_is_an_error() -> None:
 def test_a_loop_with_overlap_ends_with_the_final_aggregate(policy: str) -> None:
     sections = {
         "federate": {
+            "mode": "swarm",
             "client_num": 2,
             "total_round_num": 3,
             "join_timeout": 60.0,

@@ -10,7 +10,7 @@ import trio
 from torch import nn
 from tqdm import tqdm
 
-from p2pfl_torrent import AsyncPeer, Peer, PeerConfig
+from p2pfl_torrent import AsyncPeer, Peer
 from p2pfl_torrent.core.round_report import OwnerReport
 from p2pfl_torrent.progress.peer_progress import PeerProgress
 from p2pfl_torrent.progress.round_lines import RoundLines
@@ -200,7 +200,7 @@ def run_async(config, **options):
 
 @pytest.mark.parametrize("run", [run_blocking, run_async])
 def test_a_peer_prints_each_round_once_and_only_on_request(run, capsys):
-    config = PeerConfig().with_values(bittorrent__enable=False, federate__total_round_num=2)
+    config = {"federate.mode": "swarm", "bittorrent.enable": False, "rounds": 2}
     run(config)
     assert capsys.readouterr() == ("", "")
     run(config, show_progress=True)

@@ -82,7 +82,7 @@ def test_a_site_is_named_only_for_scores_that_merging_makes_far_worse(tmp_path):
 
 
 def test_the_choice_of_auto_is_no_changed_setting(tmp_path):
-    assert changed_settings(AUTO) == {"federate.client_num": "3", "federate.mode": "auto"}
+    assert changed_settings(AUTO) == {"federate.client_num": "3"}
     assert "auto chose reduce, with topology.type: full" in html_page(
         run_of_north(tmp_path, report(1)), []
     )

@@ -81,6 +81,7 @@ class Site:
         self.address = f"/ip4/{self.machine.ip}/tcp/{PORT}/p2p/{self.id}"
         self.has_ended = trio.Event()
         self.keys = {
+            "federate.mode": "swarm",
             "federate.client_num": len(run.sites),
             "federate.total_round_num": run.rounds,
             "federate.start_weights": "same",

@@ -47,7 +47,7 @@ def a_job(
             "swarm": {"name": run, "seed": 1},
             "federate": {
                 "client_num": peers, "total_round_num": rounds, "join_timeout": 120.0,
-                "train_timeout": 60.0,
+                "train_timeout": 60.0, "mode": "swarm",
             },
             "topology": {"type": "full"},
             "bittorrent": {"timeout": 20.0, "linger": 2.0},

@@ -12,7 +12,8 @@ from torch import nn
 from benchmarks.learning.pooled.task_definition import SiteTask, select
 from benchmarks.learning.tasks import Samples
 from p2pfl_torrent.config import PeerConfig
-from p2pfl_torrent.config.stages import ADAM_KEY, NORM_KEY, is_demanded, is_in_force
+from p2pfl_torrent.config.open_keys import NORM_KEY
+from p2pfl_torrent.config.stages import ADAM_KEY, is_demanded, is_in_force
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.learning.corrections.corrected_steps import CorrectedSteps

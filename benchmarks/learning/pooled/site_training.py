@@ -37,7 +37,7 @@ class Method:
             with noise; a site that is killed and restarts; one that leaves; or real peers.
         pooled_steps: each site takes as many steps as training on the pooled data does.
         corrected: with ``federate.drift_correction`` and ``chunk.norm_policy: restate``.
-        restated: with ``chunk.norm_policy: auto`` alone, as in the files of ``init``.
+        restated: with ``chunk.norm_policy: auto`` alone, as by default.
         scaled: with ``federate.adam_correction``.
         round_steps: about so many steps in a round, instead of a fixed number of ``rounds``.
         least_rounds: with ``round_steps``, the fewest rounds.
@@ -113,6 +113,7 @@ class Method:
             "federate.mode": "reduce",
             "chunk.num_chunks": 1,  # in a model this small, more would add much to a layer's bytes
         }
+        keys.setdefault("chunk.norm_policy", "average")
         if self.feature == "layers":
             keys["chunk.compression"] = "progressive"
         if self.feature == "sampling":

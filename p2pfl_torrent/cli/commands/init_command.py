@@ -12,15 +12,14 @@ from operator import attrgetter
 from pathlib import Path
 
 from p2pfl_torrent.cli.command_output import STDOUT, create_text_file, print_lines
-from p2pfl_torrent.cli.consortium_files import SECURE_SUMS, RunFiles, first_site_keys, member_keys
+from p2pfl_torrent.cli.consortium_files import RunFiles, first_site_keys, member_keys
 from p2pfl_torrent.cli.named_sites import NamedSite, check_distinct, parse_site, with_local_keys
 from p2pfl_torrent.cli.site_files import FIRST_ADDRESS, SITE_TIMEOUTS, next_steps, site_files
 from p2pfl_torrent.cli.training_task import configured_recipe
 from p2pfl_torrent.config import PeerConfig, annotated_yaml, combine_sources, list_keys
 from p2pfl_torrent.config.auto_mode import MOST_PEERS_WITHOUT_GROUPS, describe_choice
-from p2pfl_torrent.config.key_texts import written_keys
-from p2pfl_torrent.config.open_keys import LONG_JOIN_TIMEOUT
-from p2pfl_torrent.config.stages import ADAM_KEY, DRIFT_KEY, NORM_KEY, conflicting_setting
+from p2pfl_torrent.config.key_texts import commented_keys, written_keys
+from p2pfl_torrent.config.stages import ADAM_KEY, DRIFT_KEY, conflicting_setting
 from p2pfl_torrent.config.swarm_secret import new_secret, without_secret
 from p2pfl_torrent.core.errors import ConfigError, P2PFLError
 from p2pfl_torrent.core.secure_sums.sum_group import MIN_SUM_MEMBERS
@@ -79,19 +78,16 @@ DRIFT_IS_ON = (
     "Check yours against docs/how-to/good-model.md."
 )
 
-OTHER_DEFAULTS = {"federate.join_timeout": LONG_JOIN_TIMEOUT}
-"""Values that differ from the defaults, as people start their peers by hand, one after another."""
-
 ROUNDS = 20  # loops of twenty epochs rely on it; the fewest that good-model.md recommends
 
 COMMENTED_KEYS = (
     "federate.min_members", "federate.aggregator", "bittorrent.timeout", "chunk.compression",
     "network.bootstrap", "storage.state_dir", "storage.run_dir", "task.partition", "task.device",
-    "federate.min_work", DRIFT_KEY, ADAM_KEY,
+    "federate.mode", "federate.min_work", DRIFT_KEY, ADAM_KEY,
 )  # fmt: skip
 """Keys that users often need next: written as comments. ``--all`` writes all others, too."""
 
-SECURE_SUMS_KEYS = ("federate.secure_sums", "federate.start_weights", "security.allow")
+SECURE_SUMS_KEYS = ("federate.secure_sums", "security.allow")
 """Keys to set for secure sums: written as comments with ``--sites``."""
 
 
@@ -128,10 +124,11 @@ def run(arguments: Namespace) -> int:
             continue
         if is_interactive and getattr(arguments, question.option) is None:
             config = _ask(config, question)
-    config = _with_corrections(config, corrects_drift=arguments.drift_correction)
+    if arguments.drift_correction:
+        config = _with_drift_correction(config)
     offered = [row.path for row in list_keys()] if arguments.all else COMMENTED_KEYS
     keys = [question.key for question in QUESTIONS]
-    keys += ["federate.mode", *(["network.uplink"] if arguments.mode == "reduce" else [])]
+    keys += ["network.uplink"] if arguments.mode == "reduce" else []
     if sites:
         return _write_for_named_sites(arguments, config, keys, offered, sites)
     if config.security.admission == "secret":
@@ -139,9 +136,7 @@ def run(arguments: Namespace) -> int:
     if choice := describe_choice(config):
         print_lines(choice, file=sys.stderr)
     if arguments.sites or arguments.all:
-        # Whoever turns on secure sums in this file gets the setting that protects best.
         offered = [*offered, *SECURE_SUMS_KEYS]
-        config = config.with_values(federate__secure_absent=0)
     if arguments.sites:
         return _write_for_sites(arguments, config, keys, offered)
     text = annotated_yaml(config, keys, offered)
@@ -191,14 +186,17 @@ def _write_for_named_sites(
     path = Path(arguments.file)
     common = written_keys(config, set(keys) - {"network.listen", "task.recipe"})
     common.setdefault("security.admission", "allowlist")
-    common |= SECURE_SUMS if arguments.secure_sums else {"federate.start_weights": "listed"}
+    if arguments.secure_sums:
+        common["federate.secure_sums"] = True
+    else:
+        common["federate.start_weights"] = "listed"
     named = [site.peer for site in sites]
     sites = with_local_keys(sites, path.parent)
     common |= member_keys(sites, common, arguments.bootstrap or ())
     own = {site: first_site_keys(site, part) for part, site in enumerate(sites, 1)}
     files = RunFiles(path, common, own)
-    chosen = PeerConfig.from_mapping(common)
-    commented = {key: attrgetter(key)(chosen) for key in offered if not key.startswith("storage.")}
+    shared = [key for key in offered if not key.startswith("storage.")]
+    commented = commented_keys(PeerConfig.from_mapping(common), shared)
     authority = arguments.authority and Path(arguments.authority)
     notes = files.write(commented, authority, arguments.days, named)
     instructions = files.instructions(PROGRAM, arguments.days)
@@ -208,8 +206,7 @@ def _write_for_named_sites(
 
 def _initial_config(arguments: Namespace) -> PeerConfig:
     """Return the configuration before the questions."""
-    values: dict[str, object] = {**OTHER_DEFAULTS, "federate.mode": "auto"}
-    values["federate.total_round_num"] = ROUNDS
+    values: dict[str, object] = {"federate.total_round_num": ROUNDS}
     if arguments.sites:
         values |= SITE_TIMEOUTS
         values["federate.client_num"] = arguments.sites
@@ -233,14 +230,10 @@ def _with_mode(config: PeerConfig, arguments: Namespace) -> PeerConfig:
     return config.with_values(**values)
 
 
-def _with_corrections(config: PeerConfig, *, corrects_drift: bool) -> PeerConfig:
-    """Add the correction of BatchNorm if the settings allow it, and that of drift if asked."""
-    keys = [] if conflicting_setting(config, NORM_KEY) else [NORM_KEY]
-    if corrects_drift:
-        if conflict := conflicting_setting(config, DRIFT_KEY):
-            raise InitError(f"--drift-correction does not work with {conflict}: leave one out.")
-        keys.append(DRIFT_KEY)
-    return combine_sources(config, dict.fromkeys(keys, "auto"))
+def _with_drift_correction(config: PeerConfig) -> PeerConfig:
+    if conflict := conflicting_setting(config, DRIFT_KEY):
+        raise InitError(f"--drift-correction does not work with {conflict}: leave one out.")
+    return combine_sources(config, {DRIFT_KEY: "auto"})
 
 
 def _write_for_sites(

@@ -12,7 +12,6 @@ from typing import Any
 
 from p2pfl_torrent.cli.command_output import print_lines
 from p2pfl_torrent.cli.consortium_files import (
-    SECURE_SUMS,
     RunFiles,
     first_site_keys,
     member_keys,
@@ -22,6 +21,7 @@ from p2pfl_torrent.cli.named_sites import NamedSite, check_distinct, parse_site,
 from p2pfl_torrent.config import PeerConfig, read_text, read_yaml
 from p2pfl_torrent.config.config_schema import absolute_path, iterate_keys
 from p2pfl_torrent.config.key_validation import check_keys, flatten
+from p2pfl_torrent.config.open_keys import SECURE_ABSENT, START_WEIGHTS
 from p2pfl_torrent.config.plain_names import places_of
 from p2pfl_torrent.config.swarm_secret import new_secret, without_secret
 from p2pfl_torrent.core.errors import ConfigError, quoted
@@ -250,7 +250,8 @@ def _changed_keys(
     if arguments.rounds:
         keys["federate.total_round_num"] = arguments.rounds
     if arguments.secure_sums:
-        keys |= SECURE_SUMS
+        # The previous run's file may have values for the other two keys that protect less.
+        keys |= {"federate.secure_sums": True, SECURE_ABSENT: 0, START_WEIGHTS: "same"}
         if config.admission_terms().admits_new_keys:
             keys["security.admission"] = "allowlist"
     return keys

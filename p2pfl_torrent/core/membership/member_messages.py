@@ -192,12 +192,12 @@ def has_other_schedule(mismatch: Mismatch, ours: Terms) -> bool:
         return False
 
 
-SwarmRank = tuple[bool, tuple[int, int], bool, bytes]
+SwarmRank = tuple[bool, tuple[int, ...], bool, bytes]
 """Sort key of swarms with the same terms: the one with the lowest rank continues."""
 
 
 def swarm_rank(genesis: Genesis, member_table: MemberTable) -> SwarmRank:
-    """Rank swarms that have begun first, then by their initial model, then those with members.
+    """Rank swarms that have begun first, then by ``Genesis.rank``, then those with members.
 
     A swarm has begun if as many members are ready as round 1 waits for, or if a member has finished
     a round. Two swarms with the same terms can arise when peers reach different bootstrap nodes.
@@ -207,17 +207,20 @@ def swarm_rank(genesis: Genesis, member_table: MemberTable) -> SwarmRank:
     has_finished_rounds = any(record.joined_round > 1 for record in member_table)
     has_begun = ready >= genesis.terms.rounds.client_num or has_finished_rounds
     is_empty = all(record.status == LEFT for record in member_table)
-    return not has_begun, genesis.start_rank, is_empty, genesis.swarm_id
+    return not has_begun, genesis.rank, is_empty, genesis.swarm_id
 
 
 def replaces(new: Genesis, new_rank: SwarmRank, old: Genesis, old_rank: SwarmRank) -> bool:
     """Whether the members of a swarm move to another one with compatible terms.
 
     They move only before their swarm has begun. If the schedules differ, the other one must have
-    begun, since its members may have changed the schedule to the same as here.
+    begun, since its members may have changed the schedule to the same as here. A number of rounds
+    that is still open does not count as a difference.
     """
-    has_begun, new_has_begun = not old_rank[0], not new_rank[0]
-    return not has_begun and new_rank < old_rank and (new_has_begun or new.terms == old.terms)
+    has_begun = not old_rank[0]
+    new_has_begun = not new_rank[0]
+    terms = old.with_rounds_of(new).terms if old.has_open_rounds else old.terms
+    return not has_begun and new_rank < old_rank and (new_has_begun or new.terms == terms)
 
 
 def first_sync(swarm: bytes, member_table: MemberTable, news: bytes) -> Sync:

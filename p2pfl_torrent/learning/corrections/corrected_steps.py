@@ -26,6 +26,7 @@ from p2pfl_torrent.learning.optimizers import (
     stepping_optimizers,
     uncompiled,
 )
+from p2pfl_torrent.learning.program_watch import ProgramWatch
 from p2pfl_torrent.learning.tensor_bytes import is_sharded
 from p2pfl_torrent.learning.wrappers import real_parameters
 
@@ -68,6 +69,9 @@ class _GradientSum:
 class CorrectedSteps:
     """Hooks on the optimizers, which exist from the first ``begin`` until ``close``.
 
+    If the program has passed no optimizer, each one is found at its first step. It then restates
+    BatchNorm, but its gradients stay as they are.
+
     Attributes:
         obstacle: why these optimizers' steps cannot be corrected; empty if they can.
         rate_finder: the class name of an optimizer that finds its own learning rate, if any.
@@ -82,6 +86,8 @@ class CorrectedSteps:
         self.is_closed = False
         self.adams: dict[Any, AdamSteps] = {}
         self._optimizers: list[Any] = []
+        self._watch: ProgramWatch | None = None  # only while no optimizer is given
+        self._has_found_optimizer = False
         self._hooks: list[RemovableHandle] = []
         self._adam_hooks: list[RemovableHandle] = []
         self._parameters: dict[str, torch.Tensor] = {}
@@ -101,6 +107,11 @@ class CorrectedSteps:
     def has_optimizer(self) -> bool:
         """Whether there is an optimizer whose steps can be corrected."""
         return bool(self._optimizers) and not self.obstacle
+
+    @property
+    def can_restate(self) -> bool:
+        """Whether an optimizer was given, or has been found, in whose steps layers are restated."""
+        return self.has_optimizer or self._has_found_optimizer
 
     @property
     def optimizers(self) -> Sequence[Any]:
@@ -142,6 +153,7 @@ class CorrectedSteps:
         self._is_resumed = is_resumed
         self._parameters = {name: p for name, (_, p) in real_parameters(self._model).items()}
         if not self.has_optimizer:
+            self._await_optimizers(adjustments)
             return
         trained = {p for optimizer in self._optimizers for p in _parameters_of(optimizer)}
         self._without_gradient = {p for p in self._parameters.values() if p.requires_grad} - trained
@@ -152,14 +164,36 @@ class CorrectedSteps:
             parameter = self._parameters.get(f"{name}weight" if name in norms else name)
             if parameter is None or parameter not in trained:
                 continue
-            values = torch.from_numpy(array)
             if name not in norms:
-                self._offsets[parameter] = _wide_zeros(parameter).copy_(values)
+                self._offsets[parameter] = _wide_zeros(parameter).copy_(torch.from_numpy(array))
             elif self.needs_gradient(f"{name}bias") and self._parameters[f"{name}bias"] in trained:
-                table = values.to(parameter.device, _wide(parameter))
-                self._norms[parameter] = RestatedLayer(norms[name], table)
+                self._prepare_layer(parameter, norms[name], array)
         if not self._hooks:  # new ones would make torch compile the step again
             self._install_hooks()
+
+    def _prepare_layer(self, weight: torch.Tensor, norm: nn.Module, table: Array) -> None:
+        values = torch.from_numpy(table).to(weight.device, _wide(weight))
+        self._norms[weight] = RestatedLayer(norm, values)
+
+    def _await_optimizers(self, adjustments: Adjustments) -> None:
+        """Prepare the layers for the steps of optimizers that the program has not passed."""
+        norms = batch_norms(self._model)
+        if self.is_closed or self._optimizers or not norms or _find_obstacle(self._model, ()):
+            return
+        for name, array in adjustments:
+            is_trained = all(self.needs_gradient(name + each) for each in ("weight", "bias"))
+            if name in norms and is_trained:
+                self._prepare_layer(self._parameters[f"{name}weight"], norms[name], array)
+        if self._watch is None:
+            self._watch = ProgramWatch(self._model)
+            self._watch.on_optimizer = self._hook_found_optimizer
+
+    def _hook_found_optimizer(self, optimizer: optim.Optimizer) -> None:
+        """Keep no reference to it, since many programs create an optimizer for each round."""
+        is_wrapper = optimizer not in stepping_optimizers(optimizer)
+        if not (is_wrapper or _find_obstacle(self._model, [optimizer])):
+            self._has_found_optimizer = True
+            self._hooks.append(call_before_updates(optimizer, uncompiled(self._before_step)))
 
     def _install_hooks(self) -> None:
         hook = uncompiled(self._before_step)
@@ -190,6 +224,9 @@ class CorrectedSteps:
 
     def _release_optimizers(self) -> None:
         self._optimizers = []
+        if self._watch is not None:
+            self._watch.close()
+            self._watch = None
         for hooks in (self._hooks, self._adam_hooks):
             while hooks:
                 hooks.pop().remove()

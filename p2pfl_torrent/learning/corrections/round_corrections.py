@@ -149,7 +149,8 @@ class Corrections:
         else:
             for restatement, layer in layers.items():
                 update |= restatement.convert_back(layer).rounded(trained, restatement.prefix)
-        if self.norms:
+        # A site without statistics of its own is never taken for restated after a restart.
+        if self.norms and (self._steps.can_restate or self._restatements):
             update |= as_own(self._own_statistics(trained))
         if self._corrects_drift:
             update |= next_controls(

@@ -149,7 +149,7 @@ def agree(
         peers=peers, rounds=rounds, topology=topology, importance=importance, deadline=deadline,
         state_dir=state_dir, listen=listen, config=config,
     )  # fmt: skip
-    plan = plan_peer(agree, Module(), address, {}, **options)
+    plan = plan_peer(agree, Module(), address, **options)
     if unused := plan.options.keys() - {"on_address", "show_progress"}:
         raise ConfigError(
             f"agree takes no {min(unused)}=: pass it to attach, join or the callback."

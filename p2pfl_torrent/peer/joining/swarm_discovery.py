@@ -386,13 +386,13 @@ async def find_other_schedule(
     return next((decode_terms(m.terms) for m in mismatches if has_other_schedule(m, terms)), None)
 
 
-async def offer_later_model(host: Host, found: SwarmInfo, proposed: Genesis) -> SwarmInfo:
-    """Ask the members of a swarm to move to one with a lower ``Genesis.start_rank``.
+async def offer_swarm(host: Host, found: SwarmInfo, proposed: Genesis) -> SwarmInfo:
+    """Ask the members of a swarm to move to one with a lower ``Genesis.rank``.
 
     Returns the swarm to join: ``found`` if its rank is as low, or if its members already train.
     """
     own = new_swarm(proposed)
-    if found.genesis.start_rank <= proposed.start_rank or not own.replaces(found):
+    if found.genesis.rank <= proposed.rank or not own.replaces(found):
         return found
     request = Join(encode_terms(proposed.terms), proposed.encode(), b"")
     answers = await ask_all(host, _some_members(host, found), request, {})

@@ -16,7 +16,8 @@ from msgspec.structs import replace
 
 from p2pfl_torrent.config import PeerConfig, SiteNames, explain_differences
 from p2pfl_torrent.config.metric_settings import direction_warning, require_direction
-from p2pfl_torrent.config.open_keys import adopt_join_timeout
+from p2pfl_torrent.config.open_keys import proposes_rounds, with_rounds
+from p2pfl_torrent.config.stored_runs import adopt_join_timeout
 from p2pfl_torrent.config.term_differences import explain_stored_differences
 from p2pfl_torrent.core.errors import GenesisMismatchError, JoinError, RemoteProtocolError
 from p2pfl_torrent.core.genesis import Genesis, PreviousRun, Terms, decode_genesis, encode_terms
@@ -59,7 +60,7 @@ from p2pfl_torrent.peer.joining.swarm_discovery import (
     members_handler,
     mismatch_error,
     new_swarm,
-    offer_later_model,
+    offer_swarm,
     parse_bootstrap,
     sample_addresses,
 )
@@ -74,6 +75,7 @@ from p2pfl_torrent.protocols.member_protocol import PROTOCOL_ID
 from p2pfl_torrent.store import StoreError, delete_swarm, has_finished_round, load_genesis
 from p2pfl_torrent.store.reduce_migration import upgrade_directory, upgrade_genesis
 from p2pfl_torrent.store.stored_genesis import holds_open_run
+from p2pfl_torrent.store.stored_plans import load_plans
 from p2pfl_torrent.wording import some_of
 
 OLD_RULES_WARNING = (
@@ -118,6 +120,7 @@ class SwarmSearch:
         self._stored: Genesis | None = None  # in the state directory
         self._has_rounds = False  # whether this peer has finished a round of that swarm
         self._previous_run: PreviousRun | None = None
+        self._own_rounds = config.federate.total_round_num  # before any swarm's number is adopted
 
     async def run(self, local: LocalPeer) -> SwarmInfo:
         """Return the swarm to join.
@@ -193,7 +196,9 @@ class SwarmSearch:
                     raise self._mismatch(theirs, error.where) from None
                 proposed, found = await self._find_with_adopted_terms(local, find)
             if previous is None:
-                found = await offer_later_model(local.host, found, proposed)
+                if proposed.has_open_rounds and found.genesis.rounds_rank < proposed.rounds_rank:
+                    proposed = proposed.with_rounds_of(found.genesis)
+                found = await offer_swarm(local.host, found, proposed)
         if damage is not None:
             if found.genesis == proposed:  # no other peer knows which swarm it was
                 raise damage
@@ -256,7 +261,31 @@ class SwarmSearch:
         """Return the error for other terms, with what ``auto`` would adopt left out."""
         ours = terms_as_adopted(self._config, self.setup, theirs)
         ours = adopt_join_timeout(self._config, ours, theirs)
+        if proposes_rounds(self._config):
+            ours = ours.with_total(theirs.rounds.total)
         return mismatch_error(ours, theirs, SiteNames(self._config).at(address))
+
+    async def settle_rounds(self, local: LocalPeer, swarm: SwarmInfo) -> SwarmInfo:
+        """Return the swarm to join, with this peer's number of rounds if that one must yield.
+
+        If this peer has only proposed its number, it takes that of the returned swarm.
+        """
+        if self._has_rounds:
+            return swarm
+        if swarm.genesis.has_open_rounds and swarm.genesis != self._stored:
+            changed = swarm.genesis.with_rounds_of(self._propose(local))
+            swarm = await offer_swarm(local.host, swarm, changed)
+        self._adopt_rounds(swarm.genesis.terms.rounds.total)
+        return swarm
+
+    def _adopt_rounds(self, total: int) -> None:
+        if proposes_rounds(self._config):
+            self._config = with_rounds(self._config, total)
+            self.setup = dataclasses.replace(
+                self.setup,
+                terms=self.setup.terms.with_total(total),
+                config=with_rounds(self.setup.config, total),
+            )
 
     async def prepare_to_join(self, local: LocalPeer, swarm: SwarmInfo) -> None:
         """Check the swarm's schedule, and delete the files of another swarm without a result.
@@ -299,7 +328,11 @@ class SwarmSearch:
     ) -> None:
         ours = self.setup.terms
         theirs = await find_other_schedule(local.host, swarm, ours, is_newcomer=is_newcomer)
-        adopted = ours if theirs is None else adopt_join_timeout(self._config, ours, theirs)
+        if theirs is not None and not self._has_rounds:  # the members may have added rounds
+            self._adopt_rounds(theirs.rounds.total)
+        adopted = self.setup.terms
+        if theirs is not None:
+            adopted = adopt_join_timeout(self._config, adopted, theirs)
         if adopted != ours:
             ours = adopted
             self.setup = dataclasses.replace(self.setup, terms=ours)
@@ -345,6 +378,12 @@ class SwarmSearch:
         if upgraded != self._stored:
             upgrade_directory(local.state_dir, self._stored, upgraded)
             self._stored = upgraded
+        plans = load_plans(local.state_dir)
+        has_begun = self._has_rounds or plans is not None
+        if not has_begun and upgraded.has_open_rounds and upgraded.terms != self.setup.terms:
+            return None  # the program may have other steps now
+        if has_begun:
+            self._adopt_rounds(plans.current.rounds if plans else upgraded.terms.rounds.total)
         return upgraded
 
     def _propose(self, local: LocalPeer) -> Genesis:
@@ -354,13 +393,14 @@ class SwarmSearch:
         run_id = self._config.new_run_id()
         is_preferred = is_first_listed(local) and not self._config.swarm.newcomer
         return Genesis(
-            self.setup.terms,
+            self.setup.terms.with_total(self._own_rounds),
             run_id,
             local.id,
             initial_hash,
             frozen,
             self._previous_run,
             is_preferred,
+            proposes_rounds(self._config),
         )
 
     def fits(self, theirs: Terms) -> bool:
@@ -482,5 +522,5 @@ async def find_swarm_and_respond(
     if responder.announced is None or is_restart:
         return found
     if responder.announced.start_rank < found.genesis.start_rank:
-        return await offer_later_model(host, found, responder.announced)
+        return await offer_swarm(host, found, responder.announced)
     return min(found, new_swarm(responder.announced), key=lambda swarm: swarm.rank)

@@ -6,10 +6,10 @@ from collections.abc import Callable, Iterator
 from operator import attrgetter
 
 from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.config.open_keys import NORM_KEY
 from p2pfl_torrent.config.stages import (
     ADAM_KEY,
     DRIFT_KEY,
-    NORM_KEY,
     deadline_key,
     is_demanded,
     is_in_force,
@@ -28,6 +28,7 @@ UNDONE = (
     "site now trains without it. To keep it, leave BatchNorm out of the term or the clipping. "
     f"Otherwise set {NORM_KEY}: average at all sites."
 )
+_PLAIN = {DRIFT_KEY: "off", NORM_KEY: "average"}
 
 
 class SiteCorrections:
@@ -63,6 +64,9 @@ class SiteCorrections:
         )
         applies = {DRIFT_KEY: corrects_drift, NORM_KEY: bool(self._corrections.norms)}
         self._keys = [key for key in applies if applies[key]]
+        # By default, BatchNorm is corrected where that is possible. `StatisticsCheck` warns if the
+        # lack of that correction matters.
+        self._asked = [key for key in self._keys if key != NORM_KEY or is_demanded(config, key)]
         self._start: Arrays = {}
         if not ((self._keys or self._measures_adam) and config.bittorrent.enable):
             steps.close()
@@ -92,7 +96,11 @@ class SiteCorrections:
         """Check the optimizers before a schedule's training, and correct new ones from now on."""
         self._check_obstacle()
         self._check_rate_finder()
-        if trains and self._keys and not (self._steps.has_optimizer or self._steps.is_closed):
+        if (
+            trains
+            and DRIFT_KEY in self._keys
+            and not (self._steps.has_optimizer or self._steps.is_closed)
+        ):
             self._warn_of_no_optimizer()
         elif is_new and self._start:
             self._corrections.check_weights()  # the new round would forget what it has seen
@@ -108,7 +116,9 @@ class SiteCorrections:
             self._emit(WarningIssued("restate undone", UNDONE))
         if self._measures_adam and not self._steps.is_closed:
             self._check_adam()
-        if self._steps.is_closed or not (names := self._corrections.uncorrected(update)):
+        if self._steps.is_closed or not self._asked:
+            return
+        if not (names := self._corrections.uncorrected(update)):
             return
         if not self._steps.has_optimizer:
             self._warn_of_no_optimizer()
@@ -129,9 +139,9 @@ class SiteCorrections:
         self._steps.close()
 
     def _check_obstacle(self) -> None:
-        if self._steps.is_closed or not self._keys or not (obstacle := self._steps.obstacle):
+        if self._steps.is_closed or not self._asked or not (obstacle := self._steps.obstacle):
             return
-        for key in self._keys:
+        for key in self._asked:
             if is_demanded(self._config, key):
                 raise ConfigError(
                     f"{key}: {attrgetter(key)(self._config)} does not work here, because "
@@ -179,7 +189,7 @@ class SiteCorrections:
         self._warn("it was given no optimizer", advice)
 
     def _plain_settings(self) -> str:
-        return " and ".join(f"{key}: {attrgetter(key)(PeerConfig())}" for key in self._keys)
+        return " and ".join(f"{key}: {_PLAIN[key]}" for key in self._asked)
 
     def _warn(self, cause: str, advice: str) -> None:
         if self._config.federate.secure_sums and DRIFT_KEY in self._keys:

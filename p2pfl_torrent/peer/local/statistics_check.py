@@ -9,7 +9,8 @@ from functools import partial
 import numpy as np
 
 from p2pfl_torrent.config import PeerConfig
-from p2pfl_torrent.config.stages import NORM_KEY, conflicting_setting
+from p2pfl_torrent.config.open_keys import NORM_KEY
+from p2pfl_torrent.config.stages import conflicting_setting
 from p2pfl_torrent.core.model.restated_norms import STATISTICS, NormValues, statistics_gap
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, is_changed
 from p2pfl_torrent.core.user_events import WarningIssued
@@ -22,6 +23,10 @@ LASTING = 3  # rounds; a gap that is due to noise changes its sign sooner
 ADVICE_IF_FROZEN = (
     f"{NORM_KEY}: restate mends that if the layer's weight and bias are trained. Keep a "
     "pretrained layer that is frozen in evaluation mode."
+)
+ADVICE_IF_NO_STEP = (
+    "The correction for that acts in the step of an optimizer of torch, and has seen none that it "
+    "can correct. If this site has such an optimizer, pass it as optimizer=."
 )
 ADVICE_IF_ONE_STEP = (
     f"{NORM_KEY}: restate acts only from a round's second step on: take ten or more steps of the "
@@ -89,7 +94,8 @@ class StatisticsCheck:
         """Return what to do about a layer's unlike statistics; empty if they need no check."""
         if not any(prefix in layers for layers in self._trained):
             return ADVICE_IF_FROZEN
-        return self._advice_if_trained or (ADVICE_IF_ONE_STEP if max(self._steps) == 1 else "")
+        by_steps = {0: ADVICE_IF_NO_STEP, 1: ADVICE_IF_ONE_STEP}
+        return self._advice_if_trained or by_steps.get(max(self._steps), "")
 
     def _lasting_distance(self, prefix: str) -> float:
         """Return the median channel's distance. Only the gap that all last rounds had counts.
@@ -105,11 +111,11 @@ class StatisticsCheck:
 
 
 def _advice_if_trained(config: PeerConfig) -> str:
-    if config.chunk.norm_policy != "average":
-        return ""
+    policy = config.chunk.norm_policy
     conflict = conflicting_setting(config, NORM_KEY)
-    without = f" That works only without {conflict}." if conflict else ""
-    return (
-        f"Set {NORM_KEY}: restate at all sites, and pass optimizer= unless you use a "
-        f"callback.{without}"
-    )
+    if policy == "average":
+        without = f" That works only without {conflict}." if conflict else ""
+        return f"Set {NORM_KEY}: restate at all sites.{without}"
+    if policy == "auto" and conflict:
+        return f"The correction for that works only without {conflict}."
+    return ""

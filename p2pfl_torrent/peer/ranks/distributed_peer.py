@@ -9,6 +9,7 @@ from types import TracebackType
 from typing import Any, TypeVar
 
 from p2pfl_torrent.config import ConfigSources, PeerConfig
+from p2pfl_torrent.config.open_keys import with_rounds
 from p2pfl_torrent.core.errors import ConfigError, SumError
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.round.short_rounds import Steps
@@ -125,12 +126,13 @@ class DistributedPeer:
     def __enter__(self) -> DistributedPeer:
         self._origins.enter_block()
 
-        def join() -> None:
+        def join() -> int:
             self._peer.__enter__()
             self._is_running = True
+            return self._peer.config.rounds
 
         with self._closed_on_error():
-            self._call("__enter__", join, None)
+            self._config = with_rounds(self._config, self._call("__enter__", join, int))
         return self
 
     def __exit__(

@@ -41,11 +41,14 @@ class RankSteps(CorrectedSteps):
         measured, is_resumed, is_closed = msgspec.msgpack.decode(self._group.share(self._arguments))
         if is_closed:
             self.close()
-        elif self._group.at_any_rank([not self.has_optimizer])[0]:
+            return
+        has_obstacle, lacks_one = self._group.at_any_rank(
+            [bool(self.obstacle), not self.optimizers]
+        )
+        if (has_obstacle or lacks_one) and self.optimizers:
             self._release_optimizers()
-            super().begin((), measured, is_resumed)
-        else:
-            super().begin(self._group.share_arrays(self._adjustments), measured, is_resumed)
+        adjustments = () if has_obstacle else self._group.share_arrays(self._adjustments)
+        super().begin(adjustments, measured, is_resumed)
 
     def drop_offsets(self) -> None:
         self._run("drop offsets")

@@ -17,7 +17,6 @@ from p2pfl_torrent.config import combine_sources
 from p2pfl_torrent.peer.agreement.site_input import SiteInput
 from p2pfl_torrent.peer.agreement.site_result import check_fit, obtain_result, review
 from p2pfl_torrent.peer.bootstrap_node import serve_bootstrap
-from p2pfl_torrent.peer.entry_point import DEFAULTS
 from p2pfl_torrent.peer.event_feed import EventFeed
 from p2pfl_torrent.peer.peer_identity import identity_of
 from tests.virtual.network import Machine
@@ -83,7 +82,7 @@ class Site:
         self.has_ended = True
 
     async def _program(self):
-        config = combine_sources(DEFAULTS, *self.study.sources(self), self.keys)
+        config = combine_sources(*self.study.sources(self), self.keys)
         classes = self.classes
         if self.calls_agree:
             config = config.with_values(storage__agreement_dir=config.storage.state_dir)

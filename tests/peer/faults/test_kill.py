@@ -20,7 +20,12 @@ LONGEST_EXCHANGE = 30.0  # seconds; no peer may wait that long here
 
 def sections(count: int, rounds: int, **topology: object) -> dict[str, Any]:
     return {
-        "federate": {"client_num": count, "total_round_num": rounds, "join_timeout": 100.0},
+        "federate": {
+            "mode": "swarm",
+            "client_num": count,
+            "total_round_num": rounds,
+            "join_timeout": 100.0,
+        },
         "topology": topology,
     }
 

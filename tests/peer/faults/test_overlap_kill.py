@@ -13,6 +13,7 @@ from tests.peer.processes import Member, bootstrap_node, swarm, until
 ROUNDS = 4
 SETTINGS = {
     "federate": {
+        "mode": "swarm",
         "client_num": 3,
         "total_round_num": ROUNDS,
         "join_timeout": 100.0,

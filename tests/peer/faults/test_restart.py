@@ -33,7 +33,12 @@ from tests.peer.disks import overwrite
 def config(bootstrap: list[str], state_dir: str = "") -> PeerConfig:
     return PeerConfig.from_mapping(
         {
-            "federate": {"client_num": 2, "total_round_num": 2, "join_timeout": 60.0},
+            "federate": {
+                "mode": "swarm",
+                "client_num": 2,
+                "total_round_num": 2,
+                "join_timeout": 60.0,
+            },
             "network": {"bootstrap": bootstrap},
             "storage": {"state_dir": state_dir},
         }

@@ -1,4 +1,4 @@
-"""`Peer` and `join` have different defaults for `join_timeout`, and still form one swarm."""
+"""A newcomer that sets no `join_timeout` accepts the value that a stored run may have kept."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from tests.peer.swarms import TEST_TIMEOUT
 pytestmark = pytest.mark.slow
 
 PLAIN = {"peers": 2, "rounds": 1, "topology": "ring", "deadline": "30 s", "federate.mode": "swarm"}
-LONG = {
-    "federate": {"client_num": 2, "total_round_num": 1, "mode": "swarm"},
+KEPT = {
+    "federate": {"client_num": 2, "total_round_num": 1, "mode": "swarm", "join_timeout": 120},
     "topology": {"type": "ring"},
     "bittorrent": {"timeout": 30},
 }
@@ -50,8 +50,8 @@ def first_site(make, *sources):
 
 
 @pytest.mark.parametrize(("first", "second"), [(with_peer, with_join), (with_join, with_peer)])
-def test_a_newcomer_accepts_the_other_default(first, second):
-    with first_site(first, LONG) as (address, result):
+def test_a_newcomer_accepts_the_former_default(first, second):
+    with first_site(first, KEPT) as (address, result):
         swarm, updates, complaints = run(second(PLAIN, address))
     assert (updates, complaints) == (2, [])
     assert result.result() == (swarm, 2, [])
@@ -62,7 +62,7 @@ def test_a_value_that_was_set_is_compared(there, here):
     shared = PLAIN | {"federate.join_timeout": there}
     with first_site(with_join, shared) as (address, _):
         try:
-            with pytest.raises(GenesisMismatchError, match=r"join_timeout is 120\.0 here"):
+            with pytest.raises(GenesisMismatchError, match=r"join_timeout is (120|86400)\.0 here"):
                 run(with_peer(PLAIN, address, here))
         finally:
             run(with_peer(shared, address))

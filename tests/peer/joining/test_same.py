@@ -60,7 +60,8 @@ def test_a_long_value_is_shown_at_its_site_and_sent_as_a_hash(count, shown):
     def terms(count):
         compared = meanings({"classes": [f"class {n}" for n in range(count)]}, {})
         spec = ModelSpec((TensorSpec("w", "F32", (2, 2)),), compared=compared)
-        return PeerConfig().terms(spec, PeerConfig().plan_layout(spec))
+        config = PeerConfig().checked()
+        return config.terms(spec, config.plan_layout(spec))
 
     assert re.search(shown, explain_differences(terms(count), terms(count - 1)))
     assert b"class 0" not in encode_terms(terms(count))

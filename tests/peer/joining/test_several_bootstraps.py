@@ -70,7 +70,12 @@ async def bootstrap_node() -> AsyncIterator[Bootstrap]:
 def config(bootstrap: Sequence[Bootstrap], state_dir: str = "") -> PeerConfig:
     return PeerConfig.from_mapping(
         {
-            "federate": {"client_num": 2, "total_round_num": 1, "join_timeout": TEST_TIMEOUT},
+            "federate": {
+                "mode": "swarm",
+                "client_num": 2,
+                "total_round_num": 1,
+                "join_timeout": TEST_TIMEOUT,
+            },
             "topology": {"max_connection_attempts": 1},
             "network": {"bootstrap": [node.address for node in bootstrap]},
             "security": {"admission": "open"},  # these nodes check no credentials
@@ -160,7 +165,7 @@ async def test_two_swarms_started_separately_become_one(
 
 
 def terms() -> Terms:
-    values = PeerConfig().with_values(security__admission="open")
+    values = PeerConfig().with_values(federate__mode="swarm", security__admission="open")
     spec = describe(nn.Linear(4, 2))
     return values.terms(spec, values.plan_layout(spec))
 

@@ -55,8 +55,9 @@ TERMS = {
 def setup_for(*, use_old_rules: bool = False, **values: Any) -> SwarmSetup:
     network = nn.Sequential(nn.Linear(8, 16), nn.BatchNorm1d(16), nn.ReLU(), nn.Linear(16, 2))
     spec = describe(network)
+    recorded = {"federate__mode": "swarm", "federate__join_timeout": 120}
     return make_setup(
-        PeerConfig().with_values(security__admission="open", **values),
+        PeerConfig().with_values(security__admission="open", **recorded | values),
         spec,
         architecture_of(network, spec),
         snapshot(network, spec),

@@ -47,7 +47,7 @@ async def test_frozen_parameters_are_neither_sent_nor_stored(tmp_path):
             "the frozen weights differ in 'base.bias'",
         ),
         (lambda k: model(k, alpha=8 + k), ("local", "local"), "lora_alpha .* is 9 here and 8"),
-        (model, ("compare", "auto"), r"compared only there \(chunk.frozen\)"),
+        (model, ("compare", "send"), r"compared only there \(chunk.frozen\)"),
     ],
 )
 async def test_another_base_or_adapter_is_named(make, frozen, reason, tmp_path):

@@ -24,7 +24,7 @@ def test_chunks_of_seven_billion_parameters_have_a_largest_size(mode):
 def test_swarms_of_earlier_versions_keep_their_chunks(monkeypatch):
     monkeypatch.setattr(chunking, "MAX_CHUNK_BYTES", 16 << 10)
     spec = ModelSpec((TensorSpec("w", "F32", (1024, 256)),))
-    assert len(PeerConfig().plan_layout(spec).chunks) == 20
+    assert len(PeerConfig().with_values(federate__mode="swarm").plan_layout(spec).chunks) == 20
     config = PeerConfig().with_values(federate__mode="reduce", topology__type="full")
     new = make_setup(config, spec, None, {})
     for has_limit in (False, True):

@@ -88,7 +88,7 @@ class Run:
         self.reports: dict[tuple[int, int], RoundReport] = {}
 
     def _peer(self, index: int, model: nn.Module, bootstrap: list[str]) -> AsyncPeer:
-        sections = {"chunk": self._chunk}
+        sections = {"chunk": {"norm_policy": "average", **self._chunk}}
         return AsyncPeer(config(2, bootstrap, str(self._folder / str(index)), sections), model)
 
     async def run_rounds(self) -> None:

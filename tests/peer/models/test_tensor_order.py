@@ -29,7 +29,12 @@ async def test_models_with_another_order_end_with_equal_weights(tmp_path: Path) 
     def config(number: int, rounds: int) -> PeerConfig:
         return PeerConfig.from_mapping(
             {
-                "federate": {"client_num": 2, "total_round_num": rounds, "join_timeout": 60.0},
+                "federate": {
+                    "mode": "swarm",
+                    "client_num": 2,
+                    "total_round_num": rounds,
+                    "join_timeout": 60.0,
+                },
                 "network": {"bootstrap": addresses[:1] if number == 2 else []},
                 "storage": {"state_dir": str(tmp_path / str(number))},
             }

@@ -94,6 +94,7 @@ class Site:
         values = start.standard_normal(int(megabytes * 250_000), np.float32)
         spec = ModelSpec((TensorSpec("w", "F32", values.shape),))
         usual = {
+            "federate.mode": "swarm",
             "network.listen": f"/ip4/{self.machine.ip}/tcp/{PORT}",
             "chunk.compression": "none",
         }

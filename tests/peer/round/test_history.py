@@ -48,7 +48,12 @@ class Learner:
         self.stats = GradientStats(self.model, self.optimizer)
         settings = PeerConfig.from_mapping(
             {
-                "federate": {"client_num": 2, "total_round_num": 2, "join_timeout": 60.0},
+                "federate": {
+                    "mode": "swarm",
+                    "client_num": 2,
+                    "total_round_num": 2,
+                    "join_timeout": 60.0,
+                },
                 "chunk": {"importance_method": "magnitude", "num_chunks": 4, "block_size": 1024},
                 "network": {"bootstrap": bootstrap},
                 "storage": {"state_dir": str(state_dir)},

@@ -49,7 +49,12 @@ class Member:
 def config(bootstrap: list[str], state_dir: Path | None) -> PeerConfig:
     return PeerConfig.from_mapping(
         {
-            "federate": {"client_num": 3, "total_round_num": ROUNDS, "aggregator": "scaffold"},
+            "federate": {
+                "mode": "swarm",
+                "client_num": 3,
+                "total_round_num": ROUNDS,
+                "aggregator": "scaffold",
+            },
             "chunk": {"num_chunks": 6, "block_size": 1024},
             "network": {"bootstrap": bootstrap},
             "storage": {"state_dir": "" if state_dir is None else str(state_dir)},

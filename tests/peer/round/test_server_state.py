@@ -52,7 +52,12 @@ async def test_a_downloaded_state_contains_the_optimizer_state(
 def config(state_dir: Path | None, bootstrap: list[str]) -> PeerConfig:
     return PeerConfig.from_mapping(
         {
-            "federate": {"client_num": 2, "total_round_num": 2, "aggregator": "fedyogi"},
+            "federate": {
+                "mode": "swarm",
+                "client_num": 2,
+                "total_round_num": 2,
+                "aggregator": "fedyogi",
+            },
             "network": {"bootstrap": bootstrap},
             "storage": {"state_dir": "" if state_dir is None else str(state_dir)},
         }

@@ -17,6 +17,7 @@ from tests.peer.sites import (
     weights,
 )
 
+SENT = {"chunk": {"frozen": "send"}}
 INT8, FEDADAM = {"chunk": {"compression": "int8"}}, {"federate": {"aggregator": "fedadam"}}
 
 
@@ -44,7 +45,7 @@ def is_body_unchanged(site):
     ids=["noise", "masked noise", "int8 and fedadam", "int8 in reduce", "bf16 among neighbours"],
 )
 async def test_frozen_parameters_keep_their_bits(tmp_path, settings):
-    results = await Sites(tmp_path, 3, settings).run(frozen_body())
+    results = await Sites(tmp_path, 3, SENT, settings).run(frozen_body())
 
     assert all(map(is_body_unchanged, results))
     assert not torch.equal(results[0].model[1].weight, frozen_body()[1].weight)
@@ -56,7 +57,7 @@ async def test_a_site_that_trains_a_frozen_parameter_adds_all_of_its_noise(tmp_p
         site.model[0].requires_grad_(site.number == 0)
         await nudge(site, round)
 
-    sites = Sites(tmp_path, 4, SECURE, NOISE, {"federate": {"total_round_num": 1}})
+    sites = Sites(tmp_path, 4, SENT, SECURE, NOISE, {"federate": {"total_round_num": 1}})
 
     first, *_ = await sites.run(frozen_body(), train)
 
@@ -84,7 +85,7 @@ async def test_a_server_optimizer_rests_from_the_round_in_which_a_layer_is_froze
         site.model[0].requires_grad_(round == 1)
         await nudge(site, round)
 
-    first, _ = await Sites(tmp_path, 2, FEDADAM, mode).run(frozen_body(), train)
+    first, _ = await Sites(tmp_path, 2, SENT, FEDADAM, mode).run(frozen_body(), train)
 
     assert torch.equal(first.after[2]["0.weight"], first.after[1]["0.weight"])
     assert not torch.equal(first.after[2]["1.weight"], first.after[1]["1.weight"])

@@ -315,7 +315,7 @@ def start_peers(backend: DockerBackend, entrance: str) -> None:
     config = backend.run_dir / "swarm.yaml"
     values = {
         "swarm": {"name": "digits"},
-        "federate": {"client_num": 4, "total_round_num": 2},
+        "federate": {"mode": "swarm", "client_num": 4, "total_round_num": 2},
         "topology": {"type": "full"},
         "bittorrent": {"timeout": 60.0},
         "task": {"recipe": "digits", "epochs": 1},

@@ -1,0 +1,35 @@
+"""Reads from a state directory the settings with which its run began."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+
+from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.config.stored_runs import with_defaults_of_run
+from p2pfl_torrent.core.genesis import Terms
+from p2pfl_torrent.core.user_input import normalize_name
+from p2pfl_torrent.store import StoreError, load_genesis
+from p2pfl_torrent.store.stored_defaults import load_defaults
+
+
+def stored_terms(config: PeerConfig) -> Terms | None:
+    """Return the terms of the run in ``storage.state_dir``; None unless it has this swarm's."""
+    with suppress(StoreError):  # reported when the peer starts
+        genesis = load_genesis(Path(config.storage.state_dir)) if config.storage.state_dir else None
+        if genesis is not None and normalize_name(genesis.terms.name) == config.swarm.name:
+            return genesis.terms
+    return None
+
+
+def with_stored_settings(config: PeerConfig) -> PeerConfig:
+    """Return the configuration with the stored run's values for the keys that are not set."""
+    if (terms := stored_terms(config)) is None:
+        return config
+    return with_defaults_of_run(config, terms, load_defaults(Path(config.storage.state_dir)))
+
+
+def has_unrecorded_defaults(config: PeerConfig) -> bool:
+    """Whether the state directory has a run from before 0.4."""
+    is_stored = stored_terms(config) is not None
+    return is_stored and load_defaults(Path(config.storage.state_dir)) is None
