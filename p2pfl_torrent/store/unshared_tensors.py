@@ -15,7 +15,7 @@ from p2pfl_torrent.store.store_errors import StoreError
 from p2pfl_torrent.store.stored_model import save_with_hash, spec_of_file
 from p2pfl_torrent.system.files import read_file
 
-VERSION = 3
+VERSION = 4
 CONSTANTS = "adapter-constants.safetensors"
 
 
