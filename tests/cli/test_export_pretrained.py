@@ -128,7 +128,7 @@ def test_another_base_is_refused_and_unchecked_tensors_are_named(tmp_path, expor
     model.lm_head.requires_grad_(False).weight.add_(1)
     model.model.norm.requires_grad_(False)
     model.save_pretrained(tmp_path / "right")
-    train(model, tmp_path, lambda: model.model.norm.weight.mul_(2))
+    train(model, tmp_path, lambda: model.model.norm.weight.mul_(2), chunk__exclude=["model.norm.*"])
     assert "other values of lm_head.weight" in export("out", "--base", tmp_path / "base")[1]
     assert "cannot be read" in export("out", "--base", tmp_path / "absent")[1]
     code, note = export("out", "--base", tmp_path / "right")

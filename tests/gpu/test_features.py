@@ -10,7 +10,7 @@ from safetensors.torch import load_file, save_file
 from torch import nn
 from torch.nn.functional import cross_entropy
 
-from p2pfl_torrent import GradientStats, Peer, Scaffold
+from p2pfl_torrent import GradientStats, Peer, Scaffold, UpdateError
 from p2pfl_torrent.cli import main
 from p2pfl_torrent.learning.demo.datasets import Dataset
 from p2pfl_torrent.learning.demo.trainer import Trainer
@@ -167,7 +167,7 @@ def frozen_part(folder):
         state = {name: tensor.cpu() for name, tensor in model.state_dict().items()}
         torch.testing.assert_close(load_file(folder / "out"), state, rtol=0, atol=0)
         model[0].weight.data[3, 3] += 1e-6
-        with pytest.warns(UserWarning, match=r"frozen tensors 0\.weight have changed"):
+        with pytest.raises(UpdateError, match=r"has trained or changed 0\.weight, but"):
             peer.exchange(1)
 
 

@@ -45,7 +45,7 @@ def check_folder(output: Path, unshared: Unshared, shapes: Shapes, prefix: str) 
     if not plain:
         raise ExportError(f"{output} cannot hold a model with an adapter. {_merging(unshared)}")
     buffers = unshared.sent_buffers  # if they are unknown, any tensor may be one
-    parameters = set() if buffers is None else exchanged.difference(buffers)
+    parameters = set() if buffers is None else exchanged.difference(buffers, unshared.own_buffers)
     problems = []
     for model in plain:
         empty, notes = _as_loaded(output.parent, config, model, _below(model.path, shapes))
