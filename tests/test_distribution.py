@@ -119,7 +119,7 @@ def test_a_zipped_copy_without_text_files_trains(tmp_path: Path) -> None:
     ) as first:
         try:
             address = next(
-                filter(None, map(re.compile(r"/ip4/127\S+/p2p/\w+").search, first.stdout))
+                filter(None, map(re.compile(r"/ip4/127\S+/p2p/\S+").search, first.stdout))
             )
             output = run(tmp_path / "app.zip", tmp_path, "app", "3", address[0])
         finally:

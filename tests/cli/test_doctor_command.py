@@ -16,6 +16,7 @@ from p2pfl_torrent.overlay.host import open_host
 from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.peer.peer_identity import identity_of
 from tests.overlay.hosts import know_name
+from tests.peer.swarms import ANY_SECRET
 
 STRANGER = "12D3KooWGQmdpzHXCqLno4mMxWXKNFQHASBeF99gTm2JR8Vu5Bdc"
 
@@ -29,7 +30,7 @@ def test_only_a_taken_port_and_an_unreachable_bootstrap_node_are_broken(
     with socket.create_server(("127.0.0.1", 0)) as server, socket.socket() as silent:
         silent.bind(("127.0.0.1", 0))  # reserves the port without listening
         taken, closed = (f"/ip4/127.0.0.1/tcp/{s.getsockname()[1]}" for s in (server, silent))
-        network = f"{{listen: [{taken}], bootstrap: [{closed}/p2p/{STRANGER}]}}"
+        network = f"{{listen: [{taken}], bootstrap: [{closed}/p2p/{STRANGER}{ANY_SECRET}]}}"
         (tmp_path / "swarm.yaml").write_text(
             f"network: {network}\nstorage: {{run_dir: a/b}}\nbittorrent: {{timeout: 600}}\n"
         )

@@ -20,6 +20,7 @@ from tests.peer.swarms import ANY_SECRET
 
 PREFIX = "p2pfl-torrent: "
 STRANGER = "12D3KooWGQmdpzHXCqLno4mMxWXKNFQHASBeF99gTm2JR8Vu5Bdc"
+KEPT_FILES = ("identity.key", "lock", "peer-id.txt", "ports.json", "secret")
 KEY = bytes.fromhex("08011220") + bytes(range(32))  # a private key as libp2p writes it
 SWARM = "federate: {client_num: 2, join_timeout: 600.0, total_round_num: 3}\n"
 ONCE = "topology: {max_connection_attempts: 1}\n"  # other tests cover repeated attempts
@@ -142,12 +143,13 @@ def test_a_different_genesis_or_model(
 ) -> None:
     result = runner.run(*JOIN, *STATE, "--bootstrap", first_member.address, config=config)
     assert result.code == 1
+    place = without_secret(first_member.address)
     assert result.sentence == (
-        f"The swarm 'swarm' at {first_member.address} has other terms: {difference}. Use the same "
+        f"The swarm 'swarm' at {place} has other terms: {difference}. Use the same "
         "configuration and model as its members, or another swarm.name for a swarm of your own."
     )
     # The state directory was asked for, and the next attempt can use it.
-    assert result.files == {"state", "state/identity.key", "state/lock", "state/peer-id.txt"}
+    assert result.files == {"state", *(f"state/{name}" for name in KEPT_FILES)}
     [address] = result.view
     assert "/p2p/" in address
 

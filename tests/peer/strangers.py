@@ -240,7 +240,7 @@ REFUSED: dict[str, tuple[str, MakeData, bytes]] = {
 async def connected_stranger(victim: Member) -> AsyncIterator[Host]:
     """A peer of no swarm that is connected to the victim."""
     async with open_host(Identity.ephemeral(), ["/ip4/127.0.0.1/tcp/0"]) as host:
-        await host.connect(victim.id, victim.peer.addrs, TEST_TIMEOUT)
+        await host.connect(victim.id, victim.node.local.addrs, TEST_TIMEOUT)
         yield host
 
 

@@ -21,7 +21,7 @@ from p2pfl_torrent.peer.peer_identity import identity_of
 from p2pfl_torrent.peer.temporary_directories import directories
 from p2pfl_torrent.store import StoreError
 from tests.peer.disks import write_private
-from tests.peer.swarms import ANY_SECRET
+from tests.peer.swarms import ANY_SECRET, SECRET
 
 UNKNOWN_PEER = "12D3KooWGQmdpzHXCqLno4mMxWXKNFQHASBeF99gTm2JR8Vu5Bdc"
 
@@ -197,7 +197,11 @@ async def test_the_first_listed_member_waits_for_the_others(tmp_path: Path) -> N
     """Each member has the same list of addresses, and the others do not run yet."""
     here, there = (identity_of(tmp_path / name) for name in ("here", "there"))
     listed = [f"/ip4/127.0.0.1/tcp/{port}/p2p/{peer}" for port, peer in ((4001, here), (9, there))]
-    mine = config(network__bootstrap=listed, storage__state_dir=str(tmp_path / "here"))
+    mine = config(
+        network__bootstrap=listed,
+        security__secret=SECRET,
+        storage__state_dir=str(tmp_path / "here"),
+    )
     mine = mine.with_values(federate__join_timeout=0.5)
     message = await trio.to_thread.run_sync(failure, JoinError, mine)
     assert message.startswith("Only 1 of 2 members came within 0.5 s")

@@ -108,7 +108,7 @@ def test_a_site_that_waits_is_told_at_once_who_has_left_and_why(error, cause):
     waiting.join()
     assert left[0] in warning
     assert cause in warning
-    assert warning.endswith(f"give it this peer's address: {peer.addrs[0]}")
+    assert warning.endswith("give it this site's whole address.")
 
 
 @pytest.mark.thorough

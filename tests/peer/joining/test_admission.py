@@ -53,7 +53,16 @@ from p2pfl_torrent.protocols.state_protocol import PROTOCOL_ID as STATE
 from p2pfl_torrent.protocols.state_protocol import GetState
 from tests.peer.disks import Disk
 from tests.peer.strangers import counted, facts, frame, packed, receive_until, send
-from tests.peer.swarms import TEST_TIMEOUT, Member, all_done, config, identities, swarm, until
+from tests.peer.swarms import (
+    SECRET,
+    TEST_TIMEOUT,
+    Member,
+    all_done,
+    config,
+    identities,
+    swarm,
+    until,
+)
 
 BOSS = Identity.ephemeral(b"b" * 32)
 CLOSED = {"admission": "invitation", "authorities": [BOSS.peer_id]}
@@ -308,7 +317,8 @@ JOINERS: dict[str, tuple[Callable[[str], dict[str, Any]], str]] = {
         },
         "admits by invitation only: give this peer's id",
     ),
-    "as if it were open": (lambda _: {}, "admits by invitation only: give this peer's id"),
+    "as if it were open": (lambda _: {"admission": "open"}, "admits by invitation only: give this"),
+    "with a secret": (lambda _: {"secret": SECRET}, "has security.admission: invitation, and no"),
 }
 
 
@@ -370,7 +380,7 @@ async def test_a_revoked_peer_is_disconnected_by_all_members_and_refused_by_new_
         async with open_host(Identity.ephemeral(), []) as host:
             await host.connect(first.id, first.peer.addrs, TEST_TIMEOUT)
             statement = Revoked("swarm", revocation(revoked.id))
-            noted = Revoked("swarm", NO_REVOCATIONS)
+            noted = Revoked("swarm", NO_REVOCATIONS, REVISION)
             assert await send_admission_request(host, first.id, statement) == noted
         await until(lambda: not any(knows(member, revoked) for member in members))
         await until(lambda: "was revoked on" in revoked.message)

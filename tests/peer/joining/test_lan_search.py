@@ -19,7 +19,7 @@ from p2pfl_torrent.peer import local_peer
 from p2pfl_torrent.peer.joining import lan_search
 from p2pfl_torrent.peer.joining.lan_search import MAX_LAN_CONTACTS, LanSearch
 from tests.peer.agreement.studies import open_study
-from tests.peer.swarms import Member, all_done, at_once, config, identities, until
+from tests.peer.swarms import SECRET, Member, all_done, at_once, config, identities, until
 
 NETWORK = {"lan": True, "listen": ["/ip4/127.0.0.2/tcp/0"]}  # the default would be all interfaces
 
@@ -70,7 +70,7 @@ async def test_peers_that_start_together_end_in_one_swarm(
 async def test_sites_agree_without_an_address(request, network, tmp_path, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)
     async with open_study(request, "address") as study:
-        study.keys |= {"network.lan": True, "network.bootstrap": []}
+        study.keys |= {"network.lan": True, "network.bootstrap": [], "security.secret": SECRET}
         study.sites[0].building_seconds = 12
         await study.start()
         await study.check_one_model()

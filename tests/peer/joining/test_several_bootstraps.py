@@ -24,11 +24,15 @@ from p2pfl_torrent.overlay.identity import Identity, verify
 from p2pfl_torrent.overlay.stream import Stream
 from p2pfl_torrent.overlay.swarm_registry import SwarmRegistry
 from p2pfl_torrent.peer.adapters import StreamAdapter
+from p2pfl_torrent.peer.admission_controller import admission_handler
+from p2pfl_torrent.peer.bootstrap_node import BootstrapAdmission
 from p2pfl_torrent.peer.joining.swarm_discovery import BootstrapUnreachableError, find_swarm
 from p2pfl_torrent.peer.peer_identity import identity_of
 from p2pfl_torrent.peer.swarm_member import SwarmMember
+from p2pfl_torrent.protocols import admission_protocol
 from p2pfl_torrent.protocols.admission_protocol import PROTOCOL_ID as ADMISSION
 from p2pfl_torrent.protocols.member_protocol import PROTOCOL_ID, serve_members
+from tests.peer.swarms import SECRET
 
 LOOPBACK = ["/ip4/127.0.0.1/tcp/0"]
 TEST_TIMEOUT = 60.0
@@ -63,7 +67,9 @@ class Bootstrap:
 async def bootstrap_node() -> AsyncIterator[Bootstrap]:
     async with open_host(Identity.ephemeral(), LOOPBACK) as host:
         node = Bootstrap(host, SwarmRegistry(verify, trio.current_time))
+        admission = BootstrapAdmission(node.registry, host, host._nursery, print)
         host.set_handler(PROTOCOL_ID, node.serve)
+        host.set_handler(admission_protocol.PROTOCOL_ID, admission_handler(host, admission))
         yield node
 
 
@@ -78,7 +84,7 @@ def config(bootstrap: Sequence[Bootstrap], state_dir: str = "") -> PeerConfig:
             },
             "topology": {"max_connection_attempts": 1},
             "network": {"bootstrap": [node.address for node in bootstrap]},
-            "security": {"admission": "open"},  # these nodes check no credentials
+            "security": {"secret": SECRET},
             "storage": {"state_dir": state_dir},
         }
     )

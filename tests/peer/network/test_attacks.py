@@ -83,7 +83,10 @@ async def running_pair() -> AsyncIterator[Pair]:
     """A pair in round 2. At the end of the block, it finishes all rounds."""
     pair = Pair()
     async with swarm(
-        2, before_exchange=pair.before_exchange, federate={"total_round_num": ROUNDS}
+        2,
+        before_exchange=pair.before_exchange,
+        federate={"total_round_num": ROUNDS},
+        security={"admission": "open"},  # so that the attacker can do what a member can
     ) as members:
         pair.victim, pair.second = members
         await until(lambda: pair.waiting == 2)

@@ -96,7 +96,7 @@ async def test_a_peer_without_a_circuit_gets_none_from_the_node(world):
         open_host(Identity.ephemeral(), []) as stranger,
     ):
         node = without_secret(address).rpartition("/")[2]
-        await stranger.connect(node, [address], 30)
+        await stranger.connect(node, [without_secret(address)], 30)
 
         async def send_wish():
             stream = await stranger.open_stream(node, PROTOCOL_ID, 30)

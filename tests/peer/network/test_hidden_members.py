@@ -13,7 +13,7 @@ from libp2p.relay.circuit_v2.protocol import CircuitV2Protocol
 from libp2p.tools.anyio_service import background_trio_service
 
 from p2pfl_torrent import JoinError
-from p2pfl_torrent.config.swarm_secret import without_secret
+from p2pfl_torrent.config.swarm_secret import SECRET_VARIABLE, without_secret
 from p2pfl_torrent.core.user_events import (
     ChunkReceived,
     EdgeChanged,
@@ -27,7 +27,16 @@ from p2pfl_torrent.overlay.reach.reachability_check import ReachabilityCheck, Ve
 from p2pfl_torrent.peer.bootstrap_node import serve_bootstrap
 from p2pfl_torrent.peer.network import connectivity
 from tests.overlay.connection.test_interop import a_stock_host
-from tests.peer.swarms import BeforeExchange, Member, all_done, at_once, config, identities, until
+from tests.peer.swarms import (
+    SECRET,
+    BeforeExchange,
+    Member,
+    all_done,
+    at_once,
+    config,
+    identities,
+    until,
+)
 
 LOOPBACK = ["/ip4/127.0.0.1/tcp/0"]
 MODEL_BYTES = 2 * 64 * 128 * 4
@@ -92,14 +101,15 @@ async def test_two_hidden_members_of_a_closed_swarm_train_through_the_bootstrap_
             pass
     for member in members:
         assert member.events_of(ReachabilityChanged)[0] == ReachabilityChanged(
-            "hidden", "", (node,)
+            "hidden", "", (without_secret(node),)
         )
-        assert set(relays_used(member)) == {node}
+        assert set(relays_used(member)) == {without_secret(node)}
         assert member.node.statistics().bytes_relayed_down > 2 * MODEL_BYTES
 
 
 @pytest.mark.slow
-async def test_a_round_ends_through_another_relay_when_one_stops() -> None:
+async def test_a_round_ends_through_another_relay_when_one_stops(monkeypatch) -> None:
+    monkeypatch.setenv(SECRET_VARIABLE, SECRET)
     async with bootstrap_nodes(2, MODEL_BYTES) as nodes:  # a round takes two seconds
         first, second = (hidden_member(number, list(nodes)) for number in (1, 2))
         async with running(first, second):
@@ -140,7 +150,7 @@ async def test_a_member_relays_if_it_is_asked_to() -> None:
         hidden = [hidden_member(number, [address], count=3) for number in (2, 3)]
         async with running(*hidden):
             pass
-    assert set(relays_used(hidden[0])) == {"", address}
+    assert set(relays_used(hidden[0])) == {"", without_secret(address)}
 
 
 @pytest.mark.real_time
