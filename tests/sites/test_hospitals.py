@@ -10,6 +10,7 @@ import pytest
 
 from benchmarks.harness.laboratory import Laboratory, laboratory
 from p2pfl_torrent.cli.child_processes import ProcessFailedError
+from p2pfl_torrent.config.swarm_secret import without_secret
 from tests.page_reader import blocks
 from tests.sites.programs import NEEDS_LABORATORY, PATIENCE, ROOT, Programs, line_with
 
@@ -70,7 +71,6 @@ def test_a_peer_behind_a_tls_firewall_is_told_the_other_address(
         "--bootstrap", *printed["addrs"],
     )  # fmt: skip
     assert peer.wait(PATIENCE)
-    with pytest.raises(
-        ProcessFailedError, match=f"if its staff agree, use {printed['tls_addrs'][0]}"
-    ):
+    other_address = without_secret(printed["tls_addrs"][0])
+    with pytest.raises(ProcessFailedError, match=f"if its staff agree, use {other_address}"):
         peer.check()

@@ -12,6 +12,7 @@ import pytest
 
 from benchmarks.harness.laboratory import Laboratory, laboratory
 from p2pfl_torrent.cli.child_processes import ChildProcess
+from p2pfl_torrent.config.swarm_secret import new_secret
 from p2pfl_torrent.overlay.reach.port_mapping import LEASE_SECONDS
 from tests.sites.programs import (
     NEEDS_LABORATORY,
@@ -56,7 +57,10 @@ def test_two_peers_find_each_other_and_nothing_leaves_the_site(
     lab: Laboratory, programs: Programs, tmp_path: Path
 ) -> None:
     config = tmp_path / "swarm.yaml"
-    config.write_text("swarm: {name: digits}\nfederate: {client_num: 2, total_round_num: 2}")
+    config.write_text(
+        "swarm: {name: digits}\nfederate: {client_num: 2, total_round_num: 2}\n"
+        f"security: {{secret: {new_secret()}}}"
+    )
     sent = lab.packets_sent("office")
     peers = [
         programs.start(

@@ -328,7 +328,8 @@ def _tls_hint(failures: Mapping[str, str]) -> str:
         if f"/tcp/{HTTPS_PORT}/p2p/" in address and CIRCUIT not in address:
             return (
                 " This network may let only TLS through, or have a proxy (HTTPS_PROXY): if its "
-                f"staff agree, use {with_tls(address)}."
+                f"staff agree, use {with_tls(address)}, followed by the address's secret if it "
+                "has one."
             )
     return ""
 

@@ -35,6 +35,7 @@ async def run_rounds(*, declared_dead: bool, expected: int) -> None:
                     await seen.wait()
         elif round == MISSED:
             await others_are_ahead.wait()
+            await trio.sleep(TORRENT["timeout"])  # its own deadline may have begun later
             if declared_dead:  # as after refuting its death
                 first.swarm_member.life.membership.away_at = trio.current_time()
         else:
