@@ -77,9 +77,9 @@ class LayeredFiles(SliceFiles):
                 f"{codec.name} cannot code: lower the learning rate."
             )
         if is_average:
-            table = encode_scales(enlarge_small_lines(changes, shapes), shapes)
+            scales = enlarge_small_lines(changes, shapes) if self.layout.has_line_scales else {}
             first, *others = codec.encode_average(changes, depth)
-            first = table + first
+            first = encode_scales(scales, shapes) + first
         else:
             first, *others = codec.encode(changes, depth, least)
         head = self._encode_fields(slices, bases)

@@ -1,16 +1,20 @@
 """An average in layers keeps the rows and columns that only a small site has changed."""
 
 from dataclasses import replace
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
+from p2pfl_torrent.core.exchange.exchange_events import ChunkTask
 from p2pfl_torrent.core.model import line_scales
 from p2pfl_torrent.core.model.chunk_files import decode_chunk_file, encode_average
 from p2pfl_torrent.core.model.chunking import cut_model
 from p2pfl_torrent.core.model.compression import Compression
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
+from p2pfl_torrent.core.routes.reduce import jobs
+from p2pfl_torrent.core.transfer.manifest import block_hashes
 
 
 def there_and_back(change, chunks=1):
@@ -107,3 +111,24 @@ def test_the_table_has_the_bytes_of_the_specification():
 
 def test_a_table_that_names_no_axis_is_read():
     assert line_scales.decode_scales(memoryview(line_scales.MARK + bytes(1)), [(8, 9)]) == ({}, b"")
+
+
+def test_a_checker_confirms_a_stored_average_without_scales_but_no_other():
+    change, _ = table(0.03, 0.03, (300, 32))
+    cut = cut_model(
+        ModelSpec((TensorSpec("w", "F32", change.shape),)), num_chunks=1, block_size=1024
+    )
+    layout = replace(cut, compression=Compression("progressive")).averages
+    start = {"w": np.zeros_like(change)}
+    combiner = SimpleNamespace(merge=lambda chunk: [change], refused=list)
+
+    def checked(file):
+        blocks = block_hashes(file, layout.block_size)
+        task = ChunkTask(0, (("a", b"update", 1.0),), None, {b"update": 7}, 7, reviewed=blocks)
+        return jobs._average(task, combiner, layout, 1, start).file
+
+    scaled = encode_average(layout, 0, [change], start, 7)
+    stored = encode_average(replace(layout, has_line_scales=False), 0, [change], start, 7)
+
+    assert stored != scaled
+    assert [checked(file) for file in (stored, scaled, b"wrong")] == [stored, scaled, scaled]

@@ -116,6 +116,7 @@ def test_an_open_swarm_warns_of_a_second_state_directory(monkeypatch):
 @pytest.mark.filterwarnings("ignore:Because of privacy.clip_norm, auto means")
 async def test_a_new_site_replaces_one_and_all_go_on_from_the_last_model():
     noise = {"privacy.clip_norm": 1, "privacy.noise_multiplier": 1, "federate.total_round_num": 2}
+    noise["federate.secure_absent"] = 0
     init(*NAMES, options="--secure-sums --authority keys")
     first = [site(name, noise) for name in NAMES]
     async with running(*first):

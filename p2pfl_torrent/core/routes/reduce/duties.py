@@ -383,7 +383,7 @@ class Duties:
             sources = self._sources(average.sources, chunk)
             is_review = self._state.has_one_author
             duty.task = ev.ChunkTask(
-                chunk, sources, None, average.depths, average.file_depth, is_review
+                chunk, sources, None, average.depths, average.file_depth, is_review, average.blocks
             )
 
     def _lead(self, chunk: int, duty: _Duty, now: float) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from p2pfl_torrent.core.errors import CompressionError, RemoteProtocolError
 from p2pfl_torrent.core.exchange import exchange_events as ev
@@ -19,7 +19,14 @@ from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.routes.reduce.check_sums import RandomSums
 from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk, layout_at
-from p2pfl_torrent.core.transfer.manifest import ALL_EXACT, Depths, Level, Manifest, UpdateId
+from p2pfl_torrent.core.transfer.manifest import (
+    ALL_EXACT,
+    Depths,
+    Level,
+    Manifest,
+    UpdateId,
+    block_hashes,
+)
 from p2pfl_torrent.core.transfer.messages import Sums
 
 
@@ -122,9 +129,18 @@ def _average(
     counted = tuple(u for owner, u, _ in task.sources if u is not None and owner not in left_out)
     depths = {update: task.depths[update] for update in counted if update in task.depths}
     file_depth = task.file_depth if depths else EXACT
-    return averaged_chunk(
+    average = averaged_chunk(
         layout, round, task.chunk, slices, start, counted, 0.0, depths, file_depth
     )
+    if slices is None or average.file_depth == EXACT or not task.reviewed:
+        return average
+    if block_hashes(average.file, layout.block_size) == task.reviewed:
+        return average
+    # The lead's choice counts: a site that began the run before 0.4 uses no line scales.
+    other = replace(layout, has_line_scales=not layout.has_line_scales)
+    file = encode_average(other, task.chunk, slices, start, file_depth, round)
+    is_same = block_hashes(file, layout.block_size) == task.reviewed
+    return average._replace(file=file) if is_same else average
 
 
 def averaged_chunk(
