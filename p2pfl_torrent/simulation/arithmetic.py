@@ -185,9 +185,25 @@ class Arithmetic:
             return meant, [{EXACT_DEPTH: each} for each in meant], []
         start = self._states[manifest.header.base_hash]
         files = (disk.read(manifest.update, chunk) for chunk in self._chunks)
-        values = [decoded(self._layout, k, file, start) for k, file in enumerate(files)]
+        values = [self._decode_update(manifest, k, file, start) for k, file in enumerate(files)]
         self._check_sent(flat(values) - flat(meant), flat(meant), weights, manifest.round)
         return values, [{EXACT_DEPTH: each} for each in values], []
+
+    def _decode_update(self, manifest: Manifest, chunk: int, file: bytes, base: Arrays) -> Vector:
+        """Return the weights that the file of an update stands for."""
+        values = decoded(self._layout, chunk, file, base)
+        return values + self._omitted_base(manifest, chunk)
+
+    def _omitted_base(self, manifest: Manifest, chunk: int) -> Vector:
+        """Return the values that an update with ``is_change`` has subtracted; else zeros."""
+        spec, base = self._layout.spec, self._states[manifest.header.base_hash]
+        is_omitted = {
+            t.name: np.full(t.shape, spec.role(t) is Role.TRAINED and t in self._plan.model.tensors)
+            for t in spec.tensors
+        }
+        return (
+            self._values(base, chunk) * self._values(is_omitted, chunk) * manifest.header.is_change
+        )
 
     def _confirmed_depth(self, update: UpdateId, chunk: int) -> int:
         """Return the least depth of an update in a chunk's confirmed averages; 0 without any."""

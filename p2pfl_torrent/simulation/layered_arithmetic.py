@@ -21,7 +21,6 @@ from p2pfl_torrent.simulation.arithmetic import (
     Disk,
     Vector,
     WrongValues,
-    decoded,
     flat,
     norm,
 )
@@ -58,7 +57,7 @@ class LayeredArithmetic(Arithmetic):
         files = [disk.read(manifest.update, manifest.files(k)[0]) for k in self._chunks]
         if any(len(file) != layout.plain_size(k) for k, file in enumerate(files)):
             return []
-        values = [decoded(layout, k, file, start) for k, file in enumerate(files)]
+        values = [self._decode_update(manifest, k, file, start) for k, file in enumerate(files)]
         self._check_sent(flat(values) - flat(meant), flat(meant), weights, manifest.round)
         return values
 
@@ -76,6 +75,7 @@ class LayeredArithmetic(Arithmetic):
                 for k, s in enumerate(slices)
             ]
             found[depth] = flat(slices) + flat(each.values for each in prefixes)
+            found[depth] += self._omitted_base(manifest, chunk)
             boosts[depth] = flat(np.full(each.values.size, each.factor) for each in prefixes)
         errors = [np.abs(values - meant[chunk]) for values in found.values()] if meant else []
         for earlier, later in pairwise(errors):

@@ -71,5 +71,6 @@ SCENES = {
     "five, a lead hangs": scene(fast(5), mishap=Mishap("slow averages", NEVER, 3)),
     "five, a kill": scene(fast(5), mishap=Mishap("kill", 20, 4)),
     "ring, a slow link": scene((*fast(3), Link(320 * KBIT, downlink_factor=8)), RING),
+    "ring, a slow downlink": scene((*fast(3), Link(48 * KBIT, downlink_factor=0.05)), RING),
     "ring, a slow machine": scene(fast(4), RING, slowdowns=(1, 1, 1, 3)),
 }

@@ -261,8 +261,11 @@ def common_start(headers: Iterable[ManifestHeader]) -> bytes | None:
 
     Of two that are equally common, the lower one. After a partition, each half has its own. Where
     the start weights go into the aggregate, all peers must use the same ones to get equal models.
+    Updates with ``is_change`` were trained from incomplete weights, and vote only if all are such.
     """
-    poll = Poll((header.owner, header.base_hash) for header in headers)
+    headers = list(headers)
+    voting = [header for header in headers if not header.is_change] or headers
+    poll = Poll((header.owner, header.base_hash) for header in voting)
     return poll.winner if poll.voters else None
 
 

@@ -287,6 +287,10 @@ class Route(ABC):
         """Whether the round's result has nothing of any other member."""
         return all(each.manifest.owner == self.local for each in contributions)
 
+    def lacks_updates(self, close: ev.CloseRound) -> bool:
+        """Whether this peer's result of a round lacks updates that the common model will have."""
+        return False
+
     def left_out(self) -> Set[PeerId]:
         """Return members whose updates the round may omit, although they have arrived here."""
         return frozenset()

@@ -77,5 +77,4 @@ class SlowUplinks:
         )
 
     def _has_all(self, peer: PeerId, known: KnownUpdate) -> bool:
-        announced = self._exchange.downloader.announced_by(peer, known.manifest.update)
-        return announced is not None and announced.complete
+        return self._exchange.downloader.has_all(peer, known.manifest.update)

@@ -99,6 +99,7 @@ class AggregationPlan:
         round: the round that is merged. It selects the thresholds, if the layout has any.
         presence: with the correction for Adam, for each chunk that lacks a site of the round
             before, the share of the sites that are present. See ``missing_share``.
+        changes: the updates whose headers have ``is_change``.
     """
 
     layout: Layout
@@ -110,6 +111,7 @@ class AggregationPlan:
     has_averages: bool = False
     round: int = 0
     presence: Mapping[int, float] = field(default_factory=dict)
+    changes: Collection[UpdateId] = ()
 
     def merge(
         self,
@@ -183,7 +185,9 @@ class Combiner:
         self._layout = layout.averages if plan.has_averages else layout
         self._aggregator = plan.aggregator
         round = plan.round if plan.has_averages else None
-        self._reader = SourceReader(self._layout, read, start, bases, plan.recycled, round)
+        self._reader = SourceReader(
+            self._layout, read, start, bases, plan.recycled, round, plan.changes
+        )
         self._is_mean = plan.aggregator.combine is None and not plan.clip_norm
         self._averager = Averager(self._layout)
         self._selected, self.below_guarantee = self._select_sources()

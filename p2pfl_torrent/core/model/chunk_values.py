@@ -12,6 +12,7 @@ import numpy as np
 from p2pfl_torrent.core.errors import LocalProtocolError, RemoteProtocolError
 from p2pfl_torrent.core.model.chunk_files import decode_chunk_file, files_of, split_chunk_file
 from p2pfl_torrent.core.model.chunking import ChunkLayout, Layout
+from p2pfl_torrent.core.model.sent_changes import add_start
 from p2pfl_torrent.core.model.slice_files import Prefixes
 from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.model.tiles import TILE, all_finite, as_floats, map_tiles, widened
@@ -64,6 +65,7 @@ class SourceReader:
         recycled: old updates that replace missing ones. Of these only the change since their base
             is used, and added to ``start``. Their bases must be known.
         round: of the files if they are averages, for their thresholds; None for updates.
+        changes: the updates whose files hold changes, which are added to ``start``.
 
     Attributes:
         start: as given.
@@ -78,6 +80,7 @@ class SourceReader:
         bases: BaseLookup,
         recycled: Collection[UpdateId] = (),
         round: int | None = None,
+        changes: Collection[UpdateId] = (),
     ) -> None:
         self.start = start
         self.refused: dict[tuple[PeerId, int], RefusedChunk] = {}
@@ -86,6 +89,7 @@ class SourceReader:
         self._bases = bases
         self._recycled = recycled
         self._round = round
+        self._changes = changes
         self._non_finite: dict[tuple[int, int], Array] = {}  # by chunk and position of the slice
 
     def for_thread(self) -> SourceReader:
@@ -98,7 +102,8 @@ class SourceReader:
         """Whether values are views of mapped files, so that those of all updates use no memory."""
         compression = self._layout.compression
         has_exact_files = compression.is_layered and not self.has_prefixes(chunk, sources)
-        return (compression.is_plain or has_exact_files) and not self._recycled
+        are_computed = self._recycled or self._changes
+        return (compression.is_plain or has_exact_files) and not are_computed
 
     def start_values(self, chunk: ChunkLayout) -> list[Array]:
         """Return the values of a chunk's slices at the start of the round."""
@@ -134,7 +139,9 @@ class SourceReader:
             except RemoteProtocolError as error:
                 self._refuse(owner, chunk, error.reason)
                 continue
-            if update in self._recycled:
+            if update in self._changes:
+                arrays = add_start(self._layout, chunk.index, arrays, self.start)
+            elif update in self._recycled:
                 arrays = self._recycle(chunk, arrays, base)
             yield ChunkValues(owner, weight, arrays, True, prefixes)
 

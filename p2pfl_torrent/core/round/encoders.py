@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from functools import partial
 from typing import NamedTuple
 
@@ -15,6 +15,7 @@ from p2pfl_torrent.core.errors import UpdateError
 from p2pfl_torrent.core.exchange.route import OfferedFiles
 from p2pfl_torrent.core.model.chunk_files import decode_chunk_file, encode_chunk_file
 from p2pfl_torrent.core.model.importance import squared_changes
+from p2pfl_torrent.core.model.sent_changes import Changes
 from p2pfl_torrent.core.model.slice_files import UnsentWriter
 from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.round.context import Context, FileParts, MeasureChanges
@@ -33,6 +34,7 @@ class Draft(NamedTuple):
         start: the weights at the start of the round.
         changes: since that start. They are measured only once, for both jumps and ranks.
         choose_offer: returns which layers and files to make, given whether the change is a jump.
+        prefers_change: whether files that would hold the weights should hold their change.
     """
 
     round: int
@@ -41,6 +43,7 @@ class Draft(NamedTuple):
     changes: MeasureChanges
     num_samples: int
     choose_offer: Callable[[bool], OfferedFiles]
+    prefers_change: bool = False
 
 
 class Files(NamedTuple):
@@ -48,6 +51,7 @@ class Files(NamedTuple):
 
     make: MakeFile
     needs: OwnerNeeds = NO_NEEDS
+    is_change: bool = False
 
 
 class Encoder(ABC):
@@ -75,6 +79,12 @@ class Encoder(ABC):
         """Return the changes since the others last had this peer's values, to rank chunks by."""
         return draft.changes
 
+    async def _as_change(self, draft: Draft) -> Draft:
+        """Return the draft with its change in place of its weights."""
+        spec = self._layout.spec
+        copy = partial(self._storage.copy, spec, Changes(spec, draft.arrays, draft.start))
+        return draft._replace(arrays=await self._storage.compute(copy))
+
 
 class SliceEncoder(Encoder):
     """Makes one file of each chunk, with the swarm's codec."""
@@ -86,12 +96,17 @@ class SliceEncoder(Encoder):
 
     async def encode(self, draft: Draft) -> Files:
         self._left_out = None if self._unsent is None else self._unsent.load_before(draft.round)
-        return Files(partial(self._make_file, draft, None))
+        is_change = draft.prefers_change and not self._layout.compression.needs_base
+        sent = await self._as_change(draft) if is_change else draft
+        return Files(partial(self._make_file, sent, None), is_change=is_change)
 
     @contextmanager
     def first_pass(self, draft: Draft, files: Files) -> Iterator[MakeFile]:
         """Also store what the codec leaves out."""
-        with nullcontext() if self._unsent is None else self._unsent.draft(draft.round) as keep:
+        if self._unsent is None:
+            yield files.make
+            return
+        with self._unsent.draft(draft.round) as keep:
             yield partial(self._make_file, draft, keep)
 
     def _make_file(self, draft: Draft, keep: UnsentWriter | None, index: int) -> FileParts:
@@ -103,7 +118,7 @@ class SliceEncoder(Encoder):
         layout = self._layout
         storage = self._storage
         known = self._context.registry.find(self._context.local, draft.round - 1)
-        if known is None or not known.held.complete:
+        if known is None or not known.held.complete or known.manifest.header.is_change:
             return draft.changes
         update = known.manifest.update
         base = None

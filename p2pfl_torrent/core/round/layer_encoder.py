@@ -49,14 +49,17 @@ class LayerEncoder(Encoder):
         layers = await self._storage.compute(encode_all) if depths else []
         parts = {end: slice(begin, end) for begin, end in pairwise([0, *depths])}
 
+        is_change = draft.prefers_change and not depths  # layers are changes in any case
+        exact = (await self._as_change(draft) if is_change else draft).arrays
+
         def make_file(index: int) -> FileParts:
             place, chunk = divmod(index, count)
             if place == layout.num_layers and EXACT in offer.depths:
-                return list(encode_plain_chunk_parts(layout, chunk, draft.arrays))
+                return list(encode_plain_chunk_parts(layout, chunk, exact))
             part = parts.get(place + 1 if layout.num_layers else depths[-1])
             return [] if part is None else list(layers[chunk][part])
 
-        return Files(make_file, offer.needs)
+        return Files(make_file, offer.needs, is_change)
 
     async def undelivered_changes(self, draft: Draft) -> MeasureChanges:
         """Return the changes since this peer's last update, where that was a single file."""

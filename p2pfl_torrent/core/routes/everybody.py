@@ -354,6 +354,28 @@ class EverybodyRoute(Route):
             expected=self._expected(live),
         )
 
+    def lacks_updates(self, close: ev.CloseRound) -> bool:
+        """Whether a neighbour has most of the round's updates, and more of them than this peer.
+
+        If all links are slow, all peers go on sending weights: only those draw their models
+        together. Nor does an owner count as a witness for its own update, since its uplink may be
+        the slow one, unless there is no third member.
+        """
+        exchange = self.exchange
+        if not self.has_common_model or (self._agreement and self._agreement.followed is not None):
+            return False
+        found = (self.registry.find(owner, close.round) for owner in exchange.live)
+        owners = {known.manifest.update: known.manifest.owner for known in found if known}
+        merged = {each.manifest.update for each in close.contributions if each.status == "complete"}
+        here = merged & owners.keys()
+        for neighbour in exchange.live.keys() - {self.local}:
+            there = {each for each in owners if exchange.downloader.has_all(neighbour, each)}
+            lacking = {owners[update] for update in there - here}
+            is_witness = len(exchange.live) == 2 or bool(lacking - {neighbour})
+            if is_witness and len(there) > max(len(here), len(owners) / 2):
+                return True
+        return False
+
     def left_out(self) -> Set[PeerId]:
         if self._agreement is None or self._agreement.followed is None:
             return frozenset()

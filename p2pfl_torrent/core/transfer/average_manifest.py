@@ -183,6 +183,8 @@ def decode_update_or_average(
     header = decode_canonical(_header_decoder, wire.header, "header", AverageHeader.encode)
     if header.swarm != swarm:
         raise RemoteProtocolError("averages of another swarm")
+    if header.is_change:
+        raise RemoteProtocolError("averages that claim to be an owner's change")
     if header.compression != layout.averages.compression.name:
         raise RemoteProtocolError(f"averages compressed by {header.compression}")
     if not verify(PeerId(header.owner), SIGNING_CONTEXT + wire.header, wire.signature):

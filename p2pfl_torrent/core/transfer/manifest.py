@@ -74,7 +74,9 @@ class ManifestHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknow
         num_samples: number of training samples, the weight of the update in the average.
         payload_bytes: size of all chunk files together.
         table_hash: SHA-256 of the encoded chunk table.
-        compression: ``Compression.name`` of the chunk files; left out of the encoding if ``none``.
+        compression: ``Compression.name`` of the chunk files.
+        is_change: whether the files hold the owner's change in place of its weights, although the
+            compression does not ask for that: see ``sent_changes``.
     """
 
     version: Annotated[int, msgspec.Meta(ge=VERSION, le=VERSION)]
@@ -86,10 +88,14 @@ class ManifestHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknow
     payload_bytes: Annotated[int, msgspec.Meta(ge=1)]
     table_hash: Hash
     compression: Annotated[str, msgspec.Meta(min_length=1, max_length=MAX_COMPRESSION)] = "none"
+    is_change: bool = False
 
     def encode(self) -> bytes:
-        """The bytes to sign."""
+        """The bytes to sign. Default values at the end are left out."""
         values = msgspec.structs.astuple(self)
+        if self.is_change:
+            return msgspec.msgpack.encode(values)
+        values = values[:-1]
         return msgspec.msgpack.encode(values[:-1] if self.compression == "none" else values)
 
 
@@ -437,6 +443,7 @@ def make_manifest(
     blocks: Sequence[bytes],
     sign: Sign,
     needs: OwnerNeeds = NO_NEEDS,
+    is_change: bool = False,
 ) -> Manifest:
     """Create and sign the manifest of an update.
 
@@ -457,6 +464,7 @@ def make_manifest(
         payload_bytes=sum(sizes),
         table_hash=hashlib.sha256(encoded).digest(),
         compression=layout.compression.name,
+        is_change=is_change,
     )
     raw = header.encode()
     signed = SignedHeader(header, raw, sign(SIGNING_CONTEXT + raw))

@@ -310,6 +310,17 @@ def test_the_compression_must_match_the_layout() -> None:
         decode(sign_unchecked(header, msgspec.msgpack.encode(larger)), compressed)
 
 
+def test_a_header_of_changes_names_its_compression() -> None:
+    header = msgspec.structs.replace(manifest_of().header, is_change=True)
+    raw = header.encode()
+    assert msgspec.msgpack.decode(raw)[-2:] == ["none", True]
+    signature = OWNER.sign(SIGNING_CONTEXT + raw)
+    signed = decode_signed_header(
+        raw, signature, swarm=SWARM, verify=verify, max_num_samples=MAX_SAMPLES
+    )
+    assert signed.header == header
+
+
 def test_compression_none_is_not_encoded() -> None:
     header = MANIFEST.header
     raw = msgspec.msgpack.encode(msgspec.structs.astuple(header))

@@ -39,6 +39,7 @@ LIMITS = {
     "five, a lead hangs": Limits(145),
     "five, a kill": Limits(130, kept_of_others=0.8, points_lost=25),
     "ring, a slow link": Limits(230, kept=0.9, kept_of_others=0.45, points_lost=15, split_rounds=2),
+    "ring, a slow downlink": Limits(230, kept_of_others=0.3, points_lost=15, split_rounds=1),
     "ring, a slow machine": Limits(225, kept=0.9, kept_of_others=0.45, points_lost=15),
 }
 FIRST_LEVEL = (
@@ -46,6 +47,7 @@ FIRST_LEVEL = (
     "two, a slow lead",
     "three, a late lead",
     "three, most links drop",
+    "ring, a slow downlink",
 )
 
 
