@@ -148,10 +148,10 @@ class VirtualPeer(TrainingPeer):
         self.life.pace.go_on(members)
         self.feed(ev.Tick())
         if self.life.pace.is_wait_ended:
-            run_task(self._leave_if_stranded(needs_request=True))
+            run_task(self._leave_if_stranded(repeats_rounds=True))
 
-    async def _leave_if_stranded(self, *, needs_request: bool) -> None:
-        await until_stranded(self.life, needs_request=needs_request)
+    async def _leave_if_stranded(self, *, repeats_rounds: bool) -> None:
+        await until_stranded(self.life, repeats_rounds=repeats_rounds)
         if not self._process.has_left:
             self._checker.excuse(self._process)
             self.life.set_farewell(Farewell.STOPPED)
@@ -207,7 +207,7 @@ class VirtualPeer(TrainingPeer):
         self._enter("exchanging")
         self.life.pace.set_ends_if_alone(self._ends_if_alone)
         if self.life.pace.can_strand:
-            self._stop_watching = run_task(self._leave_if_stranded(needs_request=False))
+            self._stop_watching = run_task(self._leave_if_stranded(repeats_rounds=False))
         return trained, self._num_samples
 
     @property

@@ -18,6 +18,7 @@ from p2pfl_torrent.core.exchange.waiting import (
     Reason,
     Wait,
     decide,
+    gives_up_at,
     longest_wait,
     members_to_gather,
     patience_seconds,
@@ -122,6 +123,7 @@ class Pace:
             facts.last_partners = {m for m, first in facts.live.items() if first <= facts.round}
         facts.live, facts.drawn, facts.dead, facts.left = live, drawn, roster.dead, roster.left
         facts.is_wait_ended &= facts.has_too_few
+        facts.has_had_enough |= not facts.has_too_few
         if facts.has_too_few and not had_too_few:
             facts.too_few_since = now
         elif has_lost_work or (had_too_few and Reason.TOO_FEW in self.reasons):
@@ -290,6 +292,10 @@ class Pace:
     def strands_at(self, until: float, *, has_final_leaver: bool) -> float:
         """As ``waiting.strands_at``."""
         return strands_at(self._facts, until, has_final_leaver=has_final_leaver)
+
+    def gives_up_at(self, training_seconds: float) -> float:
+        """As ``waiting.gives_up_at``."""
+        return gives_up_at(self._facts, training_seconds)
 
     def members_to_gather(self, usual: int, given_up: Set[PeerId], final_leavers: int) -> int:
         """As ``waiting.members_to_gather``."""

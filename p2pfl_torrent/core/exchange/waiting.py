@@ -130,6 +130,7 @@ class Facts:
         last_partners: the members that this round awaited before the roster last shrank.
         has_only_own_update: whether this peer is alone in an exchange, with no other's update.
         waives_all: whether the user has given up all members that are missing in this round.
+        has_had_enough: whether this peer has had enough members for an exchange since it started.
     """
 
     local: PeerId
@@ -158,6 +159,7 @@ class Facts:
     last_partners: Set[PeerId] = frozenset()
     has_only_own_update: bool = False
     waives_all: bool = False
+    has_had_enough: bool = False
 
     @property
     def has_too_few(self) -> bool:
@@ -239,7 +241,11 @@ def _for_work(facts: Facts, goal: Goal) -> Iterator[Wait]:
                 # A member that is behind will need the final model. But a first training has no
                 # usual length, so nobody could distinguish it from a hang.
                 is_first_training = is_training and not activity.usual_seconds
-                is_awaited = is_behind and activity.is_working and not is_first_training
+                # A full disk may stay full, and a deadline promises that nobody waits for it.
+                is_held_up = activity.is_disk_full and terms.has_deadline
+                is_awaited = (
+                    is_behind and activity.is_working and not (is_first_training or is_held_up)
+                )
         if is_awaited:
             yield Wait(member, Reason.TRAINING, until)
 
@@ -348,6 +354,24 @@ def strands_at(facts: Facts, until: float, *, has_final_leaver: bool) -> float:
     if has_final_leaver and len(facts.live) + len(facts.away) < facts.terms.min_members:
         return min(facts.too_few_since + DESERTED_SECONDS, until - STRANDING_LEAD)
     return until - STRANDING_LEAD if patience_seconds(facts) else math.inf
+
+
+def gives_up_at(facts: Facts, training_seconds: float) -> float:
+    """Return when a site with a deadline stops repeating a round for which too few are left.
+
+    The others do not wait for it, so they may have finished. If they are too few to go on without
+    it, and it has not restarted, they must be waiting too.
+
+    Args:
+        training_seconds: the length of this peer's last training.
+    """
+    missing = facts.terms.client_num - len(facts.live)
+    may_have_finished = missing >= facts.terms.min_members or not facts.has_had_enough
+    if not (facts.terms.has_deadline and facts.has_too_few and may_have_finished):
+        return math.inf
+    patience = facts.patience
+    seconds = _trainings(training_seconds) if patience.away is None else patience.away
+    return max(facts.began_at, facts.too_few_since) + max(seconds, patience.members)
 
 
 def members_to_gather(facts: Facts, usual: int, given_up: Set[PeerId], final_leavers: int) -> int:

@@ -9,13 +9,13 @@ PAUSE = 0.25  # seconds between two checks while too few members are left
 IDLE_PAUSE = 2.0  # and otherwise
 
 
-async def until_stranded(life: Lifecycle, *, needs_request: bool) -> Ending:
+async def until_stranded(life: Lifecycle, *, repeats_rounds: bool) -> Ending:
     """Wait until the current exchange should be cancelled with its round open, and return why.
 
     The peer may only be cut off, so it must record no round that the others know nothing of.
 
     Args:
-        needs_request: whether only the user can end the wait, by ``go-on``.
+        repeats_rounds: whether the program trains an open round again, and so loses no steps.
     """
     runtime = life.runtime
     pace = life.pace
@@ -25,7 +25,12 @@ async def until_stranded(life: Lifecycle, *, needs_request: bool) -> Ending:
             continue
         if pace.is_wait_ended:
             return Ending.GIVEN_UP
-        if needs_request or life.membership.joining():
+        if life.membership.joining():
+            continue
+        if repeats_rounds:
+            if life.is_left_behind:
+                pace.go_on(None)
+                return Ending.GIVEN_UP
             continue
         has_final_leaver = bool(life.membership.left_for_good())
         if runtime.now() >= pace.strands_at(until, has_final_leaver=has_final_leaver):

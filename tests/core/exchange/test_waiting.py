@@ -26,6 +26,7 @@ DAY = 86_400
 TERMS = RoundTerms(10, 3, 2, 120.0, 3600.0, 600.0, 0.5, 0.8, 1, 1, 1000)
 UNSET = Patience(edges=30, members=120, linger=10)
 LOST = frozenset("c")
+DEADLINE = {"exchange_timeout": 5.0}
 
 
 def set_roster(pace, live, now=0, **gone):
@@ -190,3 +191,21 @@ def test_stances_fit_into_a_record():
 def test_unknown_stances_are_ignored():
     entries = Activity(2, Task.WAITING).entry, f"{STANCES}xAB//w/w123456789/gCD"
     assert read_activity(entries).stances == (("CD", Stance.GIVEN_UP),)
+
+
+@pytest.mark.parametrize("has_deadline", [False, True])
+def test_a_full_disk_holds_up_the_end_only_without_a_deadline(has_deadline):
+    pace = after_loss(**(DEADLINE if has_deadline else {}))
+    behind = Activity(1, Task.TRAINING, 10)
+    pace.set_activity("b", behind, 0)
+    assert "b" in {wait.member for wait in pace.waits(Goal.LEAVE, 1)}
+    pace.set_activity("b", replace(behind, is_disk_full=True), 0)
+    assert ("b" in {wait.member for wait in pace.waits(Goal.LEAVE, 1)}) != has_deadline
+
+
+def test_a_restarted_site_of_two_gives_up_after_ten_minutes_with_a_deadline():
+    pace = Pace("a", structs.replace(TERMS, client_num=2, **DEADLINE), is_open=True)
+    pace.set_patience(UNSET)
+    set_roster(pace, "a")
+    pace.begin_round(2, 50, is_caught_up=False)
+    assert (pace.gives_up_at(1), pace.gives_up_at(1000)) == (650, 3050)
