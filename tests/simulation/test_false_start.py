@@ -78,8 +78,9 @@ def test_a_lead_that_publishes_early_cannot_outvote_members_that_still_train(mon
     chosen, chosen_hash = chosen_start(is_lower=is_lower)
     make, sign, find = UpdateMaker.make, RoundMerger.sign, StoredWeights.find
 
-    def make_falsely(self, round, base_hash, *rest):
-        return make(self, round, chosen_hash if self._context.local == "0" else base_hash, *rest)
+    def make_falsely(self, round, base_hash, *rest, **options):
+        named = chosen_hash if self._context.local == "0" else base_hash
+        return make(self, round, named, *rest, **options)
 
     def sign_falsely(self, job, averages, start):
         return sign(self, job, averages, chosen_hash if self._context.local == "0" else start)

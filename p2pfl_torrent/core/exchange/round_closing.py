@@ -296,6 +296,8 @@ def _find_substitutes(
     """Find an older update for each missing chunk, except those that are ``merged`` themselves."""
     if known.is_complete or round_terms.fill not in OLDER_CHUNK_FILLS:
         return {}
+    if known.manifest.header.is_change and round_terms.fill == "last":
+        return {}  # the owner's weights are outdated, and its earlier ones even more so
     substitutes = {}
     for chunk in known.wanted:
         if chunk in known.held:

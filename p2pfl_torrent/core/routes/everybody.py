@@ -362,19 +362,28 @@ class EverybodyRoute(Route):
         the slow one, unless there is no third member.
         """
         exchange = self.exchange
-        if not self.has_common_model or (self._agreement and self._agreement.followed is not None):
+        if not self.has_common_model:
             return False
         found = (self.registry.find(owner, close.round) for owner in exchange.live)
         owners = {known.manifest.update: known.manifest.owner for known in found if known}
         merged = {each.manifest.update for each in close.contributions if each.status == "complete"}
         here = merged & owners.keys()
-        for neighbour in exchange.live.keys() - {self.local}:
-            there = {each for each in owners if exchange.downloader.has_all(neighbour, each)}
+        for neighbour in filter(exchange.downloader.has_holder, exchange.live):
+            there = self._whole_at(neighbour, close.round) & owners.keys()
             lacking = {owners[update] for update in there - here}
             is_witness = len(exchange.live) == 2 or bool(lacking - {neighbour})
             if is_witness and len(there) > max(len(here), len(owners) / 2):
                 return True
         return False
+
+    def _whole_at(self, neighbour: PeerId, round: int) -> set[UpdateId]:
+        """Return the updates that a neighbour has merged whole, or holds if it has not closed."""
+        downloader = self.exchange.downloader
+        if merged := downloader.merged_at(neighbour, round):
+            chunks = {update: downloader.merged_chunks(neighbour, update) for update in merged}
+            return {update for update in merged if len(chunks[update]) == self.exchange.num_chunks}
+        updates = (known.manifest.update for known in self.registry)
+        return {update for update in updates if downloader.has_all(neighbour, update)}
 
     def left_out(self) -> Set[PeerId]:
         if self._agreement is None or self._agreement.followed is None:

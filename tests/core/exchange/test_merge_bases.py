@@ -10,8 +10,8 @@ from p2pfl_torrent.core.round.merge_bases import BaseChooser
 COMMON, OWN = b"common", b"own"
 
 
-def update(owner, round, base_hash):
-    header = SimpleNamespace(owner=owner, base_hash=base_hash)
+def update(owner, round, base_hash, is_change=False):
+    header = SimpleNamespace(owner=owner, base_hash=base_hash, is_change=is_change)
     return SimpleNamespace(owner=owner, round=round, header=header, update=f"{owner} {round}")
 
 
@@ -57,3 +57,11 @@ async def test_a_late_update_keeps_its_base_only_if_all_have_that(base_of_b, lat
     later = [update("a", 3, b"next"), update("b", 3, b"next"), update("d", 2, late_base)]
 
     assert await rebased_in(chooser, registry, 3, b"next", later) == rebased
+
+
+async def test_the_base_of_an_outdated_peer_is_never_used_and_wins_no_vote():
+    chooser, registry = make_chooser()
+    lower_hash = b"\0"
+    updates = [update("a", 2, COMMON), update("c", 2, lower_hash, is_change=True)]
+
+    assert await rebased_in(chooser, registry, 2, lower_hash, updates) == {"c 2"}
