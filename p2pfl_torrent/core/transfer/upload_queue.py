@@ -76,6 +76,8 @@ class _Fetcher:
         charged: ``bytes_sent``, and the bytes that the fetcher was charged for its pauses.
         idle_since: when the last piece was sent.
         last_request: the request for that piece; None if its slot has expired.
+        unconfirmed, window: the bytes that a narrow queue has sent since the last receipt, and
+            that it may send.
     """
 
     tie_break: float
@@ -89,6 +91,8 @@ class _Fetcher:
     charged: float = 0.0
     idle_since: float = 0.0
     last_request: Request | None = None
+    unconfirmed: int = 0
+    window: float = 0.0
 
     @property
     def continues_chunk(self) -> bool:
@@ -280,6 +284,24 @@ class UploadQueue:
             for other, fetcher in fetchers.items()
         )
 
+    def needs_receipt(self, peer: PeerId, nbytes: int) -> bool:
+        """Whether a piece that was just written must arrive before its slot is free."""
+        fetcher = self._fetchers.get(peer)
+        if fetcher is None or not self._narrow_seconds:
+            return False
+        return fetcher.unconfirmed + 2 * nbytes > fetcher.window  # a further one would not fit
+
+    def record_receipt(self, peer: PeerId, nbytes: int, seconds: float) -> None:
+        """Record how long the receipt for a piece has taken, and adapt the fetcher's window.
+
+        With a receipt for each small piece, round trips would limit the rate. A link that has
+        recovered could then never deliver an update in time, and its queue would stay narrow.
+        """
+        if (fetcher := self._fetchers.get(peer)) is not None:
+            growth = QUICK_PIECE / max(seconds, QUICK_PIECE / 2)
+            fetcher.window = growth * (fetcher.unconfirmed + nbytes)
+            fetcher.unconfirmed = -nbytes  # ``finish_upload`` adds this piece
+
     def finish_upload(self, peer: PeerId, nbytes: int, now: float) -> None:
         """Record that the answer from ``next`` was sent, and free its slot."""
         fetcher = self._fetchers.get(peer)
@@ -290,6 +312,7 @@ class UploadQueue:
         self._super_seeding.uplink_rate.piece_finished(nbytes, now)
         fetcher.bytes_sent += nbytes
         fetcher.charged += nbytes
+        fetcher.unconfirmed += nbytes if self._narrow_seconds else 0
         fetcher.idle_since = now
         self._was_piece_quick = now - fetcher.sending_since < QUICK_PIECE
         if fetcher.requests:

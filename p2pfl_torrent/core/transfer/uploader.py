@@ -80,6 +80,14 @@ class Uploader:
         """As ``UploadQueue.set_narrow``."""
         self._uploads.set_narrow(seconds)
 
+    def needs_receipt(self, peer: PeerId, nbytes: int) -> bool:
+        """As ``UploadQueue.needs_receipt``."""
+        return self._uploads.needs_receipt(peer, nbytes)
+
+    def record_receipt(self, peer: PeerId, nbytes: int, seconds: float) -> None:
+        """As ``UploadQueue.record_receipt``."""
+        self._uploads.record_receipt(peer, nbytes, seconds)
+
     def add_fetcher(self, peer: PeerId) -> None:
         """Add a fetcher that connected."""
         self.remove_fetcher(peer)  # requests on the stream that this one replaces are void

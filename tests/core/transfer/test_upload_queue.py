@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from itertools import pairwise
 
 import pytest
 from hypothesis import given
@@ -348,6 +349,23 @@ def test_a_narrow_queue_finishes_one_chunk_before_it_begins_another() -> None:
         uploads.finish_upload(peer, 1000, second + 1)
         order.append(peer)
     assert order[0::3] == order[1::3] == order[2::3]
+
+
+@pytest.mark.parametrize(
+    ("seconds", "between"), [(0.1, [1, 2, 4, 8]), (0.4, [1] * 15), (3, [1] * 15)]
+)
+def test_a_narrow_queue_needs_fewer_receipts_while_they_come_quickly(seconds, between) -> None:
+    uploads, peer = queue(), PEERS[0]
+    uploads.set_narrow(10.0)
+    receipts = [-1]
+    for number in range(15):
+        uploads.add(peer, request(number, number), 0.0)
+        uploads.next(peer, 0.0)
+        if uploads.needs_receipt(peer, 1000):
+            uploads.record_receipt(peer, 1000, seconds)
+            receipts.append(number)
+        uploads.finish_upload(peer, 1000, 0.0)
+    assert [later - earlier for earlier, later in pairwise(receipts)] == between
 
 
 def test_a_fetcher_that_hangs_loses_the_slot_of_a_narrow_queue() -> None:

@@ -39,7 +39,8 @@ LIMITS = {
     "five, a lead hangs": Limits(145),
     "five, a kill": Limits(130, kept_of_others=0.8, points_lost=25),
     "ring, a slow link": Limits(230, kept=0.9, kept_of_others=0.45, points_lost=15, split_rounds=2),
-    "ring, a slow downlink": Limits(230, kept_of_others=0.3, points_lost=15, split_rounds=1),
+    # Requests hardly reach that site, so little of its own training arrives.
+    "ring, a slow downlink": Limits(230, kept_of_others=0.1, points_lost=15, split_rounds=1),
     "ring, a slow machine": Limits(225, kept=0.9, kept_of_others=0.45, points_lost=15),
 }
 FIRST_LEVEL = (
@@ -65,6 +66,16 @@ def test_a_scene_keeps_its_limits(name, run):
     assert figures["score"] >= figures["undisturbed score"] - limits.points_lost
     assert figures["seconds"] <= limits.seconds
     assert figures["split rounds"] <= limits.split_rounds
+
+
+@pytest.mark.first_level
+def test_a_late_lead_of_a_group_costs_no_training_and_none_counts_twice(run):
+    groups = {"topology.type": "groups", "topology.group_size": 3}
+    late = scene(fast(6), ATTACH | groups, mishap=Mishap("slow averages", 15, 2, 2))
+    outcome = run(replace(late, rounds=4))
+    print(*outcome.log, sep="\n")
+    assert not outcome.problems
+    assert outcome.figures["kept"] >= 0.97
 
 
 @pytest.mark.parametrize("codec", [LAYERS, DELTA], ids=["layers", "delta"])

@@ -40,7 +40,9 @@ def make_receipt(
     )
     if exchange.layout.compression.needs_base:
         elsewhere |= possible - taken  # a lead adds the next change to the average that it has
-    return Receipt(counted | close.undecided, elsewhere, is_outvoted=not confirmed <= taken)
+    # With groups, a confirmed average is only a part of a total, which may never have been made.
+    is_outvoted = not (has_groups or confirmed <= taken)
+    return Receipt(counted | close.undecided, elsewhere, is_outvoted)
 
 
 def counted_depths(registry: UpdateRegistry, round: int) -> dict[UpdateId, dict[int, int]]:
