@@ -1,8 +1,12 @@
 """The files in ``<state>/updates``: one for each update, with its chunks one after the other.
 
-Each chunk is a valid safetensors file at its offset. In the file ``<update id>``, that offset
-follows from the manifest. A *packed* file, ``<update id>.packed``, is for an update of which only a
-share is fetched. It has no gaps: chunks follow in the order in which their first bytes arrived.
+Each chunk lies there as it was sent. Exact chunks of updates, and those of fp16, bf16, int8 and
+topk, are safetensors files. Layers, masked files, those packed by zstd, and coded averages are
+not.
+
+In the file ``<update id>``, a chunk's offset follows from the manifest. A *packed* file,
+``<update id>.packed``, is for an update of which only a share is fetched. It has no gaps: chunks
+follow in the order in which their first bytes arrived.
 
 The file of a pruned update is reused for the next round, because new pages cost the kernel more
 time than the bytes in them, on virtual machines several times as much.

@@ -9,6 +9,7 @@ from itertools import combinations
 
 import pytest
 import trio
+from libp2p.pubsub.pubsub import Pubsub
 
 from p2pfl_torrent.core.errors import LocalProtocolError
 from p2pfl_torrent.overlay.host import Host
@@ -244,3 +245,22 @@ async def test_host_continues_after_gossip_ended() -> None:
         async with open_gossip(host):
             pass
         assert ECHO not in host.libp2p.get_mux().get_protocols()
+
+
+async def test_a_stream_is_opened_again_if_a_refusal_crosses_the_admission(monkeypatch) -> None:
+    open_stream = Pubsub._handle_new_peer
+    refused = set()
+
+    async def refuse_once(pubsub, peer_id):
+        if pubsub not in refused:
+            refused.add(pubsub)
+            pubsub.add_peer(peer_id)  # as when the peer is admitted, or its own stream arrives
+            await trio.lowlevel.checkpoint()
+            raise ConnectionRefusedError
+        await open_stream(pubsub, peer_id)
+
+    monkeypatch.setattr(Pubsub, "_handle_new_peer", refuse_once)
+    async with a_swarm(2, [(0, 1)]) as (one, other):
+        await one.gossip.publish(TOPIC, b"news")
+        await until(lambda: bool(other.received))
+    assert len(refused) == 2

@@ -324,19 +324,17 @@ class Announcer:
         if now >= fetcher.flushed_at + FLUSH_INTERVAL:
             pending, fetcher.pending, fetcher.flushed_at = fetcher.pending, {}, now
             return pending
-        due = {}
-        for update, chunks in fetcher.pending.items():
-            known = self._registry.get(update)
-            if (
-                known is None
-                or known.is_complete
-                or known.merged_in is not None
-                or self._missing_at(peer, known, chunks.to_int())
-            ):
-                due[update] = chunks
+        due = {u: new for u, new in fetcher.pending.items() if self._is_due([peer], u, new)}
         for update in due:
             del fetcher.pending[update]
         return due
+
+    def _is_due(self, peers: Iterable[PeerId], update: UpdateId, chunks: Bitfield) -> bool:
+        """Whether one of these fetchers misses new chunks, or their update will not change."""
+        known = self._registry.get(update)
+        if known is None or known.is_complete or known.merged_in is not None:
+            return True
+        return any(self._missing_at(peer, known, chunks.to_int()) for peer in peers)
 
     def _missing_at(self, peer: PeerId, known: KnownUpdate, chunks: int) -> int:
         """Which of these chunks a fetcher wants and has not announced, as ``Bitfield.to_int``."""

@@ -17,7 +17,16 @@ from collections.abc import Iterable, Set
 from msgspec.structs import replace
 
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.transfer.announcer import Announcer, FetcherView, IsFor, held_chunks
+from p2pfl_torrent.core.transfer.announcer import (
+    FLUSH_INTERVAL,
+    QUIET_SECONDS,
+    Announcer,
+    Delay,
+    FetcherView,
+    IsFor,
+    held_chunks,
+)
+from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.gossip_scheduler import MAX_GOSSIP_BYTES
 from p2pfl_torrent.core.transfer.manifest import UpdateId
 from p2pfl_torrent.core.transfer.messages import Availability, encode_availability_gossip
@@ -25,6 +34,7 @@ from p2pfl_torrent.core.transfer.transfer_effects import PublishAvailability, Tr
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate, UpdateRegistry
 
 REPAIR_SECONDS = 1.0  # without an upload, after which an announcement counts as lost
+ON_FULL_LINK = Delay(1 / 10, 1.0)  # for each second of an exchange after its first
 
 
 class PubsubAnnouncer(Announcer):
@@ -35,7 +45,8 @@ class PubsubAnnouncer(Announcer):
     ) -> None:
         super().__init__(registry, num_chunks, view, is_for)
         self._subscribers: Set[PeerId] = frozenset()
-        self._unpublished: set[UpdateId] = set()
+        self._unpublished: dict[UpdateId, Bitfield] = {}  # the new chunks of each update
+        self._flushed_at = -math.inf
         self._uploaded_at: dict[PeerId, float] = {}
         # For each subscriber and update, when to check whether the last announcement has arrived.
         self._checks: dict[tuple[PeerId, UpdateId], float] = {}
@@ -54,7 +65,12 @@ class PubsubAnnouncer(Announcer):
 
     def _queue_news(self, peer: PeerId, update: UpdateId, *chunks: int) -> None:
         if peer in self._subscribers:
-            self._unpublished.add(update)
+            pending = self._unpublished.setdefault(update, Bitfield(self._num_chunks))
+            for chunk in chunks:
+                pending.add(chunk)
+            known = self._registry.get(update)
+            if known is not None and known.is_complete:  # no further chunk is worth waiting for
+                self.hurry()
         else:
             super()._queue_news(peer, update, *chunks)
 
@@ -67,7 +83,7 @@ class PubsubAnnouncer(Announcer):
         for peer in peers:
             if peer in self._subscribers:
                 effects += self.send_to((peer,), known.manifest)
-                self._unpublished.add(known.manifest.update)
+                self._queue_news(peer, known.manifest.update, *known.held)
                 self.hurry()
             else:
                 effects += super().announce_to((peer,), known, with_manifest=True)
@@ -82,9 +98,13 @@ class PubsubAnnouncer(Announcer):
         return self._publish(now) + super()._send_pending(now)
 
     def _publish(self, now: float) -> list[TransferEffect]:
+        subscribers = sorted(self._subscribers & self._fetchers.keys())
+        if now >= self._flushed_at + FLUSH_INTERVAL:
+            self._flushed_at = now
+        elif not any(self._is_due(subscribers, *each) for each in self._unpublished.items()):
+            return []
         updates = [update for update in sorted(self._unpublished) if update in self._registry]
         self._unpublished.clear()
-        subscribers = sorted(self._subscribers & self._fetchers.keys())
         if not updates or not subscribers:
             return []
         # A merge must not overtake the list of merged chunks, which is on the stream.
@@ -97,6 +117,11 @@ class PubsubAnnouncer(Announcer):
         self._checks.update({(peer, each): check_at for peer in subscribers for each in updates})
         self._first_check = min(self._first_check, check_at)
         return [PublishAvailability(data)]
+
+    def max_delay(self, now: float) -> float:
+        """Bundle more in a long exchange: its links are full, and a signed message is large."""
+        full_seconds = now - self._busy_since - QUIET_SECONDS if self._subscribers else 0.0
+        return max(ON_FULL_LINK.of(full_seconds), super().max_delay(now))
 
     def _repair(self, now: float) -> None:
         """Queue updates for the streams of subscribers that seem to have missed them."""

@@ -247,6 +247,7 @@ class _BoundedPubsub(Pubsub):
         self._counters = counters
         self._inbound: Counter[ID] = Counter()  # number of streams from each peer
         self._opening: set[ID] = set()  # peers to which a stream is being opened
+        self._wanted_again: set[ID] = set()  # those for which ``add_peer`` was called meanwhile
         self._readers: dict[Stream, None] = {}  # ordered, so that a seeded run repeats
         self._network = host.network
         self._access_policy = host.access_policy
@@ -266,7 +267,9 @@ class _BoundedPubsub(Pubsub):
     def add_peer(self, peer_id: ID) -> None:
         """Open a gossip stream to a peer, unless there is one or one is being opened."""
         stream = self.peers.get(peer_id)
-        if stream is None:
+        if peer_id in self._opening:
+            self._wanted_again.add(peer_id)
+        elif stream is None:
             self._schedule_peer_stream_retry(peer_id)
         elif _is_closed(stream):  # py-libp2p would notice only when the next message is lost
             self._handle_dead_peer(peer_id)
@@ -291,12 +294,26 @@ class _BoundedPubsub(Pubsub):
             return
         self._opening.add(peer_id)
         try:
-            await super()._handle_new_peer(peer_id)
+            await self._open_stream(peer_id)
         finally:
             self._opening.discard(peer_id)
+            self._wanted_again.discard(peer_id)
         for topic, publisher in self.publishers.items():
             if publisher == peer_id and topic in self.callbacks:
                 self._announce_to(peer_id, rpc_pb2.RPC.SubOpts(subscribe=True, topicid=topic))
+
+    async def _open_stream(self, peer_id: ID) -> None:
+        """Open the stream; again if the peer has admitted this one while a refusal was underway.
+
+        py-libp2p does not repeat a refused attempt, so gossip would flow in one direction only.
+        """
+        while True:
+            self._wanted_again.discard(peer_id)
+            try:
+                return await super()._handle_new_peer(peer_id)
+            except Exception:
+                if peer_id not in self._wanted_again:
+                    raise
 
     # Subscriptions
 
