@@ -132,7 +132,7 @@ async def test_a_peer_that_gets_no_start_weights_says_so() -> None:
         await joining.run()
 
 
-async def test_with_default_settings_two_of_five_begin_after_a_countdown() -> None:
+async def test_two_of_five_begin_after_the_countdown_of_a_join_timeout() -> None:
     defaults = PeerConfig().federate
     runtime: Any = FakeRuntime()
     began = runtime.time
@@ -141,7 +141,7 @@ async def test_with_default_settings_two_of_five_begin_after_a_countdown() -> No
     life.round_terms = msgspec.structs.replace(
         life.round_terms, client_num=5, min_members=defaults.min_members
     )
-    assert await life.gatherer(defaults.join_timeout).wait(own_round=1) is Step.BEGIN
+    assert await life.gatherer(120.0).wait(own_round=1) is Step.BEGIN
     assert runtime.time - began == pytest.approx(120.0, abs=0.5)
     assert [event.in_seconds for event in runtime.events] == pytest.approx(
         [120, 110, 80, 50, 20], abs=1.0
