@@ -115,17 +115,15 @@ async def _open_site(peer: ArrayPeer) -> AsyncIterator[LocalPeer]:
     if directory is None or directory.has_peer:
         directory = await choose_directory(config, peer.feed, peer.can_continue)
     directory.has_peer = True
-    cause = None
     try:
         is_new = not directory.has_earlier_key
         manager = open_local_peer(config, peer.feed, directory.state.path, has_temporary_key=is_new)
         async with _not_cancelled_with_block(manager) as local:
             yield local
     except BaseException as error:
-        cause = peer.failure or only_error(error)
+        directories.end_peer(directory, peer.failure or only_error(error))
         raise
-    finally:
-        directories.end_peer(directory, cause)
+    directories.end_peer(directory, None)
 
 
 def check_main_guard() -> None:
