@@ -219,7 +219,7 @@ class Site:
     def peer(self) -> Peer | DistributedPeer:
         """The peer, for calls such as ``sum``; `PeerStoppedError` once it has left the swarm."""
         if not self._schedule.is_in_swarm:
-            raise PeerStoppedError(
+            raise self._schedule.stranding_error() or PeerStoppedError(
                 "This site has left the swarm. For calls after the last round, join in a with "
                 "block, and give attach that peer in place of the model."
             )

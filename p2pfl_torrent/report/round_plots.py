@@ -34,7 +34,8 @@ if TYPE_CHECKING:
 PhaseSeconds = tuple[float, ...]
 MAX_LINES = 40  # most peers with a line each; with more, only the mean is drawn
 MAX_SCORES = 12  # most other scores with a plot each; the table of scores has all
-MIN_WAITING = 0.05  # of a round; less may be only the delay of messages
+MIN_WAITING = 0.05  # of a round; less is not worth naming a site
+MESSAGE_DELAY = 0.25  # seconds; a shorter wait is no sign of a slow site
 MAX_BARS = 60  # most bars that can be distinguished on a phone
 
 
@@ -252,7 +253,7 @@ def describe_usual_round(run: RunSummary) -> str:
     )
     if download >= 0.01:
         usual += f" Downloads of other peers' models took {download:.0%}."
-    if waiting >= MIN_WAITING:
+    if waiting >= MIN_WAITING and waiting * sum(total) > MESSAGE_DELAY:
         usual += _describe_slowest_trainer(run)
     if any("federate.overlap" in peer.settings for peer in run.peers.values()):
         usual += " The peers trained the next round meanwhile."

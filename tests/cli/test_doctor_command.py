@@ -33,6 +33,7 @@ def test_only_a_taken_port_and_an_unreachable_bootstrap_node_are_broken(
         network = f"{{listen: [{taken}], bootstrap: [{closed}/p2p/{STRANGER}{ANY_SECRET}]}}"
         (tmp_path / "swarm.yaml").write_text(
             f"network: {network}\nstorage: {{run_dir: a/b}}\nbittorrent: {{timeout: 600}}\n"
+            "federate: {mode: swarm}\n"
         )
         link = ["--model-size", "1000", "--rate", "5"]
         assert main(["doctor", "swarm.yaml", *link, "--json", "found.json"]) == 1

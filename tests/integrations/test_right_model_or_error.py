@@ -4,6 +4,7 @@ The first site's gradients are -1 and the second's are -3, so a step adds 2 to t
 """
 
 import copy
+import threading
 
 import pytest
 import torch
@@ -104,6 +105,8 @@ def test_a_site_may_leave_its_model_as_it_is_while_another_trains_in_its_process
 
 
 def averaging(entry, *, is_attached=False, first_round=1, of_swarm=False):
+    both_updated = threading.Barrier(2)  # in one process, each site sees the other's average too
+
     def program(number, options):
         model = network()
         optimizer = SGD(model.parameters(), lr=1)
@@ -114,6 +117,7 @@ def averaging(entry, *, is_attached=False, first_round=1, of_swarm=False):
                 averages.append(AveragedModel(model))
             if of_swarm:
                 averages[0].update_parameters(model)
+                both_updated.wait(timeout=60)
             descend(model, optimizer, SLOPES[number])
             if averages and not of_swarm:
                 averages[0].update_parameters(model)

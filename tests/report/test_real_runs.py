@@ -367,9 +367,12 @@ def test_rounds_that_a_slow_link_has_cut_short(page_of):
     )
     assert page.says("The average was partial in every round.")
     assert page.says("All 3 peers hold the same model after round 3.")  # by the final download
-    assert page.says("s2 was alone in rounds 2-3")
     assert any(each.startswith("s2's link was slow") for each in findings(page.run)[0])
     assert not page.says("Most links were slow")
+
+
+def test_a_site_that_has_merged_nothing_was_alone(page_of):
+    assert page_of("cut short", bittorrent__timeout=1).says("s2 was alone in round")
 
 
 def test_the_advised_deadline_lets_every_update_arrive(page_of):

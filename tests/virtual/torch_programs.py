@@ -62,7 +62,7 @@ class TorchProgram(ABC):
             try:
                 await self._thread.run()
             except PeerStoppedError as error:
-                if self._site.phase != "summing" or START_ALL not in str(error):
+                if START_ALL not in str(error):
                     raise
                 self._site.printed.append(str(error))  # in the traceback
                 return None
@@ -133,12 +133,8 @@ class CountingLoop(AttachedLoop):
     def _main(self) -> None:
         attached = self._attach()
         with closing(attached):
-            try:
-                while self._step < self._total:
-                    self._train(None if attached.is_finished else attached.peer, attached.step)
-            except PeerStoppedError as error:
-                if self._site.phase == "summing" or START_ALL not in str(error):
-                    raise
+            while self._step < self._total:
+                self._train(None if attached.is_finished else attached.peer, attached.step)
             threads.call(self._site.enter, "leaving")
 
 

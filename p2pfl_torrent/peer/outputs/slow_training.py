@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator
 from statistics import median_low
+from typing import NamedTuple
 
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
 from p2pfl_torrent.core.exchange.route import Route
@@ -21,6 +22,12 @@ LARGEST_SITE = (
     "This site has over half of all samples, and ends rounds early. That can cost the model "
     "several points of accuracy. If that matters more than the time, remove federate.min_work here."
 )
+
+
+class _Round(NamedTuple):
+    training: float  # seconds at this site
+    seconds: float
+    counted: Collection[PeerId]
 
 
 class SlowTrainings:
@@ -44,6 +51,7 @@ class SlowTrainings:
         self._shares: dict[PeerId, float] = {}  # of all samples, as far as they are known
         self._waited: defaultdict[PeerId, float] = defaultdict(float)
         self._slow_rounds: Counter[PeerId] = Counter()
+        self._unjudged: list[_Round] = []
         self._rounds = 0
         self._seconds = 0.0
         self._has_advised = False
@@ -127,15 +135,25 @@ class SlowTrainings:
         announced = (member for member in self._others if member in activities)
         usual: dict[PeerId, float] = {each: activities[each].usual_seconds for each in announced}
         seconds = self._training_seconds + report.seconds
-        delays = {local: self._own_delay}
+        this_round = _Round(self._training_seconds, seconds, report.counted)
+        unjudged, self._unjudged = self._unjudged, []
         if usual and usual.keys() == self._others and all(usual.values()):
             # In long rounds, the members announce how long they train.
-            middle = median_low([self._training_seconds, *usual.values()])
-            delays = {member: min(each, seconds) - middle for member, each in usual.items()}
-            delays[local] = self._training_seconds - middle
-        for member in delays.keys() & set(report.counted):
-            self._waited[member] += max(0.0, delays[member])
-            self._slow_rounds[member] += delays[member] > LEAST_SHARE * seconds
+            for each in (*unjudged, this_round):
+                middle = median_low([each.training, *usual.values()])
+                delays = {
+                    member: min(time, each.seconds) - middle for member, time in usual.items()
+                }
+                self._add_delays(delays | {local: each.training - middle}, each)
+        elif self._state.layout.is_masked and self._own_delay <= 0:
+            self._unjudged = [this_round]  # no manifest shows who was early, so wait for the times
+        else:
+            self._add_delays({local: self._own_delay}, this_round)
         self._rounds += 1
         self._seconds += seconds
         self._exchange_seconds = report.seconds
+
+    def _add_delays(self, delays: dict[PeerId, float], round: _Round) -> None:
+        for member in delays.keys() & set(round.counted):
+            self._waited[member] += max(0.0, delays[member])
+            self._slow_rounds[member] += delays[member] > LEAST_SHARE * round.seconds

@@ -179,7 +179,7 @@ async def test_edges_move_to_a_direct_connection(monkeypatch: pytest.MonkeyPatch
         async with running(first, second, before_exchange=punch_in_round_2):
             pass
     for member in (first, second):
-        assert list(dict.fromkeys(relays_used(member))) == [*nodes, ""]
+        assert list(dict.fromkeys(relays_used(member))) == [*map(without_secret, nodes), ""]
 
 
 @pytest.mark.slow

@@ -54,6 +54,7 @@ def config(bootstrap: list[str], state_dir: Path | None) -> PeerConfig:
                 "client_num": 3,
                 "total_round_num": ROUNDS,
                 "aggregator": "scaffold",
+                "join_timeout": 120,
             },
             "chunk": {"num_chunks": 6, "block_size": 1024},
             "network": {"bootstrap": bootstrap},

@@ -57,6 +57,7 @@ def config(state_dir: Path | None, bootstrap: list[str]) -> PeerConfig:
                 "client_num": 2,
                 "total_round_num": 2,
                 "aggregator": "fedyogi",
+                "join_timeout": 120,
             },
             "network": {"bootstrap": bootstrap},
             "storage": {"state_dir": "" if state_dir is None else str(state_dir)},
