@@ -20,7 +20,7 @@ bittorrent: {{timeout: {wait}, linger: 600.0}}
 task: {{epochs: {epochs}}}
 """
 FOR_EVER = 1_000_000  # epochs
-ADDRESS = re.compile(rb"(/ip4/127\.0\.0\.1/tcp/\d+/p2p/\w+)\r\n")
+ADDRESS = re.compile(rb"(/ip4/127\.0\.0\.1/tcp/\d+/p2p/\w+/secret/\w+)\r\n")
 
 
 class Member(Terminal):
@@ -59,7 +59,8 @@ class Member(Terminal):
         assert self.end() == 130
         assert f"Logs are in {self.folder / 'run'}" in "".join(self.screen)  # over two lines
         assert not any("p2pfl-torrent:" in line for line in self.screen), self.screen
-        assert list(self.temporary.iterdir()) == []
+        kept_directories = 0 if number == signal.SIGINT else 1  # for the site's return
+        assert len(list(self.temporary.iterdir())) == kept_directories
 
 
 @contextmanager
