@@ -151,6 +151,7 @@ def _site(
     torch.manual_seed(number)
     noise = [torch.randn_like(each) for each in model.parameters()]
     optimizer = SGD(model.parameters(), lr=1e-3, momentum=0)
+    settings = {"federate.start_weights": "first", **settings}  # the sites' weights may differ
     peer = join(
         model, address, peers=count, rounds=workload.rounds, listen=f"/ip4/{place.address}/tcp/0",
         config=settings, on_address=None if address else parent.send, show_progress=False,
