@@ -67,10 +67,10 @@ def record() -> Recording:
     def mark(owner: type, name: str, letter: str) -> None:
         method = getattr(owner, name)
 
-        async def marked(*arguments: Any) -> Any:
+        async def marked(*arguments: Any, **keywords: Any) -> Any:
             stages.append(letter)
             try:
-                return await method(*arguments)
+                return await method(*arguments, **keywords)
             finally:
                 stages.remove(letter)
 
