@@ -30,10 +30,10 @@ def time_stages() -> dict[str, list[tuple[float, float]]]:
     times: dict[str, list[tuple[float, float]]] = defaultdict(list)
 
     def wrap(stage: str, method: Any) -> Any:
-        async def timed(*arguments: Any) -> Any:
+        async def timed(*arguments: Any, **keywords: Any) -> Any:
             began = time.monotonic()
             cpu_began = time.process_time()
-            result = await method(*arguments)
+            result = await method(*arguments, **keywords)
             times[stage].append((time.monotonic() - began, time.process_time() - cpu_began))
             return result
 
