@@ -32,6 +32,7 @@ from p2pfl_torrent.overlay.connection.yamux_stream import YamuxStream
 from p2pfl_torrent.overlay.identity import peer_id_from_bytes
 from p2pfl_torrent.overlay.libp2p_messages import read_length
 from p2pfl_torrent.overlay.limits import TokenBuckets
+from p2pfl_torrent.overlay.peer_ids import libp2p_id
 from p2pfl_torrent.overlay.pubsub.gossip_packets import (
     MAX_MESSAGES,
     MAX_RPC,
@@ -158,7 +159,7 @@ class Gossip:
 
     def connect_peer(self, peer_id: str) -> None:
         """Start to gossip with a connected peer that the access policy did not allow before."""
-        self._pubsub.add_peer(ID.from_base58(peer_id))
+        self._pubsub.add_peer(libp2p_id(peer_id))
 
     async def subscribe(
         self, topic: str, on_message: MessageCallback, *, publisher: str | None = None
@@ -179,7 +180,7 @@ class Gossip:
             raise LocalProtocolError(f"subscribed to {topic} already")
         self._pubsub.callbacks[topic] = on_message
         if publisher is not None:
-            self._pubsub.publishers[topic] = ID.from_base58(publisher)
+            self._pubsub.publishers[topic] = libp2p_id(publisher)
             self._router.unforwarded_topics.add(topic)
         await self._pubsub.subscribe(topic)
 
@@ -219,7 +220,7 @@ async def open_gossip(host: Host, limits: GossipLimits | None = None) -> AsyncIt
     async with background_trio_service(pubsub), background_trio_service(gossip._router):
         await pubsub.wait_until_ready()
         for peer in host.connected_peers():
-            pubsub.add_peer(ID.from_base58(peer))
+            pubsub.add_peer(libp2p_id(peer))
         try:
             yield gossip
         except BaseException as error:  # noqa: BLE001 - raised again below
@@ -317,9 +318,23 @@ class _BoundedPubsub(Pubsub):
 
     # Subscriptions
 
-    def handle_subscription(self, origin_id: ID, sub_message: rpc_pb2.RPC.SubOpts) -> None:
-        super().handle_subscription(origin_id, sub_message)
-        if on_change := self.watchers.get(sub_message.topicid):
+    async def _receive_subscription(self, peer_id: ID, subscription: rpc_pb2.RPC.SubOpts) -> None:
+        """Note that a neighbour's subscription has begun or ended.
+
+        py-libp2p's ``handle_subscription`` starts three tasks, and searches all of its tasks for
+        the parent of each. Our router only queues packets, so it needs no task.
+        """
+        topic = subscription.topicid
+        count = self._peer_subscription_count.get(peer_id, 0)
+        is_new = peer_id not in self.peer_topics.get(topic, ())
+        if not subscription.subscribe:
+            self._forget_subscription(peer_id, topic)
+        elif is_new and count < self.max_subscriptions_per_peer:
+            self.peer_topics.setdefault(topic, set()).add(peer_id)
+            self._peer_subscription_count[peer_id] = count + 1
+            await self._replay_recent_messages(peer_id, topic)
+            await self.router.on_peer_subscribed(peer_id, topic)
+        if on_change := self.watchers.get(topic):
             on_change()
 
     def get_hello_packet(self) -> rpc_pb2.RPC:
@@ -424,7 +439,7 @@ class _BoundedPubsub(Pubsub):
         if entries and not self._entry_rate.take(peer_id, now, entries):
             raise GossipPacketError("too many subscriptions and control messages")
         for subscription in rpc.subscriptions:
-            self.handle_subscription(peer_id, subscription)
+            await self._receive_subscription(peer_id, subscription)
         for message in rpc.publish:
             if self.is_ignored(str(peer_id)):  # a message in this packet may have caused the ban
                 raise GossipPacketError("the neighbour was banned")
