@@ -24,6 +24,10 @@ class AccessPolicy(Protocol):
         """
         ...
 
+    def stream_accepted(self, peer_id: str, protocol: str) -> None:
+        """Called when a peer has opened a stream for a protocol that is not public."""
+        ...
+
 
 class AllowAll:
     """Allows every peer."""
@@ -34,3 +38,6 @@ class AllowAll:
 
     async def authorize(self, peer_id: str, protocol: str) -> None:
         """Do nothing, since every peer is allowed."""
+
+    def stream_accepted(self, peer_id: str, protocol: str) -> None:
+        """Do nothing."""

@@ -329,6 +329,8 @@ class Host:
                 raise StreamBroken("no protocol")
             net.set_protocol(protocol)
             self.network.count_stream(net)
+            if protocol not in self._public_protocols.handlers:
+                self.access_policy.stream_accepted(str(remote), protocol)
             await handler(net)
         except NEGOTIATION_ERRORS as error:
             log.debug("no protocol agreed with %s: %s", remote, error)

@@ -130,7 +130,8 @@ class AdmissionController:
         self._bootstrap_nodes = frozenset(bootstrap_nodes)
         self._relay_nodes = frozenset(relay_nodes)
         self._path = state_dir / "revocations.msgpack"
-        self._exchanged_with: set[PeerId] = set()
+        self._answered: set[PeerId] = set()  # peers that were sent this peer's credential
+        self._exchanged_with: set[PeerId] = set()  # peers that are known to have accepted it
         self._unadmitted_since: dict[PeerId, float] = {}  # only connected peers
         self._wake = trio.Event()
         self._is_saved = True  # whether all known revocations are on the disk
@@ -164,9 +165,14 @@ class AdmissionController:
 
     def attach(self, host: Host, gossip: Gossip) -> None:
         """Start to answer admission requests on this host."""
-        self._host, self._gossip = host, gossip
-        host.on_disconnect(lambda peer: self._exchanged_with.discard(PeerId(peer)))
+        self._host = host
+        self._gossip = gossip
+        host.on_disconnect(self._forget_exchange)
         host.set_handler(PROTOCOL_ID, admission_handler(host, self), public=True)
+
+    def _forget_exchange(self, peer_id: str) -> None:
+        self._answered.discard(PeerId(peer_id))
+        self._exchanged_with.discard(PeerId(peer_id))
 
     # --- AccessPolicy --------------------------------------------------------------------------
 
@@ -195,6 +201,15 @@ class AdmissionController:
             raise NotAdmittedError(
                 f"{peer} has presented no valid credential for the swarm {swarm!r}"
             )
+
+    def stream_accepted(self, peer_id: str, protocol: str) -> None:
+        """Take a peer's stream as proof that it has accepted the credential in our response.
+
+        The members protocol proves nothing: a peer uses it with a bootstrap node that it does not
+        admit.
+        """
+        if protocol != MEMBERS and peer_id in self._answered:
+            self._exchanged_with.add(PeerId(peer_id))
 
     def _is_bootstrap_node(self, peer: PeerId) -> bool:
         """Whether this is a configured bootstrap node that has never been admitted or revoked."""
@@ -265,6 +280,7 @@ class AdmissionController:
         if refusal is not None:
             self.on_refusal(peer, refusal)
             return NotAdmitted(refusal[:MAX_REASON], self.machine.revocation_of(peer))
+        self._answered.add(peer)
         return Admitted(self.machine.credential(self.local), self.machine.digest())
 
     def _refuse_other_policy(self, peer: PeerId) -> NotAdmitted:
@@ -288,6 +304,7 @@ class AdmissionController:
         if self.machine.is_open:
             return
         async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._disconnect_strangers, nursery)
             read_at = trio.current_time()
             self._warn_of_ends()
             while True:
@@ -302,11 +319,15 @@ class AdmissionController:
                     self._warn_of_ends()
                 self._take_effects(nursery, listener)
                 self._save_revocations()
-                for stranger in self._unadmitted_too_long(trio.current_time()):
-                    nursery.start_soon(self._host.disconnect, stranger)
                 with trio.move_on_after(TICK):
                     await self._wake.wait()
                     self._wake = trio.Event()
+
+    async def _disconnect_strangers(self, nursery: trio.Nursery) -> None:
+        while True:
+            for stranger in self._unadmitted_too_long(trio.current_time()):
+                nursery.start_soon(self._host.disconnect, stranger)
+            await trio.sleep(TICK)
 
     def _warn_of_ends(self) -> None:
         for warning in self._warnings.take_due(self.machine.invitation_ends(), time.time()):
@@ -348,7 +369,7 @@ class AdmissionController:
             if isinstance(effect, AccessGranted):
                 if effect.peer == self.local:
                     continue
-                if effect.peer in self._host.connected_peers():
+                if self._host.path_to(effect.peer) is not None:
                     self._gossip.connect_peer(effect.peer)
                 listener.admission_changed(effect.peer, None)
             elif isinstance(effect, AccessRevoked):

@@ -123,6 +123,23 @@ async def a_closed_swarm(
         yield members, stop
 
 
+async def test_one_exchange_of_credentials_serves_both_ends_of_a_link(monkeypatch):
+    presented = []
+
+    async def send_and_note(host, peer, request):
+        presented.append((host.peer_id, peer))
+        return await send_admission_request(host, peer, request)
+
+    monkeypatch.setattr(admission_controller, "send_admission_request", send_and_note)
+    async with swarm(5, topology={"type": "full"}) as members:
+        await all_done(members)
+
+    directions = set(presented)
+    links = {frozenset(pair) for pair in directions}
+    assert len(links) == 10
+    assert len(directions) < 2 * len(links)  # both ends of a link may begin at the same moment
+
+
 # --- peers that are not members -----------------------------------------------------------------
 
 
