@@ -114,4 +114,4 @@ class JoinError(P2PFLError):
 
 
 class PeerStoppedError(P2PFLError):
-    """The peer's network has stopped. The message says why."""
+    """The peer has stopped, or too few sites were left to finish its run. The message says why."""

@@ -11,6 +11,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import Any
 
 from p2pfl_torrent.config import PeerConfig
@@ -34,7 +35,7 @@ from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer import DistributedPeer, Peer
 from p2pfl_torrent.peer.entry_point import PeerPlan
 from p2pfl_torrent.peer.local.same_values import with_data_classes
-from p2pfl_torrent.peer.outputs.departures import describe_open_round
+from p2pfl_torrent.peer.outputs.departures import describe_open_round, how_to_export
 from p2pfl_torrent.peer.outputs.replaced_model import ReplacementWatch
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 from p2pfl_torrent.peer.schedule_link import ScheduleLink
@@ -119,6 +120,7 @@ class ExchangeSchedule(ABC):
         self._training: Training  # from `begin` on
         self._plan: StepPlan
         self._rounds: Iterator[int]
+        self._state_dir: Path | None = None  # the peer's, also a temporary one
         self._stored: PlanHistory | None = None  # from before this start
         self._round = self._round_begin = self._round_end = 0
         self._first_step = 0  # the checkpoint's, in the current plan
@@ -174,6 +176,7 @@ class ExchangeSchedule(ABC):
             self._join()
         else:
             self._stored = self._link.load_plans()
+        self._state_dir = self._link.state_dir
         self._link.set_phase(TrainerPhase.RUNNING)
         self._link.set_advice(self._advice())
         self._link.compare_classes(training.classes)
@@ -383,12 +386,8 @@ class ExchangeSchedule(ABC):
                 ) from None
 
     def stranding_error(self) -> PeerStoppedError | None:
-        """Return the error for a run that is unfinished because other sites have stayed away.
-
-        Without a state directory there is none, since only the program can save the last average.
-        """
-        state_dir = self.config.storage.state_dir
-        if self.ending is not Ending.STRANDED or not state_dir:
+        """Return the error for a run that is unfinished because other sites have stayed away."""
+        if self.ending is not Ending.STRANDED:
             return None
         round = self.reports[-1].round
         message = (
@@ -398,10 +397,12 @@ class ExchangeSchedule(ABC):
         )
         if round == 1:
             return PeerStoppedError(f"{message} No round has an average yet.")
-        return PeerStoppedError(
-            f"{message} To use the average of round {round - 1} instead, run `p2pfl-torrent export "
-            f'"{state_dir}" model.safetensors`.'
-        )
+        if self._state_dir is None:  # the first rank has it
+            return PeerStoppedError(message)
+        is_temporary = not self.config.storage.state_dir
+        average = f"the average of round {round - 1}"
+        advice = how_to_export(average, self._state_dir, is_temporary=is_temporary)
+        return PeerStoppedError(f"{message} {advice}")
 
     def _count_samples(self) -> int:
         if self._num_samples is not None:
@@ -605,12 +606,7 @@ class ExchangeSchedule(ABC):
             round = self._round
             self._end_round(loss)
             if self._round == round and not self.is_over:
-                warn_user(
-                    f"This site has done its {self.step_count} steps, but too few members are "
-                    f"left for round {round}, so its model is not the swarm's final one. Start all "
-                    "sites again, from an earlier checkpoint or from step 0."
-                )
-                return
+                self.ending = Ending.STRANDED
 
     def _end_round(self, loss: Callable[[], float | None]) -> None:
         value = loss()
@@ -624,8 +620,6 @@ class ExchangeSchedule(ABC):
             self._has_own_training = is_solo or has_overlap
             return
         self._has_own_training = is_solo and self.ending is Ending.FINISHED
-        if self._has_own_training:  # the peer has warned of this round
-            self._result_warnings.append("Too few sites were left to average the last round.")
 
     def _exchange(self, samples: int, metrics: Mapping[str, float]) -> RoundReport:
         """Exchange the model, and set ``ending`` if the round stays open for lack of members."""

@@ -115,7 +115,7 @@ class LoopSchedule(ExchangeSchedule):
     @property
     def awaits_restart(self) -> bool:
         """Whether the loop is stranded, and must not run to its end as if the run were finished."""
-        return self.stranding_error() is not None
+        return self.ending is Ending.STRANDED
 
     @property
     def _has_missed_its_steps(self) -> bool:
@@ -221,7 +221,8 @@ class LoopSchedule(ExchangeSchedule):
             self._warn_of_result(warning)
         super().step(loss)
         self._leave_if_over()
-        if not self._has_checkpoints:  # otherwise the loop saves this step first
+        # A loop with checkpoints saves this step first, and gets the error in its next call.
+        if not self._has_checkpoints or self.step_count >= self.planned_steps:
             self._raise_if_stranded()
         return self.is_over
 

@@ -243,8 +243,9 @@ class Site:
             if you can.
 
         Raises:
-            PeerStoppedError: the site is stranded, and has a state directory. In a loop with
-                ``steps_done``, the next call raises this, so that the loop can save its checkpoint.
+            PeerStoppedError: too few sites are left to finish the run. In a loop with
+                ``steps_done`` that has steps left, the next call raises this, so that the loop can
+                save its checkpoint.
             ConfigError: the loop trains on well beyond the steps of all rounds.
             P2PFLError: as ``Peer.exchange``.
         """

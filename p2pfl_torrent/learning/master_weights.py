@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 from p2pfl_torrent.learning.program_watch import parameters_of
-from p2pfl_torrent.learning.weight_sample import spaced_values
+from p2pfl_torrent.learning.weight_sample import is_plain, spaced_values
 
 HALVES = (torch.float16, torch.bfloat16)
 
@@ -23,7 +23,7 @@ def find_master_weights(optimizers: Sequence[Any], model: nn.Module) -> list[Pai
     They are in an optimizer's state, or they are the float32 tensors that it trains in place of
     parameters of 16 bits. A trained copy of the same dtype may be a private model, and is left out.
     """
-    trained = [each for each in model.parameters() if each.requires_grad and _is_plain(each)]
+    trained = [each for each in model.parameters() if each.requires_grad and is_plain(each)]
     pairs = [pair for each in optimizers for pair in _in_state(each, trained)]
     if halves := [each for each in trained if each.dtype in HALVES]:
         own = set(model.parameters())
@@ -64,13 +64,8 @@ def _in_order(parameters: Sequence[torch.Tensor], candidates: list[torch.Tensor]
 
 
 def _is_copy(parameter: torch.Tensor, copy: Any) -> bool:
-    if not _is_plain(copy) or copy.shape != parameter.shape:
+    if not is_plain(copy) or copy.shape != parameter.shape:
         return False
     if not spaced_values(copy).to(parameter.dtype).equal(spaced_values(parameter)):
         return False  # which is the usual answer, so it must be cheap
     return bool(copy.to(parameter).equal(parameter))
-
-
-def _is_plain(tensor: Any) -> bool:
-    is_dense = type(tensor) in (torch.Tensor, nn.Parameter) and tensor.layout == torch.strided
-    return is_dense and tensor.is_floating_point() and not tensor.is_meta

@@ -11,6 +11,7 @@ from torch import nn
 
 from p2pfl_torrent.learning.program_watch import attached_memory, instances_of, with_subclasses
 from p2pfl_torrent.learning.tensor_bytes import shapes_of
+from p2pfl_torrent.learning.weight_sample import sample_values
 
 CLASSES = (
     ("torch.optim.swa_utils", "AveragedModel"),
@@ -18,6 +19,7 @@ CLASSES = (
     ("timm.utils.model_ema", "ModelEmaV3"),
     ("diffusers.training_utils", "EMAModel"),
 )
+ROUNDING = 1e-6  # relative; of a few operations in float32
 
 
 def _imported_classes() -> list[type]:
@@ -52,6 +54,19 @@ def count_writes(average: Any) -> int:
 def is_average_of(average: Any, module: nn.Module) -> bool:
     """Whether a moving average has a tensor for each of the module's parameters."""
     return shapes_of(_tensors_of(average)) == shapes_of(module.parameters())
+
+
+def sample_average(average: Any) -> torch.Tensor:
+    """Return a few values of each tensor of a moving average."""
+    return sample_values(_tensors_of(average))
+
+
+def has_moved_towards(before: torch.Tensor, after: torch.Tensor, target: torch.Tensor) -> bool:
+    """Whether samples of an average have moved straight towards a target, apart from rounding."""
+    way = target - before
+    share = way.dot(after - before) / way.dot(way).clamp(min=torch.finfo(way.dtype).tiny)
+    deviation = after - (before + share * way)
+    return bool(deviation.norm() <= ROUNDING * after.norm())
 
 
 def _tensors_of(average: Any) -> list[torch.Tensor]:

@@ -17,6 +17,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from p2pfl_torrent.learning.tensor_bytes import shapes_of
 from p2pfl_torrent.learning.tensor_memory import TensorMemory
+from p2pfl_torrent.learning.weight_sample import is_plain, spaced_values
 
 
 class ProgramWatch:
@@ -32,6 +33,7 @@ class ProgramWatch:
         has_ever_trained: the same, in any round.
         other_shapes: of the tensors that other optimizers have trained in this round, and that no
             peer was given. These optimizers may no longer exist.
+        has_fresh_copy: whether one of them began with a copy of the model's present weights.
     """
 
     def __init__(self, model: nn.Module) -> None:
@@ -41,6 +43,7 @@ class ProgramWatch:
         self._optimizers = _Objects()
         self._stepped = _Objects()  # in this round, on any tensors
         self.other_shapes: Counter[tuple[int, ...]] = Counter()
+        self.has_fresh_copy = False
         self.has_trained = False
         self.has_ever_trained = False
         _install_hook()
@@ -60,6 +63,7 @@ class ProgramWatch:
         """Forget the steps so far."""
         self._stepped = _Objects()
         self.other_shapes = Counter()
+        self.has_fresh_copy = False
         self.has_trained = False
 
     def close(self) -> None:
@@ -80,6 +84,7 @@ class ProgramWatch:
                 if has_closure or any(each.is_leaf and each.grad is not None for each in tensors):
                     attached = attached_memory()
                     self.other_shapes.update(shapes_of(t for t in tensors if t not in attached))
+                    self.has_fresh_copy = self.has_fresh_copy or _has_copy(tensors, self.model)
                 return
             self._optimizers.add(optimizer)
             self.on_optimizer(optimizer)
@@ -88,6 +93,18 @@ class ProgramWatch:
             self.has_ever_trained = True
             for function in self.before_training:
                 function()
+
+
+def _has_copy(tensors: Iterable[torch.Tensor], model: nn.Module) -> bool:
+    """Whether one of the tensors seems to equal the model's largest trainable parameter."""
+    trainable = [each for each in model.parameters() if each.requires_grad and is_plain(each)]
+    if not trainable:
+        return False
+    largest = max(trainable, key=torch.numel)
+    alike = [each for each in tensors if is_plain(each) and each.shape == largest.shape]
+    return any(
+        spaced_values(each).to(largest.dtype).equal(spaced_values(largest)) for each in alike
+    )
 
 
 def parameters_of(optimizers: Iterable[Any]) -> list[torch.Tensor]:
@@ -99,6 +116,11 @@ def parameters_of(optimizers: Iterable[Any]) -> list[torch.Tensor]:
 def attached_memory() -> TensorMemory:
     """Return the parameters of all watched models. One process may run several sites."""
     return TensorMemory(each for watch in _watches.alive() for each in watch.model.parameters())
+
+
+def has_several_sites() -> bool:
+    """Whether this process has more than one watched model."""
+    return len(_watches.alive()) > 1
 
 
 def instances_of(*bases: type) -> list[Any]:

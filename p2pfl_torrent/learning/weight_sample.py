@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
+from typing import Any
 
 import torch
 from torch import nn
@@ -32,19 +33,30 @@ class WeightSample:
         )
 
 
+def is_plain(tensor: Any) -> bool:
+    """Whether this is a dense tensor of floats, whose values one process can read."""
+    is_dense = type(tensor) in (torch.Tensor, nn.Parameter) and tensor.layout == torch.strided
+    return is_dense and tensor.is_floating_point() and not tensor.is_meta
+
+
 def spaced_values(tensor: torch.Tensor) -> torch.Tensor:
     """Return a copy of evenly spaced values of a tensor, on the CPU."""
     return tensor.detach().flatten()[:: tensor.numel() // VALUES + 1].to("cpu", copy=True)
+
+
+def sample_values(tensors: Iterable[torch.Tensor]) -> torch.Tensor:
+    """Return the ``spaced_values`` of several tensors, as one vector of float64."""
+    return torch.cat([spaced_values(each).double() for each in tensors])
 
 
 def _read(model: nn.Module, names: Collection[str]) -> dict[str, torch.Tensor]:
     unwrapped = name_unwrapper(model)
     found = {}
     for path, parameter in model.named_parameters():
-        is_plain = type(parameter) is nn.Parameter and parameter.layout is torch.strided
+        is_dense = type(parameter) is nn.Parameter and parameter.layout is torch.strided
         if (
             unwrapped(path) in names
-            and is_plain
+            and is_dense
             and has_values(parameter)
             and parameter.dtype in CASTS
         ):

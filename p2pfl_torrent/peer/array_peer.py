@@ -310,6 +310,11 @@ class ArrayPeer:
         return self.work.check(self._clock.current_time())
 
     @property
+    def is_left_alone(self) -> bool:
+        """As ``SwarmMember.is_left_alone``; False before the peer has joined."""
+        return self._member is not None and self._member.is_left_alone
+
+    @property
     def final_weights(self) -> FinalWeights | None:
         """The swarm's weights when this peer left; None before, or if nothing is exchanged."""
         return None if self._member is None else self._member.final_weights

@@ -125,11 +125,11 @@ class AsyncPeer:
     ) -> bool | None:
         with self._output.shown(LEAVING if kind is None else ""):
             result = await self._stack.__aexit__(kind, error, trace)
-        if self._inner.final_weights is not None:
-            end = partial(self._model.end, self._inner.final_weights, has_failed=kind is not None)
+        try:
             with trio.CancelScope(shield=True):
-                await trio.to_thread.run_sync(end)
-        self._inner.feed.warnings.issue()
+                await trio.to_thread.run_sync(partial(self._parts.end, has_failed=kind is not None))
+        finally:
+            self._inner.feed.warnings.issue()
         return result
 
     @property

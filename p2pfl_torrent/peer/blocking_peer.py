@@ -312,10 +312,11 @@ class Peer:
             raise
         if kind is None and self._error is not None:
             raise self._stopped_error() from self._error
-        if self._inner.final_weights is not None:
-            self._model.end(self._inner.final_weights, has_failed=kind is not None)
         self.schedule_link.correct_report(self._inner.adopted)
-        self._issue_warnings()
+        try:
+            self._parts.end(has_failed=kind is not None)
+        finally:
+            self._issue_warnings()
 
     def stop(self) -> None:
         """Make this peer leave the swarm as after Ctrl-C, and return without waiting for that.

@@ -13,6 +13,7 @@ from typing import Any
 import trio
 
 from p2pfl_torrent.config import ConfigSources, SiteNames
+from p2pfl_torrent.core.errors import PeerStoppedError
 from p2pfl_torrent.core.lifecycle.ending import Ending
 from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.resumption import KeptTraining
@@ -30,6 +31,7 @@ from p2pfl_torrent.peer.interruption import Interruption
 from p2pfl_torrent.peer.local.local_model import LocalModel
 from p2pfl_torrent.peer.local.same_values import meanings, split_data_classes
 from p2pfl_torrent.peer.local.unfinished_training import UnfinishedTraining
+from p2pfl_torrent.peer.outputs.departures import describe_lone_end
 from p2pfl_torrent.peer.outputs.replaced_model import cancel_watch
 from p2pfl_torrent.peer.program_sensor import ProgramSensor
 from p2pfl_torrent.peer.progress_output import ProgressOutput
@@ -128,6 +130,25 @@ class PeerParts:
             return False
         factors = (array for name, array in start.items() if ".lora_B." in name)
         return self.inner.round > 1 or not any(array.any() for array in factors)
+
+    def end(self, *, has_failed: bool) -> None:
+        """Give the model the swarm's last weights, once the peer has left.
+
+        Args:
+            has_failed: whether the user's block has raised an error.
+
+        Raises:
+            PeerStoppedError: the last round has ended without the other sites.
+        """
+        inner = self.inner
+        if inner.final_weights is None:
+            return
+        self.model.end(inner.final_weights, has_failed=has_failed)
+        life = inner.member.life
+        if inner.is_left_alone and life.round > life.total and not has_failed:
+            is_temporary = not inner.config.storage.state_dir
+            message = describe_lone_end(inner.local.state_dir, is_temporary=is_temporary)
+            raise PeerStoppedError(inner.feed.advice.in_text(message))
 
     def release(self) -> None:
         """Drop what an ended peer no longer needs of the user's training.

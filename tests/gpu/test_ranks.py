@@ -332,3 +332,26 @@ def ended_peer():
 
 def test_no_rank_needs_the_collector_to_free_an_ended_training():
     in_ranks(2, ended_peer)
+
+
+def train_through_master_weights(is_passed):
+    config = PeerConfig().with_values(
+        federate__client_num=2, federate__total_round_num=1, chunk__compression="none"
+    )
+    theirs = weights(network(seed=2).bfloat16())
+    if not dist.get_rank():
+        config = other_site(config, theirs, network().bfloat16())
+    model = network().bfloat16()
+    trained = [each for each in model.parameters() if each.requires_grad]
+    masters = [each.detach().float() for each in trained]
+    optimizer = torch.optim.SGD(masters, lr=1)
+    with DistributedPeer(config, model, optimizer=optimizer if is_passed else None) as peer:
+        before = trained[0].clone()
+        peer.exchange(1)
+    assert not trained[0].equal(before)
+    torch.testing.assert_close(masters, trained, check_dtype=False, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("is_passed", [False, True])
+def test_the_master_weights_of_every_rank_get_the_average(is_passed):
+    in_ranks(2, train_through_master_weights, is_passed)

@@ -65,6 +65,13 @@ def test_a_copy_may_be_trained_if_it_is_sometimes_written_back():
 
 
 @pytest.mark.thorough
+def test_a_program_may_reject_its_first_copies_but_not_all():
+    assert at_two_sites(copying("attach", trains_copy=True, writes_back=[3])) == [{3}, {3}]
+    results = at_two_sites(copying("attach", trains_copy=True, writes_back=[4]))
+    assert_refused(results, UpdateError, "trains a copy")
+
+
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("rounds_of_copy", "is_refused"),
     [({2}, False), ({2, 3}, True), ({1}, False), ({1, 2, 3}, True)],
@@ -105,7 +112,7 @@ def test_a_site_may_leave_its_model_as_it_is_while_another_trains_in_its_process
 
 
 def averaging(entry, *, is_attached=False, first_round=1, of_swarm=False):
-    both_updated = threading.Barrier(2)  # in one process, each site sees the other's average too
+    turns = threading.Barrier(2, timeout=60)
 
     def program(number, options):
         model = network()
@@ -116,10 +123,14 @@ def averaging(entry, *, is_attached=False, first_round=1, of_swarm=False):
             if round == first_round > 1:
                 averages.append(AveragedModel(model))
             if of_swarm:
+                if number:  # the other site of this process has begun to train by then
+                    turns.wait()
                 averages[0].update_parameters(model)
-                both_updated.wait(timeout=60)
             descend(model, optimizer, SLOPES[number])
-            if averages and not of_swarm:
+            if of_swarm:
+                for _ in range(2 - number):
+                    turns.wait()
+            elif averages:
                 averages[0].update_parameters(model)
 
         federate(entry, nn.ModuleList([model, *averages]) if is_attached else model, train, options)

@@ -250,10 +250,8 @@ def test_a_loop_does_not_hang_in_its_last_step_if_a_round_keeps_repeating(monkey
     monkeypatch.setattr(Peer, "rounds", lambda peer: iter(lambda: 1, None))
     site = alone(total_steps=2)
     site.step()
-    with pytest.warns(P2PFLWarning, match="too few members are left for round 1"):
+    with pytest.raises(PeerStoppedError, match="after step 2 of 2"):
         site.step()
-    with pytest.warns(P2PFLWarning, match="not the swarm's final model"):
-        site.close()
 
 
 def test_a_second_attach_takes_the_place_of_the_first(tmp_path):

@@ -199,3 +199,12 @@ def test_the_model_is_the_undisturbed_one_bit_for_bit(keys, monkeypatch):
     train_both(keys, checkpoints, fails_in=2)
     assert [checkpoints[name][0] for name in "ab"] == [2, 1]
     torch.testing.assert_close(train_both(keys, checkpoints), undisturbed, atol=0, rtol=0)
+
+
+def test_a_loop_that_is_stranded_in_its_last_step_gets_the_error_at_once(monkeypatch):
+    strand_at_once(monkeypatch)
+    monkeypatch.setitem(KEYS, "federate.total_round_num", 2)
+    site = left_alone(Counter(), steps_done=0)
+    with pytest.raises(PeerStoppedError, match="after step 2 of 2"):
+        site.step()
+    assert at_once(lambda: loop("a", steps_done=1), lambda: loop("b")) == [4, 4]

@@ -121,8 +121,6 @@ class LocalModel:
         ConfigError: the configuration requires an argument that is missing.
     """
 
-    _refreshes_copies = True  # of the weights, in optimizers
-
     def __init__(
         self,
         config: PeerConfig,
@@ -170,9 +168,7 @@ class LocalModel:
         if empty := unused_observers(self.spec):
             warn_user(f"Quantisation will resize {empty[0]} when the model runs. {FINAL_SHAPES}")
         if optimizer is not None:
-            for warning in optimizer_warnings(
-                config, optimizer, self._trained, self.spec, refreshes_copies=self._refreshes_copies
-            ):
+            for warning in optimizer_warnings(config, optimizer, self._trained, self.spec):
                 warn_user(warning)
         for warning in kept_weights_warnings(config, optimizer, self._trained):
             warn_user(warning)
@@ -184,7 +180,7 @@ class LocalModel:
         self._kept_weights_check = KeptWeightsCheck()
         if config.bittorrent.enable:
             self.watch.before_training += [
-                self._average_check.begin_training,
+                partial(self._average_check.begin_training, self._trained),
                 self._kept_weights_check.begin_training,
             ]
         self._config = config
@@ -456,8 +452,6 @@ class LocalModel:
         refresh_master_weights(copies)
 
     def _master_weights(self) -> list[Pair]:
-        if not self._refreshes_copies:
-            return []
         optimizers = all_optimizers([*all_optimizers(self._optimizer), *self.watch.stepped])
         return find_master_weights(optimizers, self._trained)
 

@@ -31,12 +31,9 @@ COPY_BACK = (
 
 
 def optimizer_warnings(
-    config: PeerConfig, given: object, model: Module, spec: ModelSpec, *, refreshes_copies: bool
+    config: PeerConfig, given: object, model: Module, spec: ModelSpec
 ) -> Iterator[str]:
     """Yield the warnings about the optimizers that were passed to a peer.
-
-    Args:
-        refreshes_copies: whether the peer writes each average into their master weights.
 
     Raises:
         ConfigError: their state must be reset, and cannot be.
@@ -57,7 +54,7 @@ def optimizer_warnings(
     if not (names := not_optimized(optimizers, model, spec)):
         return
     if has_foreign_tensors(optimizers, model):
-        if not (refreshes_copies and find_master_weights(optimizers, model)):
+        if not find_master_weights(optimizers, model):
             yield f"The optimizer's parameters are not the model's. {COPY_BACK}"
     elif federate.on_merge == "reset":
         yield (

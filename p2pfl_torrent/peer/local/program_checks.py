@@ -5,6 +5,7 @@ Each check needs evidence from the `ProgramWatch`, since it may stop a run that 
 
 from __future__ import annotations
 
+import math
 import weakref
 from collections import Counter
 from collections.abc import Callable, Collection
@@ -12,28 +13,38 @@ from typing import Any
 
 from p2pfl_torrent.core.errors import UpdateError
 from p2pfl_torrent.core.model.tensors import ModelSpec
-from p2pfl_torrent.learning.moving_averages import count_writes, is_average_of, outside_averages
+from p2pfl_torrent.learning.moving_averages import (
+    count_writes,
+    has_moved_towards,
+    is_average_of,
+    outside_averages,
+    sample_average,
+)
 from p2pfl_torrent.learning.optimizer_reset import fails_after_reset
 from p2pfl_torrent.learning.optimizers import all_optimizers, has_state
 from p2pfl_torrent.learning.program_watch import (
     ProgramWatch,
+    has_several_sites,
     instances_of,
     parameters_of,
 )
-from p2pfl_torrent.learning.state import Optimizer
+from p2pfl_torrent.learning.state import Module, Optimizer
 from p2pfl_torrent.learning.tensor_bytes import shapes_of
 from p2pfl_torrent.learning.weight_copies import (
     find_keeping_optimizers,
     keeps_weights,
     sample_state,
 )
+from p2pfl_torrent.learning.weight_sample import sample_values
 from p2pfl_torrent.learning.wrappers import parameters_by_name
+
+DISCARDED_ROUNDS = 5  # for which a program may reject the copies that it makes of each average
 
 TRAINED_COPY = (
     "The optimizer trains a copy of the model, and the model that the peer was given has not "
-    "changed in this round. So this site would share no training, and its copy would get no "
-    "average. Give the peer the same object that you train, and make the optimizer from that "
-    "object's parameters. If this site is meant to contribute nothing, pass num_samples=0."
+    "changed in this round, so this site would share no training. Give the peer the same object "
+    "that you train, and make the optimizer from that object's parameters. If this site is meant "
+    "to contribute nothing in a round, pass num_samples=0."
 )
 OUTSIDE_AVERAGE = (
     "The program's moving average ({0}) follows this site's own training, but is not exchanged, so "
@@ -48,7 +59,7 @@ class CopyCheck:
 
     def __init__(self) -> None:
         self._has_changed = False  # the model, in any round
-        self._was_suspect = False  # the last round
+        self._suspect_rounds = 0  # the last ones, in a row
 
     def check(
         self,
@@ -61,18 +72,25 @@ class CopyCheck:
         """Raise UpdateError if the model is as the round began, and a copy was trained."""
         if watch.has_trained or not is_unchanged():
             self._has_changed = True
-            self._was_suspect = False
+            self._suspect_rounds = 0
             return
         # A program that copies its results into the model may discard those of a round.
         writes_back = self._has_changed and not watch.has_ever_trained
-        is_suspect = not writes_back and _trains_copy(watch, spec)
-        if is_suspect and self._has_changed:  # it may take turns with a teacher of the same shapes
-            is_certain = self._was_suspect
-        else:  # with an optimizer for the model, it may begin by training such a teacher
-            is_certain = is_suspect and (is_last or not _has_optimizer(watch))
-        if is_certain:
+        if writes_back or not _trains_copy(watch, spec):
+            self._suspect_rounds = 0
+            return
+        self._suspect_rounds += 1
+        is_never_trained = is_last and not self._has_changed
+        if is_never_trained or self._suspect_rounds > self._allowed_rounds(watch):
             raise UpdateError(TRAINED_COPY)
-        self._was_suspect = is_suspect
+
+    def _allowed_rounds(self, watch: ProgramWatch) -> float:
+        """Return for how many rounds in a row a sound program may train only a copy."""
+        if self._has_changed:  # it may take turns with a teacher of the same shapes
+            return 1
+        if _has_optimizer(watch):  # it may begin by training such a teacher
+            return math.inf
+        return DISCARDED_ROUNDS if watch.has_fresh_copy else 0
 
 
 def _trains_copy(watch: ProgramWatch, spec: ModelSpec) -> bool:
@@ -102,30 +120,49 @@ class AverageCheck:
 
     def __init__(self, private: Collection[str]) -> None:
         self._private = private
-        self._writes: list[tuple[weakref.ref[Any], int]] = []
+        self._averages: list[_SeenAverage] = []
 
-    def begin_training(self) -> None:
+    def begin_training(self, model: Module) -> None:
         """Record the averages as they are before a round's first step."""
-        averages = outside_averages(self._private)
-        self._writes = [(weakref.ref(each), count_writes(each)) for each in averages]
+        self._averages = [
+            _SeenAverage(average, module)
+            for average in outside_averages(self._private)
+            for module in model.modules()
+            if is_average_of(average, module)
+        ]
 
     def check(self, watch: ProgramWatch, spec: ModelSpec) -> None:
         """Raise UpdateError if an average of exchanged layers was updated since that step."""
-        if not (watch.has_trained and self._writes) or _trains_copy(watch, spec):
+        if not (watch.has_trained and self._averages) or _trains_copy(watch, spec):
             return  # an average may follow a private model of the same shapes
-        for reference, writes in self._writes:
-            average = reference()
-            is_updated = average is not None and count_writes(average) > writes
-            if is_updated and _follows_exchanged_part(average, watch, spec):
-                raise UpdateError(OUTSIDE_AVERAGE.format(type(average).__name__))
+        exchanged = set(_exchanged(watch, spec))
+        for seen in self._averages:
+            if seen.has_followed_training() and not exchanged.isdisjoint(seen.module.parameters()):
+                raise UpdateError(OUTSIDE_AVERAGE.format(seen.class_name))
 
 
-def _follows_exchanged_part(average: object, watch: ProgramWatch, spec: ModelSpec) -> bool:
-    exchanged = set(_exchanged(watch, spec))
-    return any(
-        is_average_of(average, module) and not exchanged.isdisjoint(module.parameters())
-        for module in watch.model.modules()
-    )
+class _SeenAverage:
+    """A moving average with the shapes of a module, as both were before a round's first step."""
+
+    def __init__(self, average: Any, module: Module) -> None:
+        self.module = module
+        self.class_name = type(average).__name__
+        self._average = weakref.ref(average)
+        self._writes = count_writes(average)
+        # Another site of this process may still update its average with the round's start weights.
+        self._samples = None
+        if has_several_sites():
+            self._samples = sample_average(average), sample_values(module.parameters())
+
+    def has_followed_training(self) -> bool:
+        """Whether the average was updated since then, with other weights than those."""
+        average = self._average()
+        if average is None or count_writes(average) == self._writes:
+            return False
+        if self._samples is None:
+            return True
+        before, start = self._samples
+        return not has_moved_towards(before, sample_average(average), start)
 
 
 class KeptWeightsCheck:

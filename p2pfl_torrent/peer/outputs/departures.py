@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from pathlib import Path
 
 import trio
 
@@ -57,6 +58,26 @@ def describe_open_round(ending: Ending, round: int, total: int) -> str:
         return f"The run is not finished: other sites have stayed away, so {effect} {advice}"
     cause = "Other sites have ended their training or stay away"
     return f"{cause}, so {effect} {STOP_TOGETHER} {advice}"
+
+
+def describe_lone_end(state_dir: Path, *, is_temporary: bool) -> str:
+    """Say that the last round has ended with too few members, and what the user can do."""
+    return (
+        "The last round has no average, because too few sites were left, so this site's model is "
+        f"not a result of the swarm. To go on, start all sites again {FOR_ROUNDS.add_round}. "
+        + how_to_export("this site's model", state_dir, is_temporary=is_temporary)
+    )
+
+
+def how_to_export(model: str, state_dir: Path, *, is_temporary: bool) -> str:
+    """Say how the user gets a model out of the state directory of an unfinished run."""
+    advice = f'To use {model} instead, run `p2pfl-torrent export "{state_dir}" model.safetensors`.'
+    if not is_temporary:
+        return advice
+    return (
+        f"{advice} That directory is kept for a week if this error ends the program. To go on "
+        "from it, name it as storage.state_dir."
+    )
 
 
 def describe_farewell(life: Lifecycle) -> str:

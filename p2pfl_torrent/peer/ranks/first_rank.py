@@ -15,12 +15,14 @@ from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.core.value_sums.messages import Result
 from p2pfl_torrent.learning.frozen_parameters import frozen_tasks
+from p2pfl_torrent.learning.master_weights import Pair, find_master_weights, refresh_master_weights
 from p2pfl_torrent.learning.measuring import measure
 from p2pfl_torrent.learning.norm_layers import recalibrate
 from p2pfl_torrent.learning.optimizer_reset import reset_optimizers
-from p2pfl_torrent.learning.optimizers import Optimizers
+from p2pfl_torrent.learning.optimizers import Optimizers, all_optimizers
+from p2pfl_torrent.learning.program_watch import instances_of
 from p2pfl_torrent.learning.ranks.sharding import SpreadModel
-from p2pfl_torrent.learning.state import Module
+from p2pfl_torrent.learning.state import Module, Optimizer
 from p2pfl_torrent.peer.blocking_peer import Peer
 from p2pfl_torrent.peer.inputs import scores
 from p2pfl_torrent.peer.local.local_model import Evaluate, LocalModel
@@ -66,11 +68,24 @@ def rank_tasks(
         "changed": lambda names: spread.at_any_rank(frozen["changed"](names), names),
         "differing": spread.differing,
         "gather": spread.gather,
-        "scatter": spread.scatter,
+        "scatter": partial(_scatter, spread, optimizer),
         "evaluate": lambda _: None if evaluate is None else spread.run(partial(measure, evaluate)),
         "reset": lambda _: reset_optimizers(optimizer),
         "recalibrate": lambda _: spread.run(partial(recalibrate, batches=batches)),
     }
+
+
+def _scatter(spread: SpreadModel, given: Optimizers | None, names: Sequence[str]) -> None:
+    """As ``SpreadModel.scatter``, and give this rank's master weights the same values."""
+    copies = _find_master_weights(given, spread.model)
+    spread.scatter(names)
+    refresh_master_weights(copies)
+
+
+def _find_master_weights(given: Optimizers | None, model: Module) -> list[Pair]:
+    """Look in all optimizers of the process, so that every rank finds the same copies."""
+    optimizers = all_optimizers([*all_optimizers(given), *instances_of(Optimizer)])
+    return find_master_weights(optimizers, model)
 
 
 class WrappedPeer(Peer):
@@ -107,8 +122,6 @@ class FirstRankPeer(WrappedPeer):
 
 class _SiteModel(LocalModel):
     """Gathers the weights before they are read, and scatters them after they are written."""
-
-    _refreshes_copies = False  # those of the other ranks would stay as they are
 
     def __init__(
         self, ranks: SiteRanks, spread: SpreadModel, config: PeerConfig, **options: Any
@@ -163,6 +176,9 @@ class _SiteModel(LocalModel):
     def _write(self, arrays: Arrays) -> None:
         super()._write(arrays)
         self._run_on("scatter", self.spec)
+
+    def _master_weights(self) -> list[Pair]:
+        return _find_master_weights(self._optimizer, self._trained)
 
     def end(self, final: FinalWeights, *, has_failed: bool) -> None:
         if not has_failed:
