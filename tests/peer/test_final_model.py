@@ -4,6 +4,7 @@ import pytest
 import torch
 from torch import nn
 
+from p2pfl_torrent import PeerStoppedError
 from tests.peer.sites import (
     NOISE,
     OVERLAP,
@@ -17,6 +18,7 @@ from tests.peer.sites import (
     stopping_in,
     weights,
 )
+from tests.peer.swarms import TEST_TIMEOUT
 
 TEN_ROUNDS = {"federate": {"total_round_num": 10}}
 IMPATIENT = {"federate": {"wait_timeout": 0}}
@@ -90,13 +92,18 @@ def alone_in_round_2(sites):
     return train
 
 
-async def test_a_last_round_alone_is_named(tmp_path):
+async def test_a_last_round_alone_is_an_error_and_more_rounds_mend_it(tmp_path):
     sites = Sites(tmp_path, 2, IMPATIENT)
 
-    stayed, _ = await sites.run(linear(), alone_in_round_2(sites))
+    with pytest.RaisesGroup(pytest.RaisesExc(PeerStoppedError, match="by two or more")):
+        await sites.run(linear(), alone_in_round_2(sites))
 
+    stayed = sites.running[0]
     assert are_equal(stayed.final, stayed.trained[2])
-    assert sites.warned("In round 2, ")
+    longer = {"federate": {"total_round_num": 4, "wait_timeout": TEST_TIMEOUT}}
+    one, other = await sites.run(linear(), changes=lambda _: longer)
+    assert are_equal(one.final, other.final)
+    assert len(one.reports[4].counted) == 2
 
 
 async def test_with_noise_a_solo_round_puts_the_start_weights_back(tmp_path):

@@ -61,10 +61,14 @@ def describe_open_round(ending: Ending, round: int, total: int) -> str:
 
 
 def describe_lone_end(state_dir: Path, *, is_temporary: bool) -> str:
-    """Say that the last round has ended with too few members, and what the user can do."""
+    """Say that the last round has ended with too few members, and what the user can do.
+
+    One further round is too few: a site that has missed the last one may spend it on catching up.
+    """
     return (
         "The last round has no average, because too few sites were left, so this site's model is "
-        f"not a result of the swarm. To go on, start all sites again {FOR_ROUNDS.add_round}. "
+        "not a result of the swarm. To go on, raise federate.total_round_num by two or more at "
+        f"every peer{FOR_ROUNDS.lengthen_training}, and start all sites again. "
         + how_to_export("this site's model", state_dir, is_temporary=is_temporary)
     )
 

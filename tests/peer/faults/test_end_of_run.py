@@ -11,7 +11,7 @@ import torch
 import trio
 from msgspec.structs import replace
 
-from p2pfl_torrent import AsyncPeer, P2PFLWarning, RoundFinished, RoundReport
+from p2pfl_torrent import AsyncPeer, P2PFLWarning, PeerStoppedError, RoundFinished, RoundReport
 from p2pfl_torrent.core.exchange.exchange_events import CloseRound
 from p2pfl_torrent.core.lifecycle import lifecycle
 from p2pfl_torrent.core.lifecycle.gathering import members_needed
@@ -140,7 +140,10 @@ async def test_a_restarted_finished_peer_serves_the_final_model(
     with trio.fail_after(TEST_TIMEOUT):
         with monkeypatch.context() as patch:  # the second site finishes the run alone
             patch.setattr(lifecycle, members_needed.__name__, lambda terms, recent: 1)
-            with pytest.warns(UserWarning, match="that of 1 of 2 members"):
+            with (
+                pytest.warns(UserWarning, match="that of 1 of 2 members"),
+                pytest.raises(PeerStoppedError, match="The last round has no average"),
+            ):
                 await second.take_part(second.peer([first.address], 2, wait_timeout=0.0))
         async with trio.open_nursery() as nursery:
             late = first.peer([second.address], 2)

@@ -13,13 +13,13 @@ import pytest
 import trio
 from torch import nn
 
-from p2pfl_torrent import AsyncPeer, P2PFLError, PeerConfig, RoundReport
+from p2pfl_torrent import AsyncPeer, P2PFLError, PeerConfig, RoundReport, RoundStarted
 from p2pfl_torrent.core.lifecycle.gathering import Gatherer, Step
 from p2pfl_torrent.core.user_events import DeadlineSet, Joined, WaitingForMembers
 from p2pfl_torrent.peer.peer_identity import identity_of
 from tests.peer.disks import write_private
 from tests.peer.joining.test_several_bootstraps import bootstrap_node
-from tests.peer.swarms import SECRET
+from tests.peer.swarms import SECRET, until
 from tests.virtual.timeline import PROCESS
 
 TEST_TIMEOUT = 100.0
@@ -279,9 +279,14 @@ async def test_a_member_that_lost_its_disk_joins_a_run_with_more_rounds(
     with trio.fail_after(TEST_TIMEOUT):
         async with bootstrap_node() as node, trio.open_nursery() as nursery:
             addresses = [node.address] if has_node else [site.address for site in sites]
+            trained = trio.Event()  # without it, the others may finish within milliseconds
             for site in (restored, *others) if is_first else sites:
                 peer = site.peer(addresses, 3, total_round_num=ROUNDS + 1)
-                nursery.start_soon(site.take_part, peer, ROUNDS + 1)
+                if site is restored:
+                    events = peer.events()
+                nursery.start_soon(site.take_part, peer, ROUNDS + 1, trained)
                 await until_joined(peer)
+            await until(lambda: any(isinstance(each, RoundStarted) for each in events.drain()))
+            trained.set()
     assert [report.round for report in others[0].reports] == [1, 2, 3, 4, 5]
     assert restored.reports[-1].model_hash == others[0].reports[-1].model_hash
