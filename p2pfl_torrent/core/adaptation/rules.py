@@ -5,7 +5,7 @@ or if layers would lose work for good. It is shallower if its owner is far slowe
 Members with faster uplinks lead more chunks.
 
 Every function here is pure. A ``Choice`` names the function that has made it, and the run's report
-shows that name. ``python -m benchmarks rules`` measures what each rule for speed gains.
+shows that name.
 """
 
 from __future__ import annotations
