@@ -6,18 +6,20 @@ libp2p peer-id specification, with the 32-byte seed as its data (36 bytes in all
 
 from __future__ import annotations
 
+import hashlib
 import logging
 import os
 import secrets
-from functools import lru_cache
+from collections.abc import Iterable
+from functools import cache, lru_cache
 from pathlib import Path
 
 import base58
+from nacl.bindings import crypto_sign_seed_keypair
 from nacl.exceptions import CryptoError
 from nacl.signing import SigningKey, VerifyKey
 
-from p2pfl_torrent.core.errors import P2PFLError
-from p2pfl_torrent.overlay.virtual_keys import is_refused
+from p2pfl_torrent.core.errors import ConfigError, P2PFLError
 from p2pfl_torrent.system.files import (
     command_to_make_private,
     remove,
@@ -30,6 +32,7 @@ from p2pfl_torrent.system.files import (
 log = logging.getLogger(__name__)
 
 SEED_BYTES = 32
+VIRTUAL_KEYS = 1001  # for the peers of the largest virtual fleet, and its bootstrap node
 _KEY_FILE_PREFIX = bytes.fromhex("08011220")  # PrivateKey{Type: Ed25519, Data: 32 bytes}
 _PEER_ID_PREFIX = bytes.fromhex("002408011220")  # identity multihash of PublicKey{Ed25519}
 _PEER_ID_BYTES = len(_PEER_ID_PREFIX) + 32
@@ -208,3 +211,39 @@ def _public_key(peer_id: str) -> VerifyKey | None:
     if base58.b58encode(raw).decode() != peer_id:  # the decoder ignores trailing whitespace
         return None
     return VerifyKey(raw[len(_PEER_ID_PREFIX) :])
+
+
+# --- the keys of virtual fleets ------------------------------------------------------------------
+
+
+def virtual_seed(number: int) -> bytes:
+    """Return the seed of a virtual peer's key. Number 0 is the bootstrap node."""
+    return hashlib.sha256(f"p2pfl-torrent virtual node {number}".encode()).digest()
+
+
+def is_virtual_key(peer_id: str) -> bool:
+    """Whether a PeerId is one of virtual fleets, for which anybody can sign."""
+    key = _public_key(peer_id)
+    return key is not None and bytes(key) in _virtual_public_keys()
+
+
+def is_refused(peer_id: str) -> bool:
+    """Whether a PeerId is one of virtual fleets, and this process is not part of one."""
+    return _refuses_virtual_keys and is_virtual_key(peer_id)
+
+
+def refuse_virtual_keys(peer_ids: Iterable[str], place: object) -> None:
+    """Raise ConfigError if a PeerId is refused. ``place`` is the folder or setting that has it."""
+    for peer_id in filter(is_refused, peer_ids):
+        raise ConfigError(
+            f"{place} has a key of virtual fleets ({peer_id}), with which anybody can sign: "
+            "replace it with a new key from `p2pfl-torrent id NEW_DIRECTORY`."
+        )
+
+
+_refuses_virtual_keys = True  # the nodes of a virtual fleet clear this
+
+
+@cache
+def _virtual_public_keys() -> frozenset[bytes]:
+    return frozenset(crypto_sign_seed_keypair(virtual_seed(n))[0] for n in range(VIRTUAL_KEYS))

@@ -40,10 +40,9 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.drivers.interfaces import EdgeClosedError, NotAdmittedError
 from p2pfl_torrent.overlay.host import Host, StreamHandler
-from p2pfl_torrent.overlay.identity import verify
+from p2pfl_torrent.overlay.identity import is_refused, refuse_virtual_keys, verify
 from p2pfl_torrent.overlay.pubsub.gossip import Gossip
 from p2pfl_torrent.overlay.stream import Stream
-from p2pfl_torrent.overlay.virtual_keys import is_refused, refuse_virtual_keys
 from p2pfl_torrent.peer.adapters import STREAM_TIMEOUT, StreamAdapter
 from p2pfl_torrent.peer.invitation_warnings import InvitationWarnings
 from p2pfl_torrent.peer.joining.refusals import other_swarm_reason

@@ -30,8 +30,7 @@ from p2pfl_torrent.core.user_input import normalize_name
 from p2pfl_torrent.drivers.interfaces import EdgeClosedError
 from p2pfl_torrent.overlay.connection.dialing import DialError
 from p2pfl_torrent.overlay.host import Host, open_host
-from p2pfl_torrent.overlay.identity import Identity, is_peer_id
-from p2pfl_torrent.overlay.virtual_keys import refuse_virtual_keys
+from p2pfl_torrent.overlay.identity import Identity, is_peer_id, refuse_virtual_keys
 from p2pfl_torrent.peer.adapters import CONNECT_TIMEOUT
 from p2pfl_torrent.peer.admission_controller import send_admission_request
 from p2pfl_torrent.protocols.admission_protocol import Revoked

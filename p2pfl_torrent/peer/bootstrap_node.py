@@ -20,12 +20,11 @@ from p2pfl_torrent.overlay.addresses import is_loopback, with_peer_id
 from p2pfl_torrent.overlay.connection.dialing import is_dialable
 from p2pfl_torrent.overlay.connection.websocket_transport import with_tls
 from p2pfl_torrent.overlay.host import Host, HostError, open_host
-from p2pfl_torrent.overlay.identity import Identity, verify
+from p2pfl_torrent.overlay.identity import Identity, refuse_virtual_keys, verify
 from p2pfl_torrent.overlay.parallel.parallel_connections import ParallelConnections
 from p2pfl_torrent.overlay.reach.autonat import serve_autonat
 from p2pfl_torrent.overlay.reach.relay_server import RelayLimits, serve_relay
 from p2pfl_torrent.overlay.swarm_registry import SwarmRegistry
-from p2pfl_torrent.overlay.virtual_keys import refuse_virtual_keys
 from p2pfl_torrent.peer.admission_controller import (
     admission_handler,
     exchange_revocations,

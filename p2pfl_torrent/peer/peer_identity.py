@@ -7,7 +7,7 @@ from pathlib import Path
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.overlay.identity import is_peer_id as is_peer_id
-from p2pfl_torrent.overlay.virtual_keys import PEER_IDS
+from p2pfl_torrent.overlay.identity import is_virtual_key as is_virtual_key
 
 
 def identity_of(state_dir: Path, new: Identity | None = None) -> PeerId:
@@ -23,8 +23,3 @@ def identity_of(state_dir: Path, new: Identity | None = None) -> PeerId:
         state_dir.mkdir(0o700, parents=True, exist_ok=True)
         (state_dir / ".gitignore").write_bytes(b"*\n")  # the key must never be committed
     return PeerId(Identity.load_or_create(state_dir / "identity.key", new).peer_id)
-
-
-def is_virtual_key(peer_id: str) -> bool:
-    """Return whether a PeerId is one of virtual fleets, for which anybody can sign."""
-    return peer_id in PEER_IDS

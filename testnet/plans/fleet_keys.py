@@ -8,7 +8,7 @@ from pathlib import Path
 from p2pfl_torrent.cli import program_copy
 from p2pfl_torrent.config.swarm_secret import SECRET_VARIABLE, new_secret
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.overlay.virtual_keys import PEER_IDS, virtual_seed
+from p2pfl_torrent.overlay.identity import Identity, virtual_seed
 from p2pfl_torrent.store.stored_secret import load_secret, save_secret
 from testnet.backends import BOOTSTRAP
 from testnet.plans.plan import Plan
@@ -20,7 +20,7 @@ def peer_ids(count: int, *, has_virtual_keys: bool) -> list[PeerId]:
     """Return the PeerIds of a fleet's peers, in the order of their numbers."""
     numbers = range(1, count + 1)
     if has_virtual_keys:
-        return [PeerId(PEER_IDS[number]) for number in numbers]
+        return [PeerId(Identity(virtual_seed(number)).peer_id) for number in numbers]
     from p2pfl_torrent.peer.rehearsal_keys import RehearsalKeys  # slow to import
 
     return list(map(RehearsalKeys.load().peer_id, numbers))

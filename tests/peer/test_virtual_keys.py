@@ -6,8 +6,14 @@ import pytest
 import torch
 
 from p2pfl_torrent import ConfigError, Peer, PeerConfig, cli
-from p2pfl_torrent.overlay.identity import Identity, is_signed_by, verify
-from p2pfl_torrent.overlay.virtual_keys import PEER_IDS, virtual_seed
+from p2pfl_torrent.overlay.identity import (
+    VIRTUAL_KEYS,
+    Identity,
+    is_signed_by,
+    is_virtual_key,
+    verify,
+    virtual_seed,
+)
 from p2pfl_torrent.peer.admission_controller import AdmissionController
 from p2pfl_torrent.peer.authority import Authority
 from p2pfl_torrent.peer.peer_identity import identity_of
@@ -17,8 +23,10 @@ REAL = Identity(bytes(32)).peer_id
 REFUSAL = "has a key of virtual fleets"
 
 
-def test_the_list_has_the_peer_id_of_each_seed():
-    assert list(PEER_IDS) == [Identity(virtual_seed(n)).peer_id for n in range(len(PEER_IDS))]
+def test_each_seed_gives_a_virtual_key_and_the_keys_never_change():
+    assert all(is_virtual_key(Identity(virtual_seed(n)).peer_id) for n in range(VIRTUAL_KEYS))
+    assert not any(map(is_virtual_key, [REAL, "no PeerId"]))
+    assert VIRTUAL.peer_id == "12D3KooWPYzE4BkUC7ciyzG7b3uVo2HvG9eQnJUMi8rGdNB93pBC"
 
 
 def test_no_peer_or_bootstrap_node_starts_with_a_copied_key(tmp_path, capsys):

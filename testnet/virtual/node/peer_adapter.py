@@ -21,7 +21,7 @@ import trio
 
 from p2pfl_torrent.cli import live_view
 from p2pfl_torrent.core.errors import ConfigError
-from p2pfl_torrent.overlay import addresses, identify, isolation, virtual_keys
+from p2pfl_torrent.overlay import addresses, identify, identity, isolation
 from p2pfl_torrent.overlay.connection import ciphers
 from p2pfl_torrent.overlay.connection.tcp_transport import ExactTcpStream
 from p2pfl_torrent.overlay.reach import punch_port
@@ -65,7 +65,7 @@ def adapt_network(sockets: Sockets, seed: str, *, has_firewall: bool) -> None:
     replace(base_timed_cache, "threading", THREADING)
     replace(ciphers, "aes_is_fast", lambda: True)  # a measurement
     replace(identify, "AGENT", AGENT)
-    replace(virtual_keys, "_refused", frozenset())
+    replace(identity, "_refuses_virtual_keys", False)
     for name in ("fsync", "fdatasync"):  # no fault of a fleet loses what the kernel has
         if hasattr(os, name):
             replace(os, name, lambda descriptor: None)

@@ -16,7 +16,7 @@ import pytest
 from p2pfl_torrent import cli
 from p2pfl_torrent.fleetlog import RUNS_VARIABLE, find_sweep
 from p2pfl_torrent.fleetlog.run_origin import CHANGING, ORIGIN
-from p2pfl_torrent.overlay.virtual_keys import PEER_IDS
+from p2pfl_torrent.overlay.identity import VIRTUAL_KEYS, Identity, virtual_seed
 from p2pfl_torrent.report.comparison import compare_runs
 from p2pfl_torrent.report.highlights import highlights
 from p2pfl_torrent.report.load_run import load_run
@@ -79,7 +79,7 @@ def rows_of(file):
 
 
 def test_the_largest_fleet_and_its_bootstrap_node_have_keys():
-    assert len(PEER_IDS) == MAX_PEERS + 1
+    assert VIRTUAL_KEYS == MAX_PEERS + 1
 
 
 def test_a_copy_of_a_study_has_the_same_names_but_takes_over_no_run(tmp_path, monkeypatch):
@@ -185,7 +185,9 @@ def test_the_figures_of_a_run_with_a_deadline_are_those_of_its_programs(capsys):
     assert cli.main(["export", run.name, "model.safetensors"]) == 0
     assert cli.main(["verify", "model.safetensors"]) == 0
     assert "their signatures prove nothing" in capsys.readouterr().out
-    assert cli.main(["verify", "model.safetensors", "--site", PEER_IDS[1]]) != 0
+    assert (
+        cli.main(["verify", "model.safetensors", "--site", Identity(virtual_seed(1)).peer_id]) != 0
+    )
 
 
 @pytest.mark.slow
