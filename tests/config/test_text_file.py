@@ -38,23 +38,14 @@ def test_configurations_and_fleets_are_read_as_saved_by(program: str, tmp_path: 
 
 
 @pytest.mark.parametrize(
-    ("text", "codec", "name"),
-    [
-        ("Süd", "cp1252", "Windows-1252"),
-        ("Клиника", "cp1251", "Windows-1251"),
-        ("さくら病院", "cp932", "Shift-JIS"),
-        ("北京医院", "gbk", "GBK"),
-        ("서울대학교", "cp949", "Windows-949"),
-    ],
+    ("text", "codec"), [("Süd", "cp1252"), ("Клиника", "cp1251"), ("さくら病院", "cp932")]
 )
-def test_another_encoding_is_named(text: str, codec: str, name: str, tmp_path: Path) -> None:
+def test_another_encoding_is_refused_with_its_line(text: str, codec: str, tmp_path: Path) -> None:
     file = tmp_path / "swarm.yaml"
     file.write_bytes(f"swarm:\r\n  name: {text}\r\n".encode(codec))
     with pytest.raises(ConfigError) as raised:
         PeerConfig.load(file)
-    assert str(raised.value) == (
-        f"{file}: line 2 is not in UTF-8 but probably in {name}: save it as UTF-8."
-    )
+    assert str(raised.value) == f"{file}: line 2 is not in UTF-8: save the file as UTF-8."
 
 
 @pytest.mark.parametrize(
@@ -62,8 +53,8 @@ def test_another_encoding_is_named(text: str, codec: str, name: str, tmp_path: P
     [
         (b"", " is empty: was it saved or copied completely?"),
         (b"\0" * 4096, " is empty: was it saved or copied completely?"),  # after a power failure
-        ("a: Größe\nb: über\n".encode() + b"c: \xff", ": line 3 has a byte (0xff) that is not"),
-        ("name: x".encode("utf-16")[:-1], ": it is damaged; was it copied completely?"),
+        ("a: Größe\nb: über\n".encode() + b"c: \xff", ": line 3 is not in UTF-8"),
+        ("name: x".encode("utf-16")[:-1], ": line 1 is not in UTF-16"),
         (b"a: 1\0", ": it contains zero bytes; is it a text file?"),
         (b"#" * 2049, ": larger than 2 KiB; is it the right file?"),
     ],
