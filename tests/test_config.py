@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import re
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -523,3 +524,17 @@ def test_an_address_may_have_any_of_libp2ps_peer_ids(peer_id: str) -> None:
     with_peer_id("network.relay_nodes", peer_id)
     with pytest.raises(ConfigError):
         with_peer_id("network.relay_nodes", peer_id[:-1])
+
+
+def test_a_time_may_be_a_timedelta():
+    assert PeerConfig.from_mapping({"deadline": timedelta(seconds=90)}).bittorrent.timeout == 90
+    with pytest.raises(ConfigError, match="must be"):
+        PeerConfig.from_mapping({"rounds": timedelta(seconds=90)})
+
+
+@pytest.mark.parametrize("word", ["None", "none"])
+def test_a_word_for_no_path_does_not_name_a_directory(word, tmp_path):
+    (file := tmp_path / "swarm.yaml").write_text(f"storage:\n  run_dir: {word}\n")
+    with pytest.raises(ConfigError, match=f'run_dir is {word}: write "" to unset'):
+        PeerConfig.load(file)
+    assert PeerConfig.from_mapping({"storage.run_dir": f"./{word}"}).storage.run_dir.endswith(word)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from dataclasses import fields, is_dataclass
+from datetime import timedelta
 from typing import Any, cast, get_args
 
 from p2pfl_torrent.config.config_schema import iterate_keys, key_types
@@ -14,7 +15,7 @@ from p2pfl_torrent.config.site_settings import name_arguments
 from p2pfl_torrent.config.unknown_keys import refuse_unknown_keys
 from p2pfl_torrent.config.value_conversion import coerce
 from p2pfl_torrent.core.errors import ConfigError, quoted
-from p2pfl_torrent.core.quantities import QuantityKind, parse_quantity, parts_of_time
+from p2pfl_torrent.core.quantities import TIME, QuantityKind, parse_quantity, parts_of_time
 from p2pfl_torrent.core.user_input import parse_int
 
 _WITH_UNIT = re.compile(r"\s*[0-9.]+\s*[A-Za-zµμ%/]+\s*")
@@ -127,6 +128,8 @@ def _converted(path: str, value: object, hint: Any, metadata: Mapping[str, Any])
 
 def _without_unit(path: str, value: object, kind: QuantityKind | None) -> object:
     """Convert a value such as ``10 min`` to a number, and return any other value unchanged."""
+    if kind is TIME and isinstance(value, timedelta):
+        return value.total_seconds()
     if kind is None or not isinstance(value, str) or parse_int(value) is not None:
         return value
     if not (_WITH_UNIT.fullmatch(value) or parts_of_time(value)):
