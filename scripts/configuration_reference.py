@@ -48,8 +48,9 @@ these words have no such meaning. To unset a path, write `""`.
 
 Values may be written as people type them: `1e-3` and `"7"` are numbers, `MESH` is `mesh`, and a
 single value is a list of one. Times, rates, sizes and shares may have units: `1 min 30 s`,
-`30 Mbit`, `64 KiB`, `80 %`. In Python, a time may be a `timedelta`. Relative paths count from the directory in which the configuration
-was read, and `~` is the home directory. Files are UTF-8 or UTF-16 text of at most 1 MiB. YAML's
+`30 Mbit`, `64 KiB`, `80 %`. In Python, a time may be a `timedelta`.
+Relative paths count from the directory in which the configuration was read,
+and `~` is the home directory. Files are UTF-8 or UTF-16 text of at most 1 MiB. YAML's
 merge keys (`<<: *base`) work, and so does a section that is continued further down in the file.
 If you load two files, a key in the later one replaces the
 same key of the earlier one. Integers without an upper bound go up to {MAX_COUNT:,}.

@@ -189,8 +189,8 @@ def test_keys_in_a_later_file_replace_those_in_an_earlier_one(tmp_path: Path) ->
 def test_a_missing_or_binary_file_is_an_error(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"nowhere\.yaml does not exist"):
         PeerConfig.load(tmp_path / "nowhere.yaml")
-    (tmp_path / "binary.yaml").write_bytes(b"\xff\x00")
-    with pytest.raises(ConfigError, match=r"binary\.yaml: line 1 has a byte \(0xff\)"):
+    (tmp_path / "binary.yaml").write_bytes(b"\xff\xd8\xff\xe0\x00")
+    with pytest.raises(ConfigError, match=r"binary\.yaml: line 1 is not in UTF-8"):
         PeerConfig.load(tmp_path / "binary.yaml")
 
 

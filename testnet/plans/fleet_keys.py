@@ -56,7 +56,6 @@ def store_peer_keys(
 
 
 def _store_virtual_key(number: int, state_dir: Path) -> PeerId:
-    from p2pfl_torrent.overlay.identity import Identity  # slow to import
-    from p2pfl_torrent.peer.peer_identity import identity_of
+    from p2pfl_torrent.peer.peer_identity import identity_of  # slow to import
 
     return identity_of(state_dir, Identity(virtual_seed(number)))

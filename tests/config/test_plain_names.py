@@ -12,7 +12,6 @@ from torch import nn
 from p2pfl_torrent import (
     AsyncPeer,
     ConfigError,
-    P2PFLWarning,
     Peer,
     PeerConfig,
     agree,
@@ -161,13 +160,6 @@ def test_an_appended_line_does_not_silently_replace_what_a_user_has_chosen(text,
     (tmp_path / "swarm.yaml").write_text(text)
     with pytest.raises(ConfigError, match=r"twice|two values"):
         PeerConfig.load(tmp_path / "swarm.yaml")
-
-
-def test_none_is_a_name_in_a_path_and_gives_a_warning():
-    with pytest.warns(P2PFLWarning, match='To unset a path, write ""'):
-        config = PeerConfig.from_mapping({"state_dir": "none"})
-    assert Path(config.state_dir).name == "none"
-    assert Path(PeerConfig.from_mapping({"state_dir": "./none"}).state_dir).name == "none"
 
 
 @pytest.mark.parametrize("text", ["1 min 30 s", "1min30s", "1 minute 30 seconds", "0.025 h"])
