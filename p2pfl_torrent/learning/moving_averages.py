@@ -11,7 +11,6 @@ from torch import nn
 
 from p2pfl_torrent.learning.program_watch import attached_memory, instances_of, with_subclasses
 from p2pfl_torrent.learning.tensor_bytes import shapes_of
-from p2pfl_torrent.learning.weight_sample import sample_values
 
 CLASSES = (
     ("torch.optim.swa_utils", "AveragedModel"),
@@ -43,22 +42,12 @@ def outside_averages(private: Collection[str]) -> list[Any]:
     if not averages:
         return []
     attached = attached_memory()
-    return [each for each in averages if not any(t in attached for t in _tensors_of(each))]
-
-
-def count_writes(average: Any) -> int:
-    """Return a number that grows whenever a moving average is updated. It reads no values."""
-    return sum(tensor._version for tensor in _tensors_of(average) if not tensor.is_inference())
+    return [each for each in averages if not any(t in attached for t in tensors_of(each))]
 
 
 def is_average_of(average: Any, module: nn.Module) -> bool:
     """Whether a moving average has a tensor for each of the module's parameters."""
-    return shapes_of(_tensors_of(average)) == shapes_of(module.parameters())
-
-
-def sample_average(average: Any) -> torch.Tensor:
-    """Return a few values of each tensor of a moving average."""
-    return sample_values(_tensors_of(average))
+    return shapes_of(tensors_of(average)) == shapes_of(module.parameters())
 
 
 def has_moved_towards(before: torch.Tensor, after: torch.Tensor, target: torch.Tensor) -> bool:
@@ -69,7 +58,8 @@ def has_moved_towards(before: torch.Tensor, after: torch.Tensor, target: torch.T
     return bool(deviation.norm() <= ROUNDING * after.norm())
 
 
-def _tensors_of(average: Any) -> list[torch.Tensor]:
+def tensors_of(average: Any) -> list[torch.Tensor]:
+    """Return the tensors in which a moving average keeps the parameters."""
     if isinstance(average, nn.Module):  # another thread may still be constructing it
         return list(average.parameters()) if "_modules" in vars(average) else []
     return list(getattr(average, "shadow_params", ()))

@@ -13,6 +13,7 @@ from typing import Any
 
 import torch
 from torch import nn, optim
+from torch.nn.parameter import is_lazy
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from p2pfl_torrent.learning.tensor_bytes import shapes_of
@@ -46,6 +47,7 @@ class ProgramWatch:
         self.has_fresh_copy = False
         self.has_trained = False
         self.has_ever_trained = False
+        self._writes = count_writes(model.parameters())
         _install_hook()
         _watches.add(self)
 
@@ -59,8 +61,14 @@ class ProgramWatch:
         """All optimizers of this process that have taken a step in this round."""
         return self._stepped.alive()
 
+    @property
+    def is_written(self) -> bool:
+        """Whether the program has written the model's parameters in this round, in any way."""
+        return count_writes(self.model.parameters()) > self._writes
+
     def begin_round(self) -> None:
         """Forget the steps so far."""
+        self._writes = count_writes(self.model.parameters())
         self._stepped = _Objects()
         self.other_shapes = Counter()
         self.has_fresh_copy = False
@@ -105,6 +113,11 @@ def _has_copy(tensors: Iterable[torch.Tensor], model: nn.Module) -> bool:
     return any(
         spaced_values(each).to(largest.dtype).equal(spaced_values(largest)) for each in alike
     )
+
+
+def count_writes(tensors: Iterable[torch.Tensor]) -> int:
+    """Return a number that grows whenever one of the tensors is written. It reads no values."""
+    return sum(each._version for each in tensors if not (is_lazy(each) or each.is_inference()))
 
 
 def parameters_of(optimizers: Iterable[Any]) -> list[torch.Tensor]:

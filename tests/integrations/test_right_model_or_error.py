@@ -72,6 +72,21 @@ def test_a_program_may_reject_its_first_copies_but_not_all():
 
 
 @pytest.mark.thorough
+def test_a_program_may_choose_the_model_itself_among_its_copies_in_every_round():
+    def program(number, options):
+        model = network()
+
+        def train(round):
+            candidate = copy.deepcopy(model)
+            descend(candidate, SGD(candidate.parameters(), lr=1), -2)
+            model.load_state_dict([candidate, model][number].state_dict())
+
+        return values(federate("attach", model, train, options))
+
+    assert at_two_sites(program) == [{4}, {4}]
+
+
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("rounds_of_copy", "is_refused"),
     [({2}, False), ({2, 3}, True), ({1}, False), ({1, 2, 3}, True)],

@@ -14,16 +14,16 @@ from typing import Any
 from p2pfl_torrent.core.errors import UpdateError
 from p2pfl_torrent.core.model.tensors import ModelSpec
 from p2pfl_torrent.learning.moving_averages import (
-    count_writes,
     has_moved_towards,
     is_average_of,
     outside_averages,
-    sample_average,
+    tensors_of,
 )
 from p2pfl_torrent.learning.optimizer_reset import fails_after_reset
 from p2pfl_torrent.learning.optimizers import all_optimizers, has_state
 from p2pfl_torrent.learning.program_watch import (
     ProgramWatch,
+    count_writes,
     has_several_sites,
     instances_of,
     parameters_of,
@@ -70,7 +70,7 @@ class CopyCheck:
         is_last: bool,
     ) -> None:
         """Raise UpdateError if the model is as the round began, and a copy was trained."""
-        if watch.has_trained or not is_unchanged():
+        if watch.has_trained or (watch.has_fresh_copy and watch.is_written) or not is_unchanged():
             self._has_changed = True
             self._suspect_rounds = 0
             return
@@ -148,21 +148,21 @@ class _SeenAverage:
         self.module = module
         self.class_name = type(average).__name__
         self._average = weakref.ref(average)
-        self._writes = count_writes(average)
+        self._writes = count_writes(tensors_of(average))
         # Another site of this process may still update its average with the round's start weights.
         self._samples = None
         if has_several_sites():
-            self._samples = sample_average(average), sample_values(module.parameters())
+            self._samples = sample_values(tensors_of(average)), sample_values(module.parameters())
 
     def has_followed_training(self) -> bool:
         """Whether the average was updated since then, with other weights than those."""
         average = self._average()
-        if average is None or count_writes(average) == self._writes:
+        if average is None or count_writes(tensors_of(average)) == self._writes:
             return False
         if self._samples is None:
             return True
         before, start = self._samples
-        return not has_moved_towards(before, sample_average(average), start)
+        return not has_moved_towards(before, sample_values(tensors_of(average)), start)
 
 
 class KeptWeightsCheck:
