@@ -285,7 +285,7 @@ def test_genesis_keys_change_the_terms_and_local_keys_do_not() -> None:
         "bittorrent.chunk_selection": "random", "bittorrent.min_completion_ratio": 0.5,
         "bittorrent.active_requests": 3, "bittorrent.pending_requests": 3,
         "bittorrent.endgame_holders": 1, "bittorrent.upload_slots": 2,
-        "bittorrent.announcements": "pubsub",
+        "bittorrent.announcements": "streams",
         "bittorrent.fill_max_age": 1, "bittorrent.linger": 1.0, "chunk.num_chunks": 3,
         "chunk.architecture": "cnn",
         "chunk.block_size": 4096, "chunk.importance_method": "random",

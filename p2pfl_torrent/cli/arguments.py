@@ -286,7 +286,7 @@ def _demo(commands: Any) -> None:
     _add_round_options(command)
     add("--announcements", choices=("streams", "pubsub"),
         help="how chunks are announced in the mode swarm, as bittorrent.announcements "
-        "(streams)")  # fmt: skip
+        "(pubsub)")  # fmt: skip
     add("--slow-link", type=_slow_link, metavar="MBIT",
         help="Mbit/s that the last peer can send, or a rate such as 160kbit")  # fmt: skip
     _add_data_options(command, "digits")

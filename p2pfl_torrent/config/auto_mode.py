@@ -75,7 +75,7 @@ def _suits_groups(config: Sections, preferred_codec: str) -> bool:
 
 def _count_unread(config: Sections) -> int:
     # A local key must not change the choice, since sites may differ in it.
-    shared = with_settings(config, {"network.uplink": 0, "bittorrent.announcements": "streams"})
+    shared = with_settings(config, {"network.uplink": 0, "bittorrent.announcements": "pubsub"})
     return len(list(unread_keys(shared, make_aggregator(config.federate.aggregator))))
 
 

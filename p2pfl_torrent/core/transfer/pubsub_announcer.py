@@ -1,4 +1,4 @@
-"""Announces new chunks over pubsub, for ``bittorrent.announcements: pubsub``.
+"""Announces new chunks over pubsub, unless ``bittorrent.announcements`` is ``streams``.
 
 One message on this peer's topic reaches all subscribers. It lists all chunks held of each update
 that has changed. Everything else stays on the streams, where its order is certain: manifests, what

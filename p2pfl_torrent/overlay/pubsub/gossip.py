@@ -452,7 +452,9 @@ class _BoundedPubsub(Pubsub):
 
     async def push_msg(self, msg_forwarder: ID, msg: rpc_pb2.Message) -> None:
         """Deliver one message, from this peer or a neighbour, and forward it to neighbours."""
-        if msg_forwarder != self.my_id and not self._is_acceptable(msg):
+        if msg_forwarder == self.my_id:
+            msg.ClearField("key")  # an Ed25519 PeerId contains it, and the signature omits it
+        elif not self._is_acceptable(msg):
             return
         delivered_before = self._counters.delivered
         try:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import base64
+import hashlib
 from collections.abc import Collection
 
 import trio
@@ -15,6 +17,12 @@ from p2pfl_torrent.overlay.pubsub.gossip import Gossip, MessageCallback
 MAX_QUEUED = 64  # messages; further ones are dropped, since neighbours also exchange this data
 
 
+def have_topic(swarm_id: bytes, peer: PeerId) -> str:
+    """Return the topic of a peer's announcements. It is short, since each message carries it."""
+    digest = hashlib.sha256(swarm_id + peer.encode()).digest()
+    return f"/have/{base64.urlsafe_b64encode(digest[:9]).decode()}"
+
+
 class GossipTopics:
     """Subscribes to the topics for manifests, members, and the neighbours' availability.
 
@@ -26,8 +34,8 @@ class GossipTopics:
         prefix = f"/p2pfl-torrent/{swarm_id.hex()[:32]}"
         self.members = f"{prefix}/members"
         self._manifests = f"{prefix}/manifests"
-        self._have = f"{prefix}/have"
-        self._own_topic = f"{self._have}/{local}"
+        self._swarm_id = swarm_id
+        self._own_topic = have_topic(swarm_id, local)
         self._gossip = gossip
         self._subscribed: set[str] = set()
         self._neighbour_topics: dict[str, PeerId] = {}  # topic -> who publishes on it
@@ -70,7 +78,7 @@ class GossipTopics:
 
     def set_neighbours(self, neighbours: Collection[PeerId]) -> None:
         """Subscribe to the availability of these neighbours only."""
-        self._neighbour_topics = {f"{self._have}/{peer}": peer for peer in neighbours}
+        self._neighbour_topics = {have_topic(self._swarm_id, peer): peer for peer in neighbours}
         self._changed.set()
 
     async def unsubscribe_all(self) -> None:

@@ -23,8 +23,10 @@ def way_of(effect):
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("way", ["pubsub", "streams"])
-async def test_a_healthy_ring_announces_new_chunks_in_one_way_only(way, monkeypatch):
+@pytest.mark.parametrize(
+    ("keys", "way"), [({}, "pubsub"), ({"announcements": "streams"}, "streams")]
+)
+async def test_a_healthy_ring_announces_new_chunks_in_one_way_only(keys, way, monkeypatch):
     ways = Counter()
     handle = ExchangeMachine.handle
 
@@ -40,7 +42,7 @@ async def test_a_healthy_ring_announces_new_chunks_in_one_way_only(way, monkeypa
         4,
         federate={"mode": "swarm", "total_round_num": 4},
         topology={"type": "ring"},
-        bittorrent={"announcements": way},
+        bittorrent=keys,
     ) as members:
         await all_done(members)
     assert set(ways) == {way}
@@ -51,6 +53,6 @@ async def test_a_healthy_ring_announces_new_chunks_in_one_way_only(way, monkeypa
     ("mode", "is_read"), [("swarm", True), ("reduce", False), ("neighbour", False), ("auto", False)]
 )
 def test_other_modes_warn_that_they_do_not_read_the_key(mode, is_read):
-    keys = {"federate.mode": mode, "topology": "full", "bittorrent.announcements": "pubsub"}
+    keys = {"federate.mode": mode, "topology": "full", "bittorrent.announcements": "streams"}
     warnings = "".join(config_warnings(PeerConfig.from_mapping(keys)))
     assert ("bittorrent.announcements is set, but has an effect only" not in warnings) == is_read

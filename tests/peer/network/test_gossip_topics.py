@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from pathlib import Path
 from typing import Any, cast
 
 import pytest
@@ -15,10 +16,12 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver
 from p2pfl_torrent.drivers.membership_driver import MembershipDriver
 from p2pfl_torrent.overlay.pubsub.gossip import Gossip, MessageCallback
-from p2pfl_torrent.peer.network.gossip_topics import MAX_QUEUED, GossipTopics
+from p2pfl_torrent.peer.network.gossip_topics import MAX_QUEUED, GossipTopics, have_topic
 
 A, B, C = PeerId("a"), PeerId("b"), PeerId("c")
 PREFIX = f"/p2pfl-torrent/{'00' * 16}"
+HAVE = {peer: have_topic(bytes(32), peer) for peer in "abcdef"}
+PUBLISHERS = {topic: peer for peer, topic in HAVE.items()}
 
 
 class FakeGossip:
@@ -33,7 +36,7 @@ class FakeGossip:
     ) -> None:
         await trio.lowlevel.checkpoint()
         assert topic not in self.subscribed
-        assert publisher == (topic.rpartition("/have/")[2] if "/have/" in topic else None)
+        assert publisher == PUBLISHERS.get(topic)
         self.subscribed[topic] = on_message
 
     async def unsubscribe(self, topic: str) -> None:
@@ -48,8 +51,7 @@ class FakeGossip:
     @property
     def neighbours(self) -> set[str]:
         """The neighbours to whose availability the peer is subscribed."""
-        have = f"{PREFIX}/have/"
-        return {topic.removeprefix(have) for topic in self.subscribed if topic.startswith(have)}
+        return {PUBLISHERS[topic] for topic in self.subscribed if topic in PUBLISHERS}
 
 
 class Receiver:
@@ -101,7 +103,7 @@ async def test_messages_are_passed_to_their_receivers() -> None:
         await trio.testing.wait_all_tasks_blocked()
         gossip.subscribed[f"{PREFIX}/manifests"]("b", b"1")
         gossip.subscribed[f"{PREFIX}/members"]("b", b"2")
-        gossip.subscribed[f"{PREFIX}/have/b"]("b", b"3")
+        gossip.subscribed[HAVE["b"]]("b", b"3")
         assert receiver.received == [
             ev.ManifestGossip(B, b"1"),
             (B, b"2"),
@@ -116,10 +118,13 @@ async def test_the_queue_of_messages_to_publish_is_limited() -> None:
         topics.queue_manifest(b"1")
         topics.queue_availability(b"2")
         await trio.testing.wait_all_tasks_blocked()
-        assert gossip.published == [(f"{PREFIX}/manifests", b"1"), (f"{PREFIX}/have/a", b"2")]
+        assert gossip.published == [(f"{PREFIX}/manifests", b"1"), (HAVE["a"], b"2")]
         for _ in range(MAX_QUEUED + 10):
             topics.queue_availability(b"3")
         await trio.testing.wait_all_tasks_blocked()
-        assert (
-            gossip.published.count((f"{PREFIX}/have/a", b"3")) == MAX_QUEUED + 1
-        )  # one was being awaited
+        assert gossip.published.count((HAVE["a"], b"3")) == MAX_QUEUED + 1  # one was being awaited
+
+
+def test_the_topic_of_announcements_is_that_of_the_specification():
+    page = Path(__file__).parents[3] / "docs" / "specs" / "README.md"
+    assert f"`{have_topic(bytes(32), 'a')}`" in page.read_text("utf-8")
