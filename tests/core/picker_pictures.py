@@ -32,8 +32,10 @@ def layout_of(chunks: int) -> Layout:
     return Layout(ModelSpec(()), tuple(ChunkLayout(k, (), 1) for k in range(chunks)), BLOCK)
 
 
-def manifest_of(owner: str, blocks: list[int], ranks: list[int], round: int = 1) -> Manifest:
-    """A manifest with this many blocks in each chunk. Each last block is 10 bytes short."""
+def manifest_of(
+    owner: str, blocks: list[int], ranks: list[int], round: int = 1, short: int = 10
+) -> Manifest:
+    """A manifest with this many blocks in each chunk. Each last block is ``short`` bytes short."""
     return make_manifest(
         layout=layout_of(len(blocks)),
         swarm=bytes(HASH_BYTES),
@@ -41,7 +43,7 @@ def manifest_of(owner: str, blocks: list[int], ranks: list[int], round: int = 1)
         owner=PeerId(owner),
         base_hash=bytes(HASH_BYTES),
         num_samples=1,
-        sizes=[BLOCK * count - 10 for count in blocks],
+        sizes=[BLOCK * count - short for count in blocks],
         ranks=ranks,
         blocks=[bytes(HASH_BYTES * count) for count in blocks],
         sign=lambda _: b"",

@@ -398,14 +398,11 @@ class Picker:
         """Choose blocks that another holder is late with, or will deliver much later."""
         if not self._missing.has_shared_partial(holder.has):
             return None
-        nbytes = limit * self._layout.block_size
+        nbytes = min(limit * self._layout.block_size, self._largest_chunk)
+        much_later = 2.0 * holder.pipeline.expected_delay(nbytes, now) + JITTER
         # What a slow owner has sent must spread at once, or only some peers have it in time. It
         # also need not send that again.
-        has_slow_owner = self._order.has_slow_owner(self._missing.partial)
-        if has_slow_owner:
-            nbytes = min(nbytes, self._largest_chunk)
-        much_later = 2.0 * holder.pipeline.expected_delay(nbytes, now) + JITTER
-        is_eager = has_slow_owner or self._all_requested()
+        is_eager = self._order.has_slow_owner(self._missing.partial) or self._all_requested()
         if not is_eager and now - self._summarize_rates().late_after <= much_later:
             return None  # no holder is that late
         pipelines = {peer: each.pipeline for peer, each in self._holders.items()}

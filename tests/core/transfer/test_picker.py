@@ -390,6 +390,15 @@ def test_an_unmeasured_holder_gets_time_before_the_endgame() -> None:
     assert len(scene.ask("p1")) == 1
 
 
+def test_the_endgame_does_not_take_a_small_chunk_for_a_whole_block() -> None:
+    small = manifest_of("owner", [1], [0], short=BLOCK - 900)
+    scene = Scene(Picker(layout=layout_of(1), policy=PickerPolicy(), rng=random.Random(0)), [small])
+    scene.picker.add_update(small)
+    assert len(scene.holder("p0", "*").ask("p0")) == 1
+    scene.now = 1.0  # a whole block would take a holder without a rate longer than that
+    assert len(scene.holder("p1", "*").ask("p1")) == 1
+
+
 def test_duplicate_bytes_of_a_piece_are_counted() -> None:
     scene = picker("1", blocks="4", rates=(300e3,))
     whole = scene.ask("p0")[0]
