@@ -9,8 +9,8 @@ What decides, and where it is kept:
    to request ahead, and when the holder will deliver. A slow holder gets no request for a chunk
    that another will deliver much sooner, and a holder whose requests timed out gets none until it
    answers them.
-4. ``Endgame``, once everything available is requested, or when a holder is late or an owner slow.
-   The first answer cancels the other request.
+4. ``Endgame``, once everything available is requested, or when a holder is late, an owner is slow,
+   or a neighbour has closed the round. The first answer cancels the other request.
 5. Deferred chunks: those that a holder rejected because other peers will soon have them
    (``super_seeding``). They are requested from it again after a while.
 6. The current round. Other peers wait until this peer has its updates, so those of later rounds are
@@ -65,12 +65,14 @@ class _Holder:
     Attributes:
         heaps: the missing chunks that could be requested from it.
         num_useful: number of its chunks that are missing here.
+        merged: the updates with which it has closed a round.
     """
 
     pipeline: RequestPipeline
     heaps: ChunkHeaps
     has: dict[UpdateId, Bitfield] = field(default_factory=dict)
     num_useful: int = 0
+    merged: set[UpdateId] = field(default_factory=set)
 
     def holds(self, key: ChunkKey) -> bool:
         has = self.has.get(key[0])
@@ -149,6 +151,7 @@ class Picker:
             del self._deferred[key]
         cancels: list[BlockRequest] = []
         for holder in self._holders.values():
+            holder.merged.discard(update)
             if update in holder.has:
                 has = holder.has.pop(update)
                 holder.num_useful -= (has.to_int() & ~known.done_or_unwanted.to_int()).bit_count()
@@ -217,6 +220,11 @@ class Picker:
                 self._order.add(holder.heaps, key)
             if key in self._deferred:
                 self._end_deferral(key)
+
+    def holder_merged(self, peer: PeerId, update: UpdateId) -> None:
+        """Record that a holder has closed a round with its chunks of an update."""
+        if peer in self._holders and self.has_update(update):
+            self._holders[peer].merged.add(update)
 
     def prefer_others(self, peer: PeerId, key: ChunkKey, until: float) -> None:
         """Until a time, do not request a chunk from this holder, if another one has it too."""
@@ -400,15 +408,23 @@ class Picker:
             return None
         nbytes = min(limit * self._layout.block_size, self._largest_chunk)
         much_later = 2.0 * holder.pipeline.expected_delay(nbytes, now) + JITTER
-        # What a slow owner has sent must spread at once, or only some peers have it in time. It
-        # also need not send that again.
-        is_eager = self._order.has_slow_owner(self._missing.partial) or self._all_requested()
+        is_eager = self._is_urgent(holder) or self._all_requested()
         if not is_eager and now - self._summarize_rates().late_after <= much_later:
             return None  # no holder is that late
         pipelines = {peer: each.pipeline for peer, each in self._holders.items()}
         can_request, most = bind(self._can_request, holder), self._policy.endgame_holders
         endgame = Endgame(holder.pipeline.peer, pipelines, self._missing, can_request, most)
         return endgame.choose(limit, much_later, now, only_overdue=not is_eager)
+
+    def _is_urgent(self, holder: _Holder) -> bool:
+        """Whether begun chunks must come from this holder at once, to count alike at all peers.
+
+        What a slow owner has sent must spread before the deadline. And once a neighbour has closed
+        the round, this peer has only a moment to get the same chunks.
+        """
+        partial = self._missing.partial
+        is_merged = any(update in holder.merged for update, _ in partial)
+        return is_merged or self._order.has_slow_owner(partial)
 
     def _all_requested(self) -> bool:
         """Whether all missing bytes that some holder has are requested.

@@ -399,6 +399,15 @@ def test_the_endgame_does_not_take_a_small_chunk_for_a_whole_block() -> None:
     assert len(scene.holder("p1", "*").ask("p1")) == 1
 
 
+def test_what_a_neighbour_has_merged_is_not_left_to_a_slow_holder() -> None:
+    scene = picker("1" * 9, rates=(1e4, 1e7))
+    first = scene.ask("p0")[0].chunk
+    scene.holder("p1", " " * first + "*")
+    assert scene.ask("p1") == []
+    scene.picker.holder_merged(P1, scene.update())
+    assert [request.chunk for request in scene.ask("p1")] == [first]
+
+
 def test_duplicate_bytes_of_a_piece_are_counted() -> None:
     scene = picker("1", blocks="4", rates=(300e3,))
     whole = scene.ask("p0")[0]
