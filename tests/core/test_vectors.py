@@ -37,6 +37,7 @@ from p2pfl_torrent.core.model.chunking_by_architecture import (
     cut_by_architecture,
 )
 from p2pfl_torrent.core.model.compression import Compression
+from p2pfl_torrent.core.model.sent_changes import Changes, add_start
 from p2pfl_torrent.core.model.tensors import NUMPY_DTYPES, Array, ModelSpec, TensorSpec, model_hash
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer import messages as m
@@ -179,6 +180,38 @@ def test_a_reader_reads_this_manifest() -> None:
         max_num_samples=MANIFEST["max_num_samples"],
     )
     assert alone == manifest.signed
+
+
+def test_an_owner_that_sends_its_change_writes_these_files_and_this_manifest() -> None:
+    case = MANIFEST["change"]
+    base = compressed_arrays(SPEC, case["base"])
+    changes = Changes(SPEC, ARRAYS, base)
+    files = [encode_plain_chunk(LAYOUT, chunk.index, changes) for chunk in LAYOUT.chunks]
+    made = make_manifest(
+        layout=LAYOUT,
+        swarm=SWARM,
+        round=MANIFEST["header"]["round"],
+        owner=PeerId(KEY.peer_id),
+        base_hash=model_hash(SPEC, base),
+        num_samples=MANIFEST["header"]["num_samples"],
+        sizes=[len(file) for file in files],
+        ranks=MANIFEST["ranks"],
+        blocks=[block_hashes(file, LAYOUT.block_size) for file in files],
+        sign=KEY.sign,
+        is_change=True,
+    )
+    assert [file.hex() for file in files] == case["files"]
+    assert made.encode().hex() == case["encoded"]
+
+
+def test_a_reader_adds_this_change_to_its_own_start() -> None:
+    case = MANIFEST["change"]
+    assert decode(bytes.fromhex(case["encoded"])).header.is_change
+    start = compressed_arrays(SPEC, case["start"])
+    for index, file in enumerate(case["files"]):
+        slices = decode_plain_chunk(LAYOUT, index, bytes.fromhex(file))
+        counted = add_start(LAYOUT, index, slices, start)
+        assert [values.tobytes().hex() for values in counted] == case["counted"][index]
 
 
 @pytest.mark.parametrize("case", MANIFEST["refused"], ids=lambda case: case["name"])
