@@ -168,7 +168,7 @@ FLEETS = """\
 
 The run directory of a [testnet](../how-to/testnet.md) has those of its peers in `peers/NAME/run`.
 `fleet.json` lists the peers. `fleet.jsonl` and `faults.jsonl` have a line for each thing that
-happened to them. `p2pfl_torrent/fleetlog/__init__.py` describes their fields.
+happened to them. `p2pfl_torrent/runlog/fleet_files.py` describes their fields.
 """
 
 _NAMES = {int: "integer", float: "number", str: "text", bool: "boolean", PeerId: "PeerId"}

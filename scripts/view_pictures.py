@@ -27,8 +27,8 @@ from PIL import Image
 from rich.console import Console
 
 from p2pfl_torrent.cli.commands.watch_command import create_view
-from p2pfl_torrent.progress.frame import live_frame
-from p2pfl_torrent.progress.swarm_state import SwarmState
+from p2pfl_torrent.runlog.view.frame import live_frame
+from p2pfl_torrent.runlog.view.swarm_state import SwarmState
 from p2pfl_torrent.statistics import FAULT_STATES
 
 PICTURES = Path(__file__).resolve().parent.parent / "docs" / "pictures"

@@ -16,11 +16,11 @@ from rich.console import Console
 from p2pfl_torrent.cli import program_copy
 from p2pfl_torrent.cli.ended_copies import EndedCopies
 from p2pfl_torrent.config import PeerConfig, combine_sources
-from p2pfl_torrent.fleetlog import ENDED_EVENT, FleetFile, FleetPeer, write_fleet
-from p2pfl_torrent.fleetlog.run_origin import ORIGIN, RunOrigin
-from p2pfl_torrent.progress.display import Display
-from p2pfl_torrent.progress.fleet_state import FleetState
-from p2pfl_torrent.progress.follower import RunFollower
+from p2pfl_torrent.runlog.fleet_files import ENDED_EVENT, FleetFile, FleetPeer, write_fleet
+from p2pfl_torrent.runlog.run_origin import ORIGIN, RunOrigin
+from p2pfl_torrent.runlog.view.display import Display
+from p2pfl_torrent.runlog.view.fleet_state import FleetState
+from p2pfl_torrent.runlog.view.follower import RunFollower
 from p2pfl_torrent.statistics import RoundStarted
 from p2pfl_torrent.wording import counted, duration, named, printable
 from testnet import node_commands, ray_cluster, units

@@ -70,7 +70,7 @@ def may_import(packages: str = "", third_party: str = "", *, pure: bool = False)
 
 
 TRIO = "trio outcome exceptiongroup"
-BELOW_PEER = "config core drivers learning metrics overlay protocols runlog statistics store"
+BELOW_PEER = "config core drivers learning overlay protocols runlog statistics store"
 
 RULES = {
     "core": may_import(
@@ -93,23 +93,31 @@ RULES = {
     "config": may_import("core system", "yaml msgspec"),
     "statistics": may_import("core", "msgspec"),
     "runlog": may_import("core statistics system wording", "msgspec"),
+    "runlog.history": may_import("core runlog statistics wording"),
+    "runlog.sources": may_import(
+        "config core drivers learning metrics overlay protocols runlog runlog.history wording",
+        "trio",
+    ),
+    "runlog.lines": may_import("runlog.history runlog.view statistics wording"),
+    "runlog.view": may_import("runlog runlog.history statistics system wording", "rich"),
+    "runlog.page": may_import(
+        "core runlog runlog.history system wording", "matplotlib networkx numpy"
+    ),
     "metrics": may_import("core system", "prometheus_client"),
     "peer": may_import(
-        f"{BELOW_PEER} kernels progress system wording",
+        f"{BELOW_PEER} kernels runlog.lines runlog.sources system wording",
         f"{TRIO} blake3 multiaddr numpy msgspec safetensors",
     ),
     "integrations": may_import(
-        "config core learning peer system wording", "transformers lightning flwr msgspec numpy"
+        "config core learning peer runlog.sources system wording",
+        "transformers lightning flwr msgspec numpy",
     ),
-    "fleetlog": may_import("core runlog system wording", "msgspec"),
     "version": may_import(),
     "wording": may_import(pure=True),
-    "progress": may_import("fleetlog runlog statistics system wording", "rich"),
-    "report": may_import("core fleetlog runlog system wording", "matplotlib networkx numpy"),
     "simulation": may_import("core config statistics system", "numpy networkx msgspec"),
     "cli": may_import(
-        "config core fleetlog kernels learning peer progress report runlog simulation statistics "
-        "system wording __init__",
+        "config core kernels learning peer runlog runlog.history runlog.page runlog.view "
+        "simulation statistics system wording __init__",
         f"{TRIO} argcomplete matplotlib rich msgspec numpy yaml",
     ),  # imports many, as any program that uses the library
     "__init__": may_import("config core integrations peer statistics system version"),
@@ -170,7 +178,7 @@ def package_violations(root: Path, rules: dict[str, PackageRules] = RULES) -> li
     for path in sorted((root / PACKAGE).rglob("*.py")):
         parts = path.relative_to(root / PACKAGE).with_suffix("").parts
         where = path.relative_to(root).as_posix()
-        name = parts[0]
+        name = _rules_name(parts, rules)
         if name not in rules:
             what = f"{PACKAGE}.{name} has no rules: add it to RULES, with what it may import"
             found.append(Violation(where, 1, what))
@@ -183,6 +191,12 @@ def package_violations(root: Path, rules: dict[str, PackageRules] = RULES) -> li
             for line, what in _core_violations(source, containing, parts[1]):
                 found.append(Violation(where, line, what))
     return sorted(found, key=lambda violation: (violation.path, violation.line))
+
+
+def _rules_name(parts: tuple[str, ...], rules: dict[str, PackageRules]) -> str:
+    """Return the key of the rules for a path: that of its subpackage, if it has one."""
+    subpackage = ".".join(parts[:2])
+    return subpackage if subpackage in rules else parts[0]
 
 
 def everywhere_violations(root: Path, folders: tuple[str, ...]) -> list[Violation]:
@@ -311,7 +325,7 @@ def _own_import(
         return  # imports only the standard library
     parts = item.module.split(".")
     if len(parts) > 1:
-        target = parts[1]
+        target = _rules_name((*parts[1:], item.name or ""), rules)
     elif item.name in rules:
         target = item.name
     else:

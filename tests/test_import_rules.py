@@ -158,7 +158,7 @@ def test_a_circle_of_imports_is_found(tmp_path: Path, source: str) -> None:
         ("overlay/a.py", "from p2pfl_torrent.learning import x\n", 1, "p2pfl_torrent.learning"),
         ("learning/a.py", "import trio\n", 1, "may not import trio"),
         ("peer.py", "import torch\n", 1, "may not import torch"),
-        ("progress.py", "from p2pfl_torrent.core import swarm\n", 1, "p2pfl_torrent.core"),
+        ("runlog/view/a.py", "from p2pfl_torrent.store import x\n", 1, "p2pfl_torrent.store"),
         ("core/a.py", "import benchmarks\n", 1, "may not import benchmarks"),
         ("attic.py", "x = 1\n", 1, "has no rules"),
     ],

@@ -21,7 +21,7 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import RoundFinished
 from p2pfl_torrent.metrics import MetricsError, PrometheusEndpoint
 from scripts.event_reference import EXAMPLES
-from tests.test_runlog import snapshot
+from tests.runlog.test_files import snapshot
 
 
 def scrape(endpoint: PrometheusEndpoint) -> dict[tuple[str, ...], float]:

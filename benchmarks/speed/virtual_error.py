@@ -22,7 +22,7 @@ from statistics import mean, median
 from tempfile import TemporaryDirectory
 
 from benchmarks.harness.results_output import create_parser, format_table, write
-from p2pfl_torrent.fleetlog import RUNS_VARIABLE
+from p2pfl_torrent.runlog.fleet_files import RUNS_VARIABLE
 from testnet.machine import inspect_machine
 from testnet.virtual.congestion import WINDOWS
 

@@ -9,10 +9,10 @@ from typing import Any
 
 from rich.console import Console
 
-from p2pfl_torrent.fleetlog.run_history import PARTIAL_MODES, count_models
-from p2pfl_torrent.progress import result_tables
-from p2pfl_torrent.progress.peer_state import PeerState
-from p2pfl_torrent.progress.swarm_state import SwarmState
+from p2pfl_torrent.runlog.history.run_history import PARTIAL_MODES, count_models
+from p2pfl_torrent.runlog.view import result_tables
+from p2pfl_torrent.runlog.view.peer_state import PeerState
+from p2pfl_torrent.runlog.view.swarm_state import SwarmState
 from p2pfl_torrent.wording import LATE, describe_rounds, mean
 
 HINT = "To see why, run it again with --run-dir DIR, and then `p2pfl-torrent report DIR`."

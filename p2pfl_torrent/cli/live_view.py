@@ -8,7 +8,7 @@ from typing import Protocol
 
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.user_events import Left, PeerEvent
-from p2pfl_torrent.progress.display import Display
+from p2pfl_torrent.runlog.view.display import Display
 
 INTERVAL = 0.25  # seconds between two updates of a live view
 PLAIN_INTERVAL = 1.0  # the same for printed lines; each update wakes two threads

@@ -6,8 +6,8 @@ import os
 from pathlib import Path
 
 from p2pfl_torrent.core.poll import Poll
-from p2pfl_torrent.fleetlog import FLEET, NoRunError, find_run
-from p2pfl_torrent.report.load_run import load_run
+from p2pfl_torrent.runlog.fleet_files import FLEET, NoRunError, find_run
+from p2pfl_torrent.runlog.page.load_run import load_run
 
 CHECKPOINTS = "checkpoints"
 

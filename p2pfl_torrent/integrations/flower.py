@@ -26,7 +26,7 @@ from p2pfl_torrent.peer.local.program_state import (
     load_program_state,
     save_program_state,
 )
-from p2pfl_torrent.peer.outputs.user_warnings import warn_user
+from p2pfl_torrent.runlog.sources.user_warnings import warn_user
 
 Reply = tuple[list[Any], int, Metrics]
 

@@ -29,9 +29,9 @@ from p2pfl_torrent.integrations.validation_rhythm import (
     rounds_between_validations,
 )
 from p2pfl_torrent.peer import DistributedPeer, Peer
-from p2pfl_torrent.peer.outputs.departures import STOP_TOGETHER
-from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 from p2pfl_torrent.peer.stored_settings import has_unrecorded_defaults
+from p2pfl_torrent.runlog.sources.departures import STOP_TOGETHER
+from p2pfl_torrent.runlog.sources.user_warnings import warn_user
 
 RESUME = "Resume it from its last checkpoint."
 SAVED_COPY = (

@@ -45,10 +45,10 @@ from p2pfl_torrent.peer.local.loss_check import LossCheck
 from p2pfl_torrent.peer.local.round_work import SUM_BEFORE_EXCHANGE, RoundWork
 from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.peer.network.connectivity import describe_unreachable
-from p2pfl_torrent.peer.outputs.departures import describe_farewell
-from p2pfl_torrent.peer.outputs.error_output import note_farewell
-from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 from p2pfl_torrent.peer.swarm_member import FinalWeights, SwarmMember
+from p2pfl_torrent.runlog.sources.departures import describe_farewell
+from p2pfl_torrent.runlog.sources.error_output import note_farewell
+from p2pfl_torrent.runlog.sources.user_warnings import warn_user
 from p2pfl_torrent.wording import duration
 
 SAME_SECRET = "Only sites with the same secret can find each other."

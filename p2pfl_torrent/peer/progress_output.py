@@ -15,10 +15,10 @@ from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.user_events import PeerEvent, RoundFinished, WaitingForMembers
 from p2pfl_torrent.peer.array_peer import ArrayPeer
-from p2pfl_torrent.peer.outputs.error_output import repeat_at_exit
-from p2pfl_torrent.progress.peer_progress import PeerProgress
-from p2pfl_torrent.progress.round_lines import RoundLines
-from p2pfl_torrent.progress.status_line import open_status_line
+from p2pfl_torrent.runlog.lines.peer_progress import PeerProgress
+from p2pfl_torrent.runlog.lines.round_lines import RoundLines
+from p2pfl_torrent.runlog.lines.status_line import open_status_line
+from p2pfl_torrent.runlog.sources.error_output import repeat_at_exit
 
 INTERVAL = 0.25  # seconds between two updates of the status
 

@@ -20,8 +20,8 @@ from p2pfl_torrent.learning.corrections.corrected_steps import CorrectedSteps
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.learning.weight_sample import WeightSample
 from p2pfl_torrent.peer.call_origins import CallOrigins
-from p2pfl_torrent.peer.outputs.replaced_model import ReplacementWatch
 from p2pfl_torrent.peer.peer_parts import PeerParts
+from p2pfl_torrent.runlog.sources.replaced_model import ReplacementWatch
 from p2pfl_torrent.store import StoreError
 from p2pfl_torrent.store.stored_plans import load_plans, save_plans
 

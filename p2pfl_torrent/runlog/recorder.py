@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Protocol
 
@@ -24,7 +24,12 @@ MAX_PAUSE = 5.0  # seconds; a killed peer loses the events since the last write
 
 
 class EventSource(Protocol):
-    """The part of ``Peer.events()`` that a recorder uses."""
+    """The part of ``Peer.events()`` that recorders and exporters use."""
+
+    def __iter__(self) -> Iterator[PeerEvent]: ...
+
+    def end(self) -> None:
+        """End the iteration after the events that are waiting."""
 
     @property
     def missed(self) -> int:

@@ -6,7 +6,7 @@ from argparse import Namespace
 from dataclasses import replace
 
 from p2pfl_torrent.cli.command_output import STDOUT, check_writable, write_json
-from p2pfl_torrent.progress.display import create_console
+from p2pfl_torrent.runlog.view.display import create_console
 from testnet import from_arguments
 from testnet.plans import gpu, plan_table
 from testnet.plans.description import own_topology, swarm_config

@@ -5,7 +5,7 @@ from __future__ import annotations
 from argparse import Namespace
 from pathlib import Path
 
-from p2pfl_torrent.progress.display import create_console
+from p2pfl_torrent.runlog.view.display import create_console
 from p2pfl_torrent.system.files import write_private_file
 from testnet import from_arguments
 from testnet.image import Recipe

@@ -8,11 +8,11 @@ from datetime import datetime, timezone
 from rich.console import Console
 from rich.table import Table
 
-from p2pfl_torrent.fleetlog import read_fleet, runs_root
-from p2pfl_torrent.progress.display import Display, create_console
-from p2pfl_torrent.progress.fleet_state import FleetState
-from p2pfl_torrent.progress.follower import RunFollower
-from p2pfl_torrent.progress.frame import final_frame
+from p2pfl_torrent.runlog.fleet_files import read_fleet, runs_root
+from p2pfl_torrent.runlog.view.display import Display, create_console
+from p2pfl_torrent.runlog.view.fleet_state import FleetState
+from p2pfl_torrent.runlog.view.follower import RunFollower
+from p2pfl_torrent.runlog.view.frame import final_frame
 from testnet.runs import run_directory
 from testnet.runs.run_directory import RunDir
 from testnet.runs.run_status import read_run_status

@@ -11,9 +11,9 @@ from dataclasses import replace
 from p2pfl_torrent.cli.arguments import parse_arguments
 from p2pfl_torrent.cli.command_output import print_lines
 from p2pfl_torrent.cli.exit_with_parent import exit_with_parent
-from p2pfl_torrent.fleetlog import write_sweep, write_varied
-from p2pfl_torrent.progress.display import create_console
-from p2pfl_torrent.report.plotting import PlotsMissingError, check_matplotlib
+from p2pfl_torrent.runlog.fleet_files import write_sweep, write_varied
+from p2pfl_torrent.runlog.page.plotting import PlotsMissingError, check_matplotlib
+from p2pfl_torrent.runlog.view.display import create_console
 from testnet import ray_cluster
 from testnet.commands import down, up
 from testnet.entry import interrupt

@@ -19,8 +19,8 @@ from p2pfl_torrent.cli.command_output import (
 )
 from p2pfl_torrent.cli.demo_swarm import topology_name
 from p2pfl_torrent.cli.training_task import prepare_data
-from p2pfl_torrent.fleetlog import runs_root
-from p2pfl_torrent.progress.display import create_console
+from p2pfl_torrent.runlog.fleet_files import runs_root
+from p2pfl_torrent.runlog.view.display import create_console
 from testnet import from_arguments, machine
 from testnet.arguments import command_of
 from testnet.entry import interrupt

@@ -7,7 +7,7 @@ import time
 from collections.abc import Sequence
 
 from p2pfl_torrent.cli.child_processes import ChildProcess, error_message
-from p2pfl_torrent.fleetlog import FleetEventTail
+from p2pfl_torrent.runlog.fleet_files import FleetEventTail
 from testnet.runs import run_directory
 from testnet.runs.run_directory import RunDir
 from testnet.testnet_errors import TestnetError

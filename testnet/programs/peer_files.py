@@ -11,7 +11,7 @@ import msgspec
 import yaml
 
 from p2pfl_torrent.cli import program_copy
-from p2pfl_torrent.fleetlog import runs_root
+from p2pfl_torrent.runlog.fleet_files import runs_root
 from testnet.plans.plan import PeerPlan, Plan
 from testnet.programs import inputs, layout
 from testnet.programs.node import ProgramCopy

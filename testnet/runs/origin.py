@@ -15,8 +15,8 @@ from itertools import islice
 from pathlib import Path
 
 from p2pfl_torrent.core.user_input import repair_text
-from p2pfl_torrent.fleetlog import runs_root
-from p2pfl_torrent.fleetlog.run_origin import CHANGING, RunOrigin
+from p2pfl_torrent.runlog.fleet_files import runs_root
+from p2pfl_torrent.runlog.run_origin import CHANGING, RunOrigin
 from p2pfl_torrent.version import current_version
 from testnet.plans.plan import Plan
 from testnet.programs import inputs

@@ -30,10 +30,10 @@ from typing import IO
 
 import msgspec
 
-from p2pfl_torrent import fleetlog
 from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import quoted
-from p2pfl_torrent.fleetlog import FleetEvent, runs_root
+from p2pfl_torrent.runlog import fleet_files
+from p2pfl_torrent.runlog.fleet_files import FleetEvent, runs_root
 from p2pfl_torrent.system.files import make_private_directory, read_file
 from testnet.backends import BOOTSTRAP
 from testnet.clock import Clock
@@ -84,7 +84,7 @@ class RunDir:
 
     @property
     def lock(self) -> Path:
-        return self.path / fleetlog.LOCK
+        return self.path / fleet_files.LOCK
 
     @property
     def fleet(self) -> Path:
@@ -104,11 +104,11 @@ class RunDir:
 
     @property
     def event_log(self) -> Path:
-        return self.path / fleetlog.FLEET_EVENTS_FILE
+        return self.path / fleet_files.FLEET_EVENTS_FILE
 
     @property
     def fault_log(self) -> Path:
-        return self.path / fleetlog.FAULTS
+        return self.path / fleet_files.FAULTS
 
     @property
     def summary(self) -> Path:
@@ -155,7 +155,7 @@ class RunDir:
 
     def ended(self) -> bool:
         """Return whether the launcher has logged the end of the run."""
-        return self._noted(fleetlog.ENDED_EVENT)
+        return self._noted(fleet_files.ENDED_EVENT)
 
     def removed(self) -> bool:
         """Return whether the run was removed.
@@ -165,7 +165,7 @@ class RunDir:
         return self._noted(REMOVED)
 
     def _noted(self, what: str) -> bool:
-        return any(note.what == what for note in fleetlog.FleetEventTail(self.event_log).poll())
+        return any(note.what == what for note in fleet_files.FleetEventTail(self.event_log).poll())
 
 
 def root_id(root: Path) -> str:
@@ -195,7 +195,7 @@ def find(name: str) -> RunDir:
     Raises:
         RunError: there is none.
     """
-    run = RunDir(fleetlog.find_named(name))
+    run = RunDir(fleet_files.find_named(name))
     if _NAMES.fullmatch(name) is None or not run.path.is_dir():
         known = ", ".join(each.name for each in runs()) or "none"
         raise RunError(f"There is no run {quoted(name)} in {runs_root()}; there are: {known}.")
@@ -204,7 +204,7 @@ def find(name: str) -> RunDir:
 
 def runs() -> list[RunDir]:
     """Return all runs that have a directory, the latest first."""
-    own, *others = fleetlog.runs_roots()
+    own, *others = fleet_files.runs_roots()
     roots = [own, *(root for root in others if os.access(root, os.W_OK))]
     found = [RunDir(path) for root in roots for path in root.glob("*") if path.is_dir()]
     return sorted(found, key=lambda run: run.path.stat().st_mtime, reverse=True)
@@ -212,7 +212,7 @@ def runs() -> list[RunDir]:
 
 def lock_holder(run: RunDir) -> int | None:
     """Return the id of the process that has locked a run; None if it is not locked."""
-    return fleetlog.launcher_pid(run.path)
+    return fleet_files.launcher_pid(run.path)
 
 
 @contextmanager
@@ -283,7 +283,7 @@ def give_to_caller(run: RunDir) -> None:
 def _sudo_caller(run: RunDir) -> tuple[int, int] | None:
     """Return the user and group for which root keeps this run; None if it does not."""
     user, group = os.environ.get("SUDO_UID", ""), os.environ.get("SUDO_GID", "")
-    is_kept = os.geteuid() == 0 and run.path.parent.parent == fleetlog.SUDO_RUNS
+    is_kept = os.geteuid() == 0 and run.path.parent.parent == fleet_files.SUDO_RUNS
     return (int(user), int(group)) if is_kept and user.isdigit() and group.isdigit() else None
 
 
@@ -363,7 +363,7 @@ def _try_lock(file: IO[bytes]) -> bool:
     except OSError as error:
         raise RunError(
             f"{file.name} cannot be locked ({error.strerror}), as on some network drives: set "
-            f"{fleetlog.RUNS_VARIABLE} to a folder on another drive."
+            f"{fleet_files.RUNS_VARIABLE} to a folder on another drive."
         ) from error
     return True
 

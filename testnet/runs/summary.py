@@ -11,10 +11,10 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from p2pfl_torrent.fleetlog.run_history import count_models, has_scores, score
-from p2pfl_torrent.progress import result_tables
-from p2pfl_torrent.progress.fleet_state import FleetState
-from p2pfl_torrent.progress.peer_state import PeerState
+from p2pfl_torrent.runlog.history.run_history import count_models, has_scores, score
+from p2pfl_torrent.runlog.view import result_tables
+from p2pfl_torrent.runlog.view.fleet_state import FleetState
+from p2pfl_torrent.runlog.view.peer_state import PeerState
 from p2pfl_torrent.statistics import RoundReport
 from p2pfl_torrent.wording import counted, describe_equal_rows, mean, named, number, printable
 from testnet.faults.fleet_faults import FaultRecord

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import cache
 
-from p2pfl_torrent.fleetlog import ALONE, POOLED
-from p2pfl_torrent.fleetlog.run_origin import CHANGING, RunOrigin, describe_mixture, read_origin
+from p2pfl_torrent.runlog.fleet_files import ALONE, POOLED
+from p2pfl_torrent.runlog.run_origin import CHANGING, RunOrigin, describe_mixture, read_origin
 from p2pfl_torrent.wording import counted, some_of
 from testnet.plans.fleet_keys import peer_ids
 from testnet.runs.origin import find_origin, hash_of_path

@@ -10,8 +10,8 @@ import hashlib
 from dataclasses import replace
 from pathlib import Path
 
-from p2pfl_torrent.fleetlog import runs_root
-from p2pfl_torrent.fleetlog.run_origin import read_origin
+from p2pfl_torrent.runlog.fleet_files import runs_root
+from p2pfl_torrent.runlog.run_origin import read_origin
 from testnet.plans.description import Fleet
 from testnet.plans.plan import VIRTUAL
 from testnet.programs.program_sources import program_source

@@ -14,9 +14,9 @@ from statistics import median
 import msgspec
 
 from p2pfl_torrent.config.plain_names import PLAIN_NAMES
-from p2pfl_torrent.fleetlog.round_costs import SERVER_FILE, RoundCosts, ServerCosts
-from p2pfl_torrent.report.load_run import load_run
-from p2pfl_torrent.report.run_summary import RunSummary
+from p2pfl_torrent.runlog.page.load_run import load_run
+from p2pfl_torrent.runlog.page.run_summary import RunSummary
+from p2pfl_torrent.runlog.round_costs import SERVER_FILE, RoundCosts, ServerCosts
 from p2pfl_torrent.wording import size
 from testnet import profiles
 from testnet.plans.description import CONFIGURED_BY, WEEK, Fleet

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from p2pfl_torrent.cli.child_processes import ChildProcess
-from p2pfl_torrent.fleetlog import RUNS_VARIABLE, runs_root
+from p2pfl_torrent.runlog.fleet_files import RUNS_VARIABLE, runs_root
 from p2pfl_torrent.system.user_directory import user_directory
 from testnet import ray_cluster
 from testnet.testnet_errors import first_line

@@ -5,7 +5,7 @@ from __future__ import annotations
 from benchmarks.faults.churn import rounds_of_returning
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import Joined, RoundFinished, RoundStarted
-from tests.progress.swarms import report
+from tests.runlog.view.swarms import report
 
 
 def test_a_peer_need_not_finish_the_round_in_which_it_comes_back() -> None:

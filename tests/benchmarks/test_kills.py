@@ -10,7 +10,7 @@ from benchmarks.faults import kills
 from benchmarks.faults.kills import findings
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import ChunkReceived, PeerEvent, RoundFinished, RoundStarted
-from tests.test_runlog import report
+from tests.runlog.test_files import report
 
 A = PeerId("a")
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl_torrent.fleetlog import read_run
+from p2pfl_torrent.runlog.fleet_files import read_run
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 DEMO = [sys.executable, "-m", "p2pfl_torrent", "demo"]

@@ -17,8 +17,8 @@ from p2pfl_torrent.cli.demo_result import (
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round_report import OwnerReport, RoundReport
 from p2pfl_torrent.core.user_events import Joined, Left, RoundFinished
-from p2pfl_torrent.progress.peer_state import PeerState
-from p2pfl_torrent.progress.swarm_state import SwarmState
+from p2pfl_torrent.runlog.view.peer_state import PeerState
+from p2pfl_torrent.runlog.view.swarm_state import SwarmState
 
 REPORT = RoundReport(
     round=1, next_round=2, closed_by="complete", members=2, owners=(), completeness=1.0,

@@ -8,8 +8,8 @@ import pytest
 from p2pfl_torrent.cli.live_view import LiveView
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import Joined, Left, PeerEvent
-from p2pfl_torrent.progress.display import Display, create_console
-from p2pfl_torrent.progress.swarm_state import SwarmState
+from p2pfl_torrent.runlog.view.display import Display, create_console
+from p2pfl_torrent.runlog.view.swarm_state import SwarmState
 
 ME = PeerId("12D3KooWme")
 

@@ -17,7 +17,7 @@ from p2pfl_torrent.core.user_events import (
 )
 from p2pfl_torrent.runlog import RunLogWriter
 from tests.cli.terminal import Terminal
-from tests.progress.swarms import IDS, report, snapshot
+from tests.runlog.view.swarms import IDS, report, snapshot
 
 BEGUN: list[PeerEvent] = [RoundStarted(1, "ab" * 32, 3), TrainingProgress(1, 5, 10, 0.5)]
 PHASES: dict[str, list[PeerEvent]] = {

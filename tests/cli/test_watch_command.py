@@ -19,7 +19,8 @@ from p2pfl_torrent.cli.commands.watch_command import create_view
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.user_events import Joined, Left, RoundFinished, RoundStarted
-from p2pfl_torrent.fleetlog import (
+from p2pfl_torrent.runlog import RunLogError, RunLogWriter
+from p2pfl_torrent.runlog.fleet_files import (
     FAULTS,
     FLEET_EVENTS_FILE,
     LOCK,
@@ -31,7 +32,6 @@ from p2pfl_torrent.fleetlog import (
     runs_root,
     write_fleet,
 )
-from p2pfl_torrent.runlog import RunLogError, RunLogWriter
 
 HOLDS = """
 import fcntl, os, sys

@@ -8,7 +8,7 @@ import pytest
 from p2pfl_torrent.core import round_report
 from p2pfl_torrent.core.round_account import Outcome, OwnerReport, RoundAccount, combine
 from p2pfl_torrent.core.round_report import account_of
-from tests.progress.swarms import IDS, owners, report
+from tests.runlog.view.swarms import IDS, owners, report
 
 A, B, C, D = IDS[:4]
 

@@ -47,9 +47,10 @@ LIBRARIES = (
     "tests/learning/demo/test_datasets.py",  # scikit-learn
     "tests/learning/demo/test_torchvision.py",
     "tests/integrations/test_trainers.py",  # transformers, accelerate, lightning
-    "tests/progress/test_display.py",  # rich
-    "tests/progress/test_frame.py",
-    "tests/report/test_html_page.py::test_the_page_is_valid_and_needs_no_other_files",  # matplotlib
+    "tests/runlog/view/test_display.py",  # rich
+    "tests/runlog/view/test_frame.py",
+    # matplotlib
+    "tests/runlog/page/test_html_page.py::test_the_page_is_valid_and_needs_no_other_files",
     "tests/cli/test_completion_command.py",  # argcomplete
     "tests/config/test_yaml_file.py",  # PyYAML
     "tests/testnet/test_engine.py",  # docker

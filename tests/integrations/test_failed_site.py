@@ -6,8 +6,8 @@ import pytest
 
 from p2pfl_torrent import attach, join
 from p2pfl_torrent.peer.local.loss_check import LossCheck
-from p2pfl_torrent.report.highlights import findings
-from p2pfl_torrent.report.load_run import load_run
+from p2pfl_torrent.runlog.page.highlights import findings
+from p2pfl_torrent.runlog.page.load_run import load_run
 from tests.integrations.test_delivered_model import recorded_warnings
 from tests.integrations.test_site import ALONE, together
 

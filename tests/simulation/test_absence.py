@@ -11,7 +11,7 @@ from p2pfl_torrent.cli.site_files import SITE_TIMEOUTS
 from p2pfl_torrent.core.exchange.exchange_events import Tick
 from p2pfl_torrent.core.membership.statements import Farewell
 from p2pfl_torrent.core.user_events import WaitingForAbsent
-from p2pfl_torrent.progress.event_text import describe_event
+from p2pfl_torrent.runlog.history.event_text import describe_event
 from p2pfl_torrent.simulation.fault_injector import Fault
 from p2pfl_torrent.simulation.scenarios import Scenario
 from p2pfl_torrent.simulation.simulated_run import Case, SimulatedRun

@@ -3,7 +3,7 @@
 import pytest
 
 from p2pfl_torrent.core import user_events as events
-from p2pfl_torrent.progress.event_text import describe_event
+from p2pfl_torrent.runlog.history.event_text import describe_event
 from tests.simulation.test_absence import FOURTH, HOUR, LARGE, MINUTE, SMALL, THIRD, Consortium
 
 pytestmark = pytest.mark.thorough

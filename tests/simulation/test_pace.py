@@ -13,7 +13,7 @@ from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.model.chunking import cut_evenly
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec, model_hash
 from p2pfl_torrent.core.user_events import WaitingForWork
-from p2pfl_torrent.progress.event_text import describe_event
+from p2pfl_torrent.runlog.history.event_text import describe_event
 from p2pfl_torrent.simulation import Link, SharedLinks, SimulatedNetwork
 from p2pfl_torrent.simulation.fault_injector import Fault
 from p2pfl_torrent.simulation.run_settings import configure

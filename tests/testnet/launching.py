@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import Any
 
 from p2pfl_torrent.config import PeerConfig
-from p2pfl_torrent.progress.display import create_console
+from p2pfl_torrent.runlog.view.display import create_console
 from testnet.backends import plain_processes
 from testnet.launcher import FleetJob, run_fleet
 from testnet.network import measure

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from p2pfl_torrent.fleetlog import RUNS_VARIABLE
+from p2pfl_torrent.runlog.fleet_files import RUNS_VARIABLE
 from testnet.backends.netns import NetnsBackend
 from testnet.entry import main
 from testnet.processes import process_tags

@@ -14,7 +14,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from p2pfl_torrent.fleetlog import (
+from p2pfl_torrent.runlog.fleet_files import (
     RUNS_VARIABLE,
     FleetEvent,
     FleetEventTail,
@@ -228,7 +228,7 @@ def test_an_unknown_run_is_an_error() -> None:
 def test_a_user_finds_a_run_that_was_started_with_sudo(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("p2pfl_torrent.fleetlog.SUDO_RUNS", tmp_path / "sudo")
+    monkeypatch.setattr("p2pfl_torrent.runlog.fleet_files.SUDO_RUNS", tmp_path / "sudo")
     monkeypatch.delenv(RUNS_VARIABLE, raising=False)
     for name in ("SUDO_UID", "SUDO_GID"):
         monkeypatch.setenv(name, "1234")

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.harness.laboratory import FORWARDED_PORT, Laboratory, laboratory, why_no_laboratory
-from p2pfl_torrent.fleetlog import RUNS_VARIABLE
+from p2pfl_torrent.runlog.fleet_files import RUNS_VARIABLE
 from testnet import sites
 from testnet.backends import BOOTSTRAP
 from testnet.backends.netns import NetnsBackend

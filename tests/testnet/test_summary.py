@@ -1,7 +1,7 @@
 """The scores in a run's summary."""
 
 from testnet.runs.summary import _mean_scores
-from tests.progress.swarms import report
+from tests.runlog.view.swarms import report
 
 
 def test_a_round_without_a_merge_has_the_scores_of_the_trained_model():

@@ -24,14 +24,14 @@ from p2pfl_torrent.core.user_events import (
     RoundStarted,
     WarningIssued,
 )
-from p2pfl_torrent.progress.event_text import describe_event
-from p2pfl_torrent.progress.frame import final_frame
-from p2pfl_torrent.progress.result_tables import rounds_table
-from p2pfl_torrent.report.highlights import headline, highlights
-from p2pfl_torrent.report.html_page import html_page
-from p2pfl_torrent.report.load_run import load_run
-from p2pfl_torrent.report.round_attendance import rounds_by_member
 from p2pfl_torrent.runlog import read_events
+from p2pfl_torrent.runlog.history.event_text import describe_event
+from p2pfl_torrent.runlog.page.highlights import headline, highlights
+from p2pfl_torrent.runlog.page.html_page import html_page
+from p2pfl_torrent.runlog.page.load_run import load_run
+from p2pfl_torrent.runlog.page.round_attendance import rounds_by_member
+from p2pfl_torrent.runlog.view.frame import final_frame
+from p2pfl_torrent.runlog.view.result_tables import rounds_table
 from p2pfl_torrent.wording import MAX_NAMED, with_names
 from testnet.runs import summary
 from tests.virtual.truth import Kill, Model, Update, read_facts

@@ -20,8 +20,8 @@ from p2pfl_torrent.config import combine_sources
 from p2pfl_torrent.core import user_events as events
 from p2pfl_torrent.peer.array_peer import ArrayPeer
 from p2pfl_torrent.peer.peer_identity import identity_of
-from p2pfl_torrent.progress.peer_progress import PeerProgress
-from p2pfl_torrent.progress.round_lines import RoundLines
+from p2pfl_torrent.runlog.lines.peer_progress import PeerProgress
+from p2pfl_torrent.runlog.lines.round_lines import RoundLines
 from p2pfl_torrent.simulation.wait_watch import Terminal, WaitEvent, WaitWatch
 from tests.virtual import threads
 from tests.virtual.cases import FOR_GOOD, PAUSES, Case, Fault

@@ -36,10 +36,10 @@ from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.config.auto_mode import describe_choice
 from p2pfl_torrent.config.swarm_secret import SECRET_VARIABLE, new_secret
 from p2pfl_torrent.core.errors import P2PFLError
-from p2pfl_torrent.fleetlog import read_run
-from p2pfl_torrent.progress.display import Display, create_console
-from p2pfl_torrent.progress.follower import RunFollower
-from p2pfl_torrent.progress.swarm_state import SwarmState
+from p2pfl_torrent.runlog.fleet_files import read_run
+from p2pfl_torrent.runlog.view.display import Display, create_console
+from p2pfl_torrent.runlog.view.follower import RunFollower
+from p2pfl_torrent.runlog.view.swarm_state import SwarmState
 
 POLL = 0.2  # seconds between two reads of the peers' logs
 CONFIG = "swarm.yaml"

@@ -22,7 +22,7 @@ from p2pfl_torrent.cli.machine_checks import (
 from p2pfl_torrent.cli.site_checks import check_site, is_site_running
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.errors import ConfigError
-from p2pfl_torrent.progress.display import create_console
+from p2pfl_torrent.runlog.view.display import create_console
 
 STATE_STYLES = {"works": "green", "missing": "yellow", "broken": "bold red"}
 

@@ -24,8 +24,8 @@ from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.config.swarm_secret import without_secret
 from p2pfl_torrent.core.errors import ConfigError, P2PFLError, P2PFLWarning
 from p2pfl_torrent.core.round_report import RoundReport
-from p2pfl_torrent.progress.display import Display, create_console
-from p2pfl_torrent.progress.swarm_state import SwarmState
+from p2pfl_torrent.runlog.view.display import Display, create_console
+from p2pfl_torrent.runlog.view.swarm_state import SwarmState
 from p2pfl_torrent.wording import describe_privacy_loss
 
 if TYPE_CHECKING:

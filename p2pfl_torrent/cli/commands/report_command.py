@@ -19,12 +19,10 @@ from p2pfl_torrent.cli.command_output import (
     write_json,
 )
 from p2pfl_torrent.core.errors import P2PFLError
-from p2pfl_torrent.fleetlog import find_run, find_sweep
-from p2pfl_torrent.progress.display import create_console
-from p2pfl_torrent.progress.fitted_table import FittedTable
-from p2pfl_torrent.report.comparison import compare_runs
-from p2pfl_torrent.report.comparison_page import comparison_page, comparison_plots
-from p2pfl_torrent.report.comparison_tables import (
+from p2pfl_torrent.runlog.fleet_files import find_run, find_sweep
+from p2pfl_torrent.runlog.page.comparison import compare_runs
+from p2pfl_torrent.runlog.page.comparison_page import comparison_page, comparison_plots
+from p2pfl_torrent.runlog.page.comparison_tables import (
     completeness_tables,
     csv_files,
     result_table,
@@ -32,14 +30,21 @@ from p2pfl_torrent.report.comparison_tables import (
     tables_of_extremes,
     target_tables,
 )
-from p2pfl_torrent.report.highlights import headline, highlights
-from p2pfl_torrent.report.html_page import create_plots, html_page
-from p2pfl_torrent.report.load_run import load_run
-from p2pfl_torrent.report.opening import opening
-from p2pfl_torrent.report.plotting import plot_style, to_png, to_svg_file
-from p2pfl_torrent.report.round_attendance import HEADS, TITLE, attendance_rows, rounds_by_member
-from p2pfl_torrent.report.site_scores import site_findings
-from p2pfl_torrent.report.targets import parse_target
+from p2pfl_torrent.runlog.page.highlights import headline, highlights
+from p2pfl_torrent.runlog.page.html_page import create_plots, html_page
+from p2pfl_torrent.runlog.page.load_run import load_run
+from p2pfl_torrent.runlog.page.opening import opening
+from p2pfl_torrent.runlog.page.plotting import plot_style, to_png, to_svg_file
+from p2pfl_torrent.runlog.page.round_attendance import (
+    HEADS,
+    TITLE,
+    attendance_rows,
+    rounds_by_member,
+)
+from p2pfl_torrent.runlog.page.site_scores import site_findings
+from p2pfl_torrent.runlog.page.targets import parse_target
+from p2pfl_torrent.runlog.view.display import create_console
+from p2pfl_torrent.runlog.view.fitted_table import FittedTable
 from p2pfl_torrent.system.files import replace
 from p2pfl_torrent.wording import describe_equal_rows
 

@@ -21,11 +21,11 @@ from p2pfl_torrent.cli.run_directories import RunDirectories, open_run_directori
 from p2pfl_torrent.config import OVERRIDES_VARIABLE
 from p2pfl_torrent.config.swarm_secret import SECRET_VARIABLE, new_secret
 from p2pfl_torrent.core.errors import P2PFLError
-from p2pfl_torrent.fleetlog import read_run
-from p2pfl_torrent.progress.display import Display, create_console
-from p2pfl_torrent.progress.follower import RunFollower
-from p2pfl_torrent.progress.swarm_state import SwarmState
 from p2pfl_torrent.runlog import EVENTS
+from p2pfl_torrent.runlog.fleet_files import read_run
+from p2pfl_torrent.runlog.view.display import Display, create_console
+from p2pfl_torrent.runlog.view.follower import RunFollower
+from p2pfl_torrent.runlog.view.swarm_state import SwarmState
 
 POLL = 0.2  # seconds between two reads of the peers' logs
 OWN_OPTIONS = ("--peers", "--run-dir", "--plain")

@@ -9,11 +9,18 @@ from pathlib import Path
 from rich.console import Console
 
 from p2pfl_torrent.core.errors import P2PFLError
-from p2pfl_torrent.fleetlog import FLEET, find_named, find_run, is_run, launcher_pid, read_run
-from p2pfl_torrent.progress.display import Display, create_console
-from p2pfl_torrent.progress.fleet_state import FleetState
-from p2pfl_torrent.progress.follower import RunFollower
-from p2pfl_torrent.progress.swarm_state import SwarmState
+from p2pfl_torrent.runlog.fleet_files import (
+    FLEET,
+    find_named,
+    find_run,
+    is_run,
+    launcher_pid,
+    read_run,
+)
+from p2pfl_torrent.runlog.view.display import Display, create_console
+from p2pfl_torrent.runlog.view.fleet_state import FleetState
+from p2pfl_torrent.runlog.view.follower import RunFollower
+from p2pfl_torrent.runlog.view.swarm_state import SwarmState
 
 INTERVAL = 0.25  # seconds between two reads; the live view is redrawn about as often
 

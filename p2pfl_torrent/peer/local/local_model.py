@@ -65,10 +65,10 @@ from p2pfl_torrent.peer.local.same_values import meanings, split_data_classes
 from p2pfl_torrent.peer.local.site_corrections import SiteCorrections
 from p2pfl_torrent.peer.local.statistics_check import StatisticsCheck
 from p2pfl_torrent.peer.local.unshared_part import UnsharedPart
-from p2pfl_torrent.peer.outputs.event_logging import log_event
-from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 from p2pfl_torrent.peer.swarm_member import FinalWeights
 from p2pfl_torrent.peer.weak_calls import weakly
+from p2pfl_torrent.runlog.sources.event_logging import log_event
+from p2pfl_torrent.runlog.sources.user_warnings import warn_user
 from p2pfl_torrent.store import StoreError, load_genesis
 from p2pfl_torrent.store.spilled_arrays import copy_arrays
 from p2pfl_torrent.store.stored_model import load_spec

@@ -140,8 +140,8 @@ def adapt_logs(date: Callable[[], float], processor: Processor, *, will_be_kille
     """Write a peer's logs with the simulation's date, even if that of its device is wrong."""
     from p2pfl_torrent.peer import event_feed, peer_runner
     from p2pfl_torrent.peer.agreement import meeting_log
-    from p2pfl_torrent.peer.outputs import site_tracker
     from p2pfl_torrent.runlog import resource_samples
+    from p2pfl_torrent.runlog.sources import site_tracker
     from testnet.virtual.node import run_log
 
     record_run = partial(run_log.record_run, processor=processor, will_be_killed=will_be_killed)

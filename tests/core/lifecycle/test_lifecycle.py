@@ -28,7 +28,7 @@ from p2pfl_torrent.core.model.tensors import Array
 from p2pfl_torrent.core.model_votes import Claim
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import PeerEvent
-from p2pfl_torrent.progress.event_text import describe_event
+from p2pfl_torrent.runlog.history.event_text import describe_event
 from tests.drivers.member_drivers import genesis
 
 OTHERS = [PeerId(name) for name in "abcd"]

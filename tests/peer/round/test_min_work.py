@@ -7,7 +7,7 @@ import torch
 import trio
 
 from p2pfl_torrent import ConfigError, PeerConfig, Scaffold, SlowTraining, WaitingForWork
-from p2pfl_torrent.progress.event_text import describe_event
+from p2pfl_torrent.runlog.history.event_text import describe_event
 from tests.peer.sites import NOISE, REDUCE, SECURE, STOP, Sites, are_equal, mean, merged, nudge
 from tests.peer.swarms import LAYERS
 

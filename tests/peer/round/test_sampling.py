@@ -14,8 +14,8 @@ from p2pfl_torrent.core.exchange import exchange_machine
 from p2pfl_torrent.core.exchange.sampling import draw_members
 from p2pfl_torrent.core.lifecycle.gathering import Step
 from p2pfl_torrent.core.lifecycle.join_procedure import JoinProcedure
-from p2pfl_torrent.report.highlights import highlights
-from p2pfl_torrent.report.load_run import load_run
+from p2pfl_torrent.runlog.page.highlights import highlights
+from p2pfl_torrent.runlog.page.load_run import load_run
 from tests.peer.sites import NOISE, Sites, are_equal, mean, nudge
 from tests.peer.swarms import until
 

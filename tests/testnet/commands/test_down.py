@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from p2pfl_torrent.fleetlog import RUNS_VARIABLE
+from p2pfl_torrent.runlog.fleet_files import RUNS_VARIABLE
 from testnet.backends import ENGINE_VARIABLE
 from testnet.entry import main
 from testnet.launcher import describe_remains

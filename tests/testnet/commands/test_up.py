@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl_torrent.fleetlog import RUNS_VARIABLE
-from p2pfl_torrent.progress.display import create_console
+from p2pfl_torrent.runlog.fleet_files import RUNS_VARIABLE
+from p2pfl_torrent.runlog.view.display import create_console
 from testnet import launcher
 from testnet.entry import main
 from testnet.launcher import FleetJob, FleetLauncher, LauncherError

@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from p2pfl_torrent.fleetlog import RUNS_VARIABLE
+from p2pfl_torrent.runlog.fleet_files import RUNS_VARIABLE
 from testnet.backends import ProcessSpec
 from testnet.commands import fault
 from testnet.entry import main

@@ -10,8 +10,8 @@ import pytest
 from rich.console import Console
 
 from p2pfl_torrent.core.user_events import RoundFinished
-from p2pfl_torrent.fleetlog import FleetPeer
-from p2pfl_torrent.progress.fleet_state import FleetState
+from p2pfl_torrent.runlog.fleet_files import FleetPeer
+from p2pfl_torrent.runlog.view.fleet_state import FleetState
 from testnet.backends import ProcessStatus
 from testnet.faults.fleet_faults import FaultApplier
 from testnet.faults.timeline import Action
@@ -20,7 +20,7 @@ from testnet.processes.resource_limits import LimitCheck, LimitEnforcer, compare
 from testnet.runs.run_directory import RunDir
 from testnet.runs.summary import RunOutcome, failure_reason, print_results
 from testnet.testnet_errors import BackendError
-from tests.progress.swarms import report
+from tests.runlog.view.swarms import report
 from tests.testnet.plans import a_plan
 from tests.testnet.recording import RecordingBackend
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl_torrent.fleetlog import RUNS_VARIABLE
+from p2pfl_torrent.runlog.fleet_files import RUNS_VARIABLE
 from testnet.arguments import parse
 from testnet.entry import main
 from testnet.sweeps.trials import plan_sweep

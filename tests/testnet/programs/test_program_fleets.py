@@ -12,7 +12,7 @@ import pytest
 from safetensors.torch import load_file
 
 from p2pfl_torrent import cli
-from p2pfl_torrent.report.load_run import load_run
+from p2pfl_torrent.runlog.page.load_run import load_run
 from testnet.arguments import parse
 from testnet.entry import main
 from testnet.launcher import describe_remains

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl_torrent.fleetlog import RUNS_VARIABLE
+from p2pfl_torrent.runlog.fleet_files import RUNS_VARIABLE
 from testnet.entry import main
 from testnet.machine import why_no_namespaces
 from testnet.programs import layout, link_targets, overlays, work_directory

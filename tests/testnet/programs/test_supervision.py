@@ -10,7 +10,7 @@ import pytest
 from p2pfl_torrent import Joined, RoundFinished, RoundStarted
 from testnet.node_commands import last_line
 from testnet.programs.supervision import MAX_SOLO, Supervisor
-from tests.progress.swarms import IDS, report
+from tests.runlog.view.swarms import IDS, report
 
 BOTH = ["a", "b"]
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl_torrent.fleetlog import RUNS_VARIABLE
+from p2pfl_torrent.runlog.fleet_files import RUNS_VARIABLE
 
 TWO = """\
 backend = "virtual"

@@ -9,10 +9,10 @@ from statistics import fmean
 import pytest
 
 from p2pfl_torrent.core.user_events import ChunkReceived, RoundClosed, RoundFinished
-from p2pfl_torrent.fleetlog import RUNS_VARIABLE
-from p2pfl_torrent.report.html_page import html_page
-from p2pfl_torrent.report.load_run import load_run
 from p2pfl_torrent.runlog import read_events
+from p2pfl_torrent.runlog.fleet_files import RUNS_VARIABLE
+from p2pfl_torrent.runlog.page.html_page import html_page
+from p2pfl_torrent.runlog.page.load_run import load_run
 
 
 @pytest.mark.slow

@@ -20,7 +20,7 @@ WITHOUT_INFLUENCE = {
     "cli/exit_with_parent.py",
     "kernels/compiler.py",
     "peer/local/peer_storage.py",  # the peer waits for these
-    "peer/outputs/run_outputs.py",  # only reads events
+    "runlog/sources/run_outputs.py",  # only reads events
     "system/files.py",  # only closes files that are deleted
 }
 

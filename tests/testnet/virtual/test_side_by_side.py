@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl_torrent.fleetlog import find_sweep
+from p2pfl_torrent.runlog.fleet_files import find_sweep
 from testnet import ray_cluster
 from testnet.arguments import parse
 from testnet.entry import main

@@ -14,14 +14,14 @@ import msgspec
 import pytest
 
 from p2pfl_torrent import cli
-from p2pfl_torrent.fleetlog import RUNS_VARIABLE, find_sweep
-from p2pfl_torrent.fleetlog.run_origin import CHANGING, ORIGIN
 from p2pfl_torrent.overlay.identity import VIRTUAL_KEYS, Identity, virtual_seed
-from p2pfl_torrent.report.comparison import compare_runs
-from p2pfl_torrent.report.highlights import highlights
-from p2pfl_torrent.report.load_run import load_run
-from p2pfl_torrent.report.run_figures import round_costs
 from p2pfl_torrent.runlog import read_statistics
+from p2pfl_torrent.runlog.fleet_files import RUNS_VARIABLE, find_sweep
+from p2pfl_torrent.runlog.page.comparison import compare_runs
+from p2pfl_torrent.runlog.page.highlights import highlights
+from p2pfl_torrent.runlog.page.load_run import load_run
+from p2pfl_torrent.runlog.page.run_figures import round_costs
+from p2pfl_torrent.runlog.run_origin import CHANGING, ORIGIN
 from testnet.arguments import parse
 from testnet.entry import main
 from testnet.plans.description import MAX_PEERS

@@ -9,8 +9,8 @@ import pytest
 from p2pfl_torrent import RoundReport
 from p2pfl_torrent.core import round_report
 from p2pfl_torrent.core.round_account import Outcome, RoundAccount
-from p2pfl_torrent.fleetlog.run_history import RunHistory
-from p2pfl_torrent.report import highlights
+from p2pfl_torrent.runlog.history.run_history import RunHistory
+from p2pfl_torrent.runlog.page import highlights
 from tests.virtual.accounts import MODES, draw_account_case, open_recorder
 from tests.virtual.cases import Case, Fault
 

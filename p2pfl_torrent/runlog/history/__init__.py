@@ -1,0 +1,1 @@
+"""The model of a run, from which every display is drawn."""

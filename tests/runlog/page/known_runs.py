@@ -1,0 +1,72 @@
+"""The runs of ``test_real_runs.py``. Most differ from ``calm`` in one respect."""
+
+from __future__ import annotations
+
+from tests.runlog.page.run_plans import MEGABYTE, RunPlan, SitePlan
+
+USUAL = SitePlan()
+SLOW_RATE = 10_000  # bytes per second
+SWARM = {"federate.mode": "swarm", "chunk.architecture": "uniform"}
+AUTO = {"federate.mode": "auto"}
+DEADLINE = {**SWARM, "bittorrent.timeout": 4}
+BEST = {"federate.shared_metrics": ["start_loss"], "federate.best_metric": "start_loss"}
+SECURE = {
+    "federate.mode": "reduce",
+    "federate.secure_sums": True,
+    "federate.secure_absent": 0,
+    "security.admission": "allowlist",
+}
+
+
+def with_last(keys=SWARM, **changes):
+    """Return the plan of three sites, of which s2 is unusual."""
+    return RunPlan((USUAL, USUAL, SitePlan(**changes)), keys)
+
+
+def pair(selection, site):
+    """Return the plan of two sites with enough chunks to see their order."""
+    keys = {**SWARM, "bittorrent.chunk_selection": selection, "chunk.num_chunks": 32}
+    return RunPlan((site, site), keys, rounds=2, chunks=32)
+
+
+PLANS = {
+    "calm": with_last({**SWARM, **BEST}),
+    "by importance": pair("importance", SitePlan(rate=4 * SLOW_RATE)),
+    "at random": pair("random", SitePlan(rate=4 * SLOW_RATE)),
+    "at random on fast links": pair("random", SitePlan(rate=100 * MEGABYTE, delay=0.001)),
+    "opposite goal": with_last(
+        {**SWARM, **BEST, "federate.greater_is_better": True}, goal=-1.0, samples=20
+    ),
+    "slow trainer": with_last(training=10.0, memory=300 * MEGABYTE),
+    "slow link": RunPlan(
+        (*(USUAL,) * 3, SitePlan(rate=SLOW_RATE, delay=0.4)),
+        SWARM,
+        rounds=2,
+    ),
+    "cut short": with_last(DEADLINE, rate=0.75 * SLOW_RATE),  # no chunk of s2 arrives in time
+    "late trainer": with_last(DEADLINE, training=8.0),
+    "late on a ring": RunPlan(
+        (*(USUAL,) * 3, SitePlan(training=15.0)),
+        {**SWARM, "topology.type": "ring", "bittorrent.timeout": 10},
+    ),
+    "star": RunPlan((USUAL,) * 4, {**SWARM, "topology.type": "star"}, rounds=2),
+    "neighbours": RunPlan(
+        tuple(SitePlan(goal=goal) for goal in (1.0, 1.1, 1.2, 1.3)),
+        {**SWARM, "federate.mode": "neighbour", "topology.type": "ring"},
+        rounds=2,
+    ),
+    "relayed": RunPlan(
+        (SitePlan(keys={"network.relay": True}), *(SitePlan(is_hidden=True),) * 2), SWARM, rounds=2
+    ),
+    "layers": RunPlan((SitePlan(rate=SLOW_RATE),) * 2, AUTO, rounds=2, chunks=32),
+    "slow uplink": RunPlan(
+        (USUAL, USUAL, SitePlan(rate=5 * SLOW_RATE)), {"federate.mode": "reduce"}, chunks=64
+    ),
+    "leaves": with_last(fate="leaves"),
+    "is killed": with_last(fate="is killed"),
+    "restarts": with_last(fate="restarts"),
+    "secure": with_last(SECURE),
+    "narrow range": with_last({**SECURE, "federate.secure_range": 1}),
+    "noise": with_last({**SWARM, "privacy.clip_norm": 1, "privacy.noise_multiplier": 2}),
+    "alone": RunPlan((USUAL,), {"bittorrent.enable": False}),
+}
