@@ -19,7 +19,8 @@ from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.core.lifecycle.phases import PeerPhase
 from p2pfl_torrent.core.peer_statistics import BytesByPurpose, PeerStatistics, SiteTable
 from p2pfl_torrent.core.round_report import RoundReport
-from p2pfl_torrent.core.user_events import PeerEvent, RoundFinished
+from p2pfl_torrent.core.user_events import PeerEvent
+from p2pfl_torrent.runlog.history.own_site import OwnSite
 from p2pfl_torrent.system.sockets import keep_from_children
 
 PREFIX = "p2pfl_torrent"
@@ -44,7 +45,7 @@ class PrometheusEndpoint:
 
     def __init__(self, host: str, port: int, snapshot: Callable[[], PeerStatistics | None]) -> None:
         self._snapshot = snapshot
-        self._last: RoundReport | None = None
+        self._site = OwnSite()
         registry = CollectorRegistry()  # one for each peer: a program may run several
         registry.register(self)
         ProcessCollector(registry=registry)  # memory, CPU time, open files
@@ -67,8 +68,7 @@ class PrometheusEndpoint:
 
     def handle_event(self, event: PeerEvent) -> None:
         """Process an event of the peer."""
-        if isinstance(event, RoundFinished):
-            self._last = event.report
+        self._site.handle_event(event)
 
     def close(self) -> None:
         """Stop serving."""
@@ -81,8 +81,8 @@ class PrometheusEndpoint:
         snapshot = self._snapshot()
         if snapshot is not None:
             yield from _snapshot_metrics(snapshot)
-        if self._last is not None:
-            yield from _report_metrics(self._last)
+        if (report := self._site.last_report) is not None:
+            yield from _report_metrics(report)
 
 
 def _snapshot_metrics(now: PeerStatistics) -> Iterator[Metric]:

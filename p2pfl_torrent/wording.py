@@ -106,6 +106,7 @@ ALONE = "{who} {was} alone {when}: no other update was merged"
 VALUES_CUT = "Changes of {who} were cut {when}: raise federate.secure_range"
 ROUNDED_TO_ZERO = "Most changes of {who} were rounded to 0 {when}: lower federate.secure_range"
 LATE = "{who} {was} too late {when} and caught up with the others"
+ABSENT = "{who} {was} absent {when} and caught up with the others"
 """Sentences for ``describe_rounds``."""
 
 NO_DEADLINE = 86_400.0
@@ -134,6 +135,11 @@ def mean(values: Iterable[float | None]) -> float | None:
 def number(value: float | None) -> str:
     """Format a number with three decimals; a dash if it is not known."""
     return "-" if value is None else f"{value:.3f}"
+
+
+def percent(share: float | None) -> str:
+    """Format a share in whole percent, and as 100% only if it is; a dash if it is not known."""
+    return "-" if share is None else f"{share if share >= 1 else min(share, 0.99):.0%}"
 
 
 def change(before: float | None, after: float | None) -> str:

@@ -30,8 +30,8 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round_account import OwnerReport
 from p2pfl_torrent.core.round_report import PrivacyLoss, RoundReport
 from p2pfl_torrent.core.user_events import PeerEvent
-from p2pfl_torrent.runlog import (
-    Sample,
+from p2pfl_torrent.runlog.history.traffic import Sample
+from p2pfl_torrent.runlog.log_format import (
     TransferTimer,
     encode_event,
     encode_log_header,

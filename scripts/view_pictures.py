@@ -27,8 +27,8 @@ from PIL import Image
 from rich.console import Console
 
 from p2pfl_torrent.cli.commands.watch_command import create_view
+from p2pfl_torrent.runlog.history.live_run import LiveRun
 from p2pfl_torrent.runlog.view.frame import live_frame
-from p2pfl_torrent.runlog.view.swarm_state import SwarmState
 from p2pfl_torrent.statistics import FAULT_STATES
 
 PICTURES = Path(__file__).resolve().parent.parent / "docs" / "pictures"
@@ -122,20 +122,20 @@ def draw_site(run: Path) -> int:
     if swarm is None:
         return 1
     folder = f"{run.absolute().parent}{os.sep}"  # the picture should show no path of this machine
-    swarm.latest_events = deque(line.replace(folder, "") for line in swarm.latest_events)
+    swarm.latest_lines = deque(line.replace(folder, "") for line in swarm.latest_lines)
     save(swarm, 80, 24, PICTURES / "site.svg")
     return 0
 
 
-def waits_for_lost_site(swarm: SwarmState) -> bool:
+def waits_for_lost_site(swarm: LiveRun) -> bool:
     """Whether the table of sites shows such a wait."""
-    rows = () if (table := swarm.shown_sites) is None else table.rows
+    rows = table.rows if swarm.lacks_logs and (table := swarm.site_table()) else ()
     return any(row.is_awaited and row.state in FAULT_STATES for row in rows)
 
 
 def follow(
-    run: Path, peers: int, runs: Callable[[], bool], is_ready: Callable[[SwarmState], bool]
-) -> SwarmState | None:
+    run: Path, peers: int, runs: Callable[[], bool], is_ready: Callable[[LiveRun], bool]
+) -> LiveRun | None:
     """Return the state of a run once it is ready to be drawn; None if the run ends before."""
     deadline = time.monotonic() + PATIENCE
     while len(list(run.glob("**/events.jsonl"))) < peers:
@@ -143,24 +143,24 @@ def follow(
             print("The run ended before there was anything to draw.", file=sys.stderr)
             return None
         time.sleep(0.1)
-    display, follower = create_view(run, Console(quiet=True))
-    swarm = display.swarm
+    display, reader = create_view(run, Console(quiet=True))
+    swarm = display.run
     while not is_ready(swarm):
         if not runs() or time.monotonic() > deadline:
             print("The run ended before there was anything to draw.", file=sys.stderr)
             return None
         time.sleep(0.1)
-        follower.poll()
+        display.catch_up(reader)
     return swarm
 
 
-def is_near_deadline(swarm: SwarmState) -> bool:
+def is_near_deadline(swarm: LiveRun) -> bool:
     """Whether a peer's exchange ends within three seconds."""
     times = [peer.snapshot.deadline_in for peer in swarm.peers.values() if peer.snapshot]
     return any(seconds is not None and seconds < 3 for seconds in times)
 
 
-def is_interesting(swarm: SwarmState) -> bool:
+def is_interesting(swarm: LiveRun) -> bool:
     """Whether there are curves, and most peers are in the middle of an exchange."""
     midway = [
         peer
@@ -171,7 +171,7 @@ def is_interesting(swarm: SwarmState) -> bool:
     return 2 * len(midway) > len(swarm.peers)
 
 
-def save(swarm: SwarmState, width: int, height: int, path: Path) -> None:
+def save(swarm: LiveRun, width: int, height: int, path: Path) -> None:
     """Write the view as an SVG that needs no files from the network."""
     console = Console(width=width, record=True, file=io.StringIO())
     console.print(live_frame(swarm, width, height))

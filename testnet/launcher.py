@@ -16,11 +16,12 @@ from rich.console import Console
 from p2pfl_torrent.cli import program_copy
 from p2pfl_torrent.cli.ended_copies import EndedCopies
 from p2pfl_torrent.config import PeerConfig, combine_sources
-from p2pfl_torrent.runlog.fleet_files import ENDED_EVENT, FleetFile, FleetPeer, write_fleet
+from p2pfl_torrent.runlog.fleet_files import write_fleet
+from p2pfl_torrent.runlog.history.fleet import ENDED_EVENT, FleetFile, FleetPeer
+from p2pfl_torrent.runlog.history.live_run import LiveRun
 from p2pfl_torrent.runlog.run_origin import ORIGIN, RunOrigin
+from p2pfl_torrent.runlog.run_reader import RunReader
 from p2pfl_torrent.runlog.view.display import Display
-from p2pfl_torrent.runlog.view.fleet_state import FleetState
-from p2pfl_torrent.runlog.view.follower import RunFollower
 from p2pfl_torrent.statistics import RoundStarted
 from p2pfl_torrent.wording import counted, duration, named, printable
 from testnet import node_commands, ray_cluster, units
@@ -202,7 +203,7 @@ class FleetLauncher:
     console: Console
     outcome: RunOutcome = field(default_factory=RunOutcome)
     links: tuple[LinkMeasurement, ...] = ()
-    state: FleetState = field(init=False)
+    state: LiveRun = field(init=False)
     backend: Backend = field(init=False)
     _display: Display = field(init=False)
     _fleet: FleetFile = field(init=False)
@@ -232,7 +233,7 @@ class FleetLauncher:
             plan.run, *about, seats, plan.seed, job.settings, job.training, plan.congestion
         )
         self._origin = find_origin(job.command, plan, job.workload)
-        self.state = FleetState(plan.run, *about, seats)
+        self.state = LiveRun(plan.run, *about, seats, is_fleet=True)
         self._supervisor = Supervisor(job.start_timeout)
         self.outcome.may_end_early = bool(
             job.workload.program or federate.patience or job.config.privacy.max_epsilon
@@ -275,12 +276,13 @@ class FleetLauncher:
         faults = FaultApplier(self.run, self.backend)
         limiter = LimitEnforcer(self.run, self.backend, faults)
         with Display(self.state, self.console) as display:
-            follower = RunFollower(self.run.path, self._fleet, display)
+            reader = RunReader(self.run.path, self.state)
             self._display = display
-            follower.skip_fleet_events()
+            for event in reader.new_fleet_events():  # these are printed already
+                self.state.handle_fleet_event(event)
             deadline = self.run.clock.monotonic() + self.job.max_seconds
             self._start_peers(limiter)
-            self._follow(follower, faults, limiter, deadline)
+            self._follow(reader, faults, limiter, deadline)
 
     def end(self, *, keep: bool) -> None:
         """Remove everything but the run directory, and write the summary.
@@ -473,7 +475,7 @@ class FleetLauncher:
                 raise
 
     def _follow(
-        self, follower: RunFollower, faults: FaultApplier, limiter: LimitEnforcer, deadline: float
+        self, reader: RunReader, faults: FaultApplier, limiter: LimitEnforcer, deadline: float
     ) -> None:
         """Apply the faults and show the peers until all have ended.
 
@@ -487,7 +489,7 @@ class FleetLauncher:
             now = self.run.clock.monotonic()
             status = self._status(now)  # before reading the logs, so that they are complete below
             known_faults = len(self.state.faults)
-            events = follower.poll()
+            events = list(self._display.follow(reader))
             for fault in self.state.faults[known_faults:]:
                 if fault.what == "start":
                     for name in fault.peers:
@@ -507,7 +509,7 @@ class FleetLauncher:
                 self._checked_at = 0.0  # the action may have started or ended processes
             if status is not None and self._all_ended(status, player):
                 faults.log_missed(player.missed())
-                follower.poll()
+                self._display.catch_up(reader)
                 return
             if status is not None and not self.job.workload.is_built_in:
                 self._supervise(status, player, now)

@@ -90,22 +90,20 @@ RULES = {
     "learning": may_import(
         "core system", "torch torchvision numpy safetensors msgspec sklearn transformers"
     ),
-    "config": may_import("core system", "yaml msgspec"),
+    "config": may_import("core system wording", "yaml msgspec"),
     "statistics": may_import("core", "msgspec"),
-    "runlog": may_import("core statistics system wording", "msgspec"),
-    "runlog.history": may_import("core runlog statistics wording"),
+    "runlog.history": may_import("core wording", pure=True),
+    "runlog": may_import("core runlog.history system wording", "msgspec"),
     "runlog.sources": may_import(
         "config core drivers learning metrics overlay protocols runlog runlog.history wording",
         "trio",
     ),
-    "runlog.lines": may_import("runlog.history runlog.view statistics wording"),
-    "runlog.view": may_import("runlog runlog.history statistics system wording", "rich"),
-    "runlog.page": may_import(
-        "core runlog runlog.history system wording", "matplotlib networkx numpy"
-    ),
-    "metrics": may_import("core system", "prometheus_client"),
+    "runlog.view": may_import("core runlog runlog.history system wording", "rich"),
+    "runlog.page": may_import("core runlog runlog.history wording", "jinja2 matplotlib"),
+    "runlog.comparison": may_import("core runlog runlog.history runlog.page wording", "matplotlib"),
+    "metrics": may_import("core runlog.history system", "prometheus_client"),
     "peer": may_import(
-        f"{BELOW_PEER} kernels runlog.lines runlog.sources system wording",
+        f"{BELOW_PEER} kernels runlog.history runlog.sources runlog.view system wording",
         f"{TRIO} blake3 multiaddr numpy msgspec safetensors",
     ),
     "integrations": may_import(
@@ -117,7 +115,7 @@ RULES = {
     "simulation": may_import("core config statistics system", "numpy networkx msgspec"),
     "cli": may_import(
         "config core kernels learning peer runlog runlog.history runlog.page runlog.view "
-        "simulation statistics system wording __init__",
+        "runlog.comparison simulation statistics system wording __init__",
         f"{TRIO} argcomplete matplotlib rich msgspec numpy yaml",
     ),  # imports many, as any program that uses the library
     "__init__": may_import("config core integrations peer statistics system version"),

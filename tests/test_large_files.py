@@ -11,8 +11,8 @@ from p2pfl_torrent import ConfigError, PeerConfig
 from p2pfl_torrent.core.record.record_file import MAGIC, VerificationError
 from p2pfl_torrent.learning.export.base_files import INDEX_FILE, BaseFiles
 from p2pfl_torrent.peer.export.model_record import MAX_RECORD_BYTES, verify_files
-from p2pfl_torrent.runlog import LineTail, RunLogError
-from p2pfl_torrent.runlog.log_reader import MAX_LINE
+from p2pfl_torrent.runlog import RunLogError
+from p2pfl_torrent.runlog.log_reader import MAX_LINE, LineTail
 from p2pfl_torrent.system.files import MAX_READ_BYTES, read_file, resize
 from testnet.plans.fleet_schema import read_toml
 from testnet.testnet_errors import DescriptionError

@@ -27,7 +27,9 @@ import trio
 from p2pfl_torrent.cli.child_processes import FIRST_LINE_TIMEOUT, ChildProcesses, error_message
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.user_events import Joined, PeerEvent, RoundFinished
-from p2pfl_torrent.runlog import EVENTS, EventTail, encode_event
+from p2pfl_torrent.runlog import EVENTS
+from p2pfl_torrent.runlog.log_format import encode_event
+from p2pfl_torrent.runlog.log_reader import EventTail
 from testnet.processes import forkserver, process_tags
 
 USAGE, RECEIVED = "usage.jsonl", "received.txt"

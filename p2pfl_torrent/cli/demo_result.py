@@ -8,12 +8,14 @@ from dataclasses import dataclass
 from typing import Any
 
 from rich.console import Console
+from rich.table import Table
 
-from p2pfl_torrent.runlog.history.run_history import PARTIAL_MODES, count_models
-from p2pfl_torrent.runlog.view import result_tables
-from p2pfl_torrent.runlog.view.peer_state import PeerState
-from p2pfl_torrent.runlog.view.swarm_state import SwarmState
-from p2pfl_torrent.wording import LATE, describe_rounds, mean
+from p2pfl_torrent.runlog.history.live_run import LiveRun
+from p2pfl_torrent.runlog.history.peer_history import PeerHistory
+from p2pfl_torrent.runlog.history.round_history import RoundHistory
+from p2pfl_torrent.runlog.history.run_history import PARTIAL_MODES
+from p2pfl_torrent.runlog.view.terminal_tables import rounds_table
+from p2pfl_torrent.wording import describe_rounds, mean, number
 
 HINT = "To see why, run it again with --run-dir DIR, and then `p2pfl-torrent report DIR`."
 
@@ -31,7 +33,7 @@ class BaselineAccuracies:
     central: float
 
 
-def failure_reason(peers: Sequence[PeerState], rounds: int) -> str | None:
+def failure_reason(peers: Sequence[PeerHistory], rounds: int) -> str | None:
     """Return why the peers did not all finish, with the same model if their mode has one."""
     for peer in peers:
         last = peer.last_report
@@ -41,30 +43,46 @@ def failure_reason(peers: Sequence[PeerState], rounds: int) -> str | None:
         if following <= rounds:
             return f"{peer.label} did not finish round {following}. {HINT}"
     hashes = Counter(peer.last_report.model_hash for peer in peers if peer.last_report is not None)
-    if len(hashes) > 1 and peers[0].mode not in PARTIAL_MODES:
+    if len(hashes) > 1 and peers[0].joined.mode not in PARTIAL_MODES:
         each = ", ".join(f"{model[:8]} on {count}" for model, count in hashes.most_common())
         return f"The peers ended with different models: {each}. {HINT}"
     return None
 
 
-def print_results(console: Console, swarm: SwarmState, baselines: BaselineAccuracies) -> None:
+def print_results(console: Console, swarm: LiveRun, baselines: BaselineAccuracies) -> None:
     """Print a table of the rounds and the comparison with the baselines."""
     peers = swarm.peers.values()
-    console.print(result_tables.rounds_table(swarm))
+    console.print(rounds_table(swarm))
     for peer in peers:
-        if late := [n for n in peer.reports if peer.has_caught_up(swarm.account(n))]:
-            text = describe_rounds(LATE, [peer.label], late)
+        missed = {n: how for n in peer.reports if (how := swarm.how_missed(peer, swarm.account(n)))}
+        for sentence in dict.fromkeys(missed.values()):
+            text = describe_rounds(
+                sentence, [peer.label], (n for n in missed if missed[n] == sentence)
+            )
             console.print(f"{text}.", style="yellow", markup=False)
     console.print()
-    comparisons = []
+    console.print(accuracy_table(list(peers), baselines))
+
+
+def accuracy_table(peers: Sequence[PeerHistory], baselines: BaselineAccuracies) -> Table:
+    """Create a table that compares the merged models with training alone and on all data."""
+    table = Table(box=None, padding=(0, 2, 0, 0), pad_edge=False, header_style="dim")
+    table.add_column("accuracy on all test data", no_wrap=True)
+    for name in ("alone", "before last merge", "together"):
+        table.add_column(name, justify="right", no_wrap=True)
+    rows = []
     for peer, alone in zip(peers, baselines.alone, strict=True):
         last = peer.last_report
-        local, merged = (last.accuracy_before, last.accuracy_after) if last else (None, None)
-        comparisons.append(result_tables.AccuracyComparison(peer.label, alone, local, merged))
-    console.print(result_tables.comparison_table(comparisons, baselines.central))
+        rows.append(
+            (alone, last.accuracy_before, last.accuracy_after) if last else (alone, None, None)
+        )
+        table.add_row(peer.label, *map(number, rows[-1]))
+    table.add_row("mean", *(number(mean(each)) for each in zip(*rows, strict=True)), style="bold")
+    table.add_row("all data in one place", "", "", number(baselines.central))
+    return table
 
 
-def describe_slow_link(peers: Sequence[PeerState]) -> Iterator[str]:
+def describe_slow_link(peers: Sequence[PeerHistory]) -> Iterator[str]:
     """Yield what has become of the last peer's updates, and with which models the peers end."""
     *others, slow = peers
     entries = [
@@ -89,10 +107,10 @@ def describe_slow_link(peers: Sequence[PeerState]) -> Iterator[str]:
 
 
 def json_result(
-    peers: Sequence[PeerState], baselines: BaselineAccuracies, seconds: float
+    peers: Sequence[PeerHistory], baselines: BaselineAccuracies, seconds: float
 ) -> dict[str, Any]:
     """Return the demo's result for ``--json``."""
-    numbers = sorted({number for peer in peers for number in peer.reports})
+    numbers = sorted({round for peer in peers for round in peer.reports})
     return {
         "peers": len(peers),
         "seconds": seconds,
@@ -102,17 +120,18 @@ def json_result(
     }
 
 
-def _round(number: int, peers: Sequence[PeerState]) -> dict[str, Any]:
+def _round(round: int, peers: Sequence[PeerHistory]) -> dict[str, Any]:
     """Return a round; ``seconds`` is the slowest peer's time for training and exchange."""
-    reports = [peer.reports[number] for peer in peers]
+    by_label = {peer.label: peer.reports[round] for peer in peers}
+    reports = list(by_label.values())
     return {
-        "round": number,
+        "round": round,
         "seconds": max(r.metrics.get("train_seconds", 0.0) + r.seconds for r in reports),
         "exchange_seconds": max(r.seconds for r in reports),
         "completeness": mean(report.arrived for report in reports) or 0.0,
         "bytes_payload": sum(r.bytes_payload for r in reports),
         "bytes_duplicate": sum(r.bytes_duplicate for r in reports),
-        "hashes_equal": len(count_models(reports)) <= 1,
+        "hashes_equal": len(RoundHistory(round, by_label, {}).models) <= 1,
         "peers": [
             {
                 "peer_id": peer.peer,

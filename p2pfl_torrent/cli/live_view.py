@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from typing import Protocol
 
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
-from p2pfl_torrent.core.user_events import Left, PeerEvent
+from p2pfl_torrent.core.user_events import PeerEvent
 from p2pfl_torrent.runlog.view.display import Display
 
 INTERVAL = 0.25  # seconds between two updates of a live view
@@ -68,13 +68,12 @@ class LiveView:
             self._error = error
 
     def _update(self) -> None:
+        run = self._display.run
         for event in self._events.drain():
-            if isinstance(event, Left) and event.reason != "finished":
-                # The command prints this error itself, so do not show it here as well.
-                self._display.swarm.peers[self._label].handle_event(event)
-            else:
-                self._display.show_event(self._label, event)
+            lines = run.handle_event(self._label, event)
+            if run.peers[self._label].shown_phase != "stopped":  # the command prints that error
+                self._display.show_lines(lines)
         snapshot = self._snapshot() if self._display.is_live else None
         if snapshot is not None:
-            self._display.show_statistics(self._label, snapshot)
+            run.update_statistics(self._label, snapshot)
         self._display.refresh()

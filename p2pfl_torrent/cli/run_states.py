@@ -7,7 +7,7 @@ from pathlib import Path
 
 from p2pfl_torrent.core.poll import Poll
 from p2pfl_torrent.runlog.fleet_files import FLEET, NoRunError, find_run
-from p2pfl_torrent.runlog.page.load_run import load_run
+from p2pfl_torrent.runlog.run_reader import load_run
 
 CHECKPOINTS = "checkpoints"
 
@@ -31,7 +31,7 @@ def find_state(name: str) -> tuple[Path, str]:
         return given, ""
     run, models = load_run(directory), {}
     for label, peer in run.peers.items():
-        logs = directory / run.seats[label].run_dir
+        logs = directory / peer.seat.run_dir
         state = (logs.parent if is_fleet else logs) / "state"
         if peer.last_report is not None and (state / CHECKPOINTS).exists():
             models[label, state] = peer.last_report.next_round, peer.last_report.model_hash

@@ -17,6 +17,7 @@ PLAIN_NAMES = {
     "importance": "chunk.importance_method",
     "deadline": "bittorrent.timeout",
     "state_dir": "storage.state_dir",
+    "site": "swarm.site_name",
 }
 """Each plain name with its key."""
 

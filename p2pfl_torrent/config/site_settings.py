@@ -5,10 +5,12 @@ from __future__ import annotations
 import os
 import re
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 from p2pfl_torrent.config.sections import Sections
 from p2pfl_torrent.core.errors import ConfigError, quoted, shorten
+from p2pfl_torrent.core.user_input import normalize_name
+from p2pfl_torrent.wording import short_id
 
 MAX_SITE_NAME = 32  # characters; a name must fit into a column of the view
 
@@ -16,16 +18,46 @@ _PEER_ID = re.compile(r"(?<![\w/])12D3KooW\w{44}")  # except in an address, whic
 _REFUSING = re.compile(r"(?<!\S)/\S+(?= refused: )")  # an address that works needs no copying
 
 
+def is_valid_name(name: str) -> bool:
+    """Whether a text can be a site's name. Two dots are kept for the ends of PeerIds."""
+    is_plain = name.isprintable() and name == name.strip() and ".." not in name
+    return is_plain and 0 < len(name) <= MAX_SITE_NAME
+
+
 class SiteNames:
-    """The names in ``swarm.sites``.
+    """The names in ``swarm.sites``, and those that the other sites have given themselves.
 
     Attributes:
-        by_id: each named PeerId with its name.
+        by_id: each named PeerId with its name. It is replaced and never changed, so that any thread
+            may read it.
     """
 
     def __init__(self, config: Sections) -> None:
-        self.by_id = {peer: name for name, peer in config.swarm.sites.items()}
+        self._listed = {peer: name for name, peer in config.swarm.sites.items()}
+        self._announced: dict[str, str] = {}
         self._arguments = config._origin.arguments
+        self.by_id = self._listed
+
+    def announce(self, names: Mapping[str, str]) -> None:
+        """Take the names that peers have given themselves; ignore invalid ones and listed peers.
+
+        Each peer with a name that another one has too gets the end of its PeerId after it. So all
+        sites show the same names, and none can pass for another.
+        """
+        given = {peer: normalize_name(name) for peer, name in names.items() if name}
+        valid = {peer: name for peer, name in given.items() if is_valid_name(name)}
+        if valid.items() <= self._announced.items():
+            return
+        self._announced |= valid
+        uses = Counter(name.casefold() for name in (self._announced | self._listed).values())
+        self.by_id = {
+            peer: name if uses[name.casefold()] == 1 else f"{name}{short_id(peer)}"
+            for peer, name in self._announced.items()
+        } | self._listed
+
+    def shown(self, peer: str) -> str:
+        """Return the name of a peer, or the end of its PeerId if it has none."""
+        return self.by_id.get(peer) or short_id(peer)
 
     def of(self, peer: str) -> str:
         """Return the name of a peer, or its PeerId if it has none."""
@@ -92,10 +124,16 @@ def _check_names(config: Sections) -> None:
             raise ConfigError(
                 f"swarm.sites has the name {quoted(name)}: use 1 to {MAX_SITE_NAME} characters."
             )
+    if swarm.site_name and not is_valid_name(swarm.site_name):
+        raise ConfigError(
+            f"swarm.site_name is {quoted(swarm.site_name)}: use 1 to {MAX_SITE_NAME} printable "
+            "characters, without two dots in a row, and without a space at either end."
+        )
     if swarm.site and not swarm.sites:
         raise ConfigError(
             f"swarm.site is {quoted(swarm.site)}, but swarm.sites is empty: give the swarm's "
-            "current file first, and then the site's own."
+            "current file first, and then the site's own. To only name this site, set "
+            "swarm.site_name instead."
         )
     if swarm.site and swarm.site not in swarm.sites:
         raise ConfigError(

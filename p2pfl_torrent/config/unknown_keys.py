@@ -21,6 +21,7 @@ CLOSE_ELSEWHERE = 0.9  # among all keys, chance alone finds a similar one: `mode
 _OTHER_NAMES = {
     "federate.total_round_num": "rounds num_rounds n_rounds total_rounds num_server_rounds",
     "federate.client_num": "clients num_clients n_clients peers num_peers num_supernodes num_sites",
+    "swarm.site_name": "site_name peer_name client_name node_name nickname label",
     "federate.min_members": "min_clients min_available_clients min_available_nodes min_peers",
     "federate.quorum": "min_fit_clients min_train_nodes min_updates",
     "federate.sample": "fraction_fit fraction_train sample_client_num clients_per_round",
@@ -112,6 +113,8 @@ def _name(key: str, path: str) -> str:
         return key
     if key == "swarm.sites":
         return "peers, their number, or swarm.sites, their names"
+    if key == "swarm.name":
+        return "site, the name of this site, or swarm.name, that of the whole swarm"
     return PLAIN_NAME_OF.get(key, key)
 
 

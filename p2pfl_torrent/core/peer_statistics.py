@@ -118,7 +118,7 @@ class SiteRow:
 
     Attributes:
         peer: the site's id.
-        name: its name in ``swarm.sites``; else empty.
+        name: its name in ``swarm.sites``, or the one that it has given itself; else empty.
         state: before its rounds "missing", "agreeing", "preparing", "joining" or "downloading". In
             a round "training", "waiting", "exchanging" or "excused". Afterwards "serving",
             "finished", "left" or "revoked". After a fault "silent", "stopped", "failed", "stuck" or

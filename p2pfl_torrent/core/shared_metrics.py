@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain, combinations, islice
 from typing import Annotated
@@ -28,7 +28,7 @@ METRIC_TENSORS = (MEANS, BEST_VALUE, BEST_ROUND, SCORERS)
 MARKS = 6  # numbers from 0 to 1 that stand for a site
 MARK_SCALE = 16  # lifts them above the steps of a secure sum
 SAME_MARKS = 2e-3  # distance of fingerprints that rounding explains; one site in 100 makes 7e-3
-MAX_CHOICES = 2048  # of missing sites to try: all among 11 sites, or any two among 63
+MAX_CHOICES = 2048  # to try for each guess: all among 11 sites, or any two changes among 63
 GRACE = 2  # rounds in a row in which other sites may score before that counts as lasting
 COUNT_UNIT = 8  # divides the count of such rounds, so that it fits a secure sum like the marks
 MIN_SHARE = 1e-12  # of the weight, from which a metric counts as shared
@@ -142,19 +142,28 @@ def _marks(site: str) -> list[float]:
     return [byte / 255 for byte in hashlib.sha256(site.encode()).digest()[:MARKS]]
 
 
-def sites_without_score(fingerprint: Sequence[float], sites: Collection[PeerId]) -> list[PeerId]:
+def sites_without_score(
+    fingerprint: Sequence[float], sites: Collection[PeerId], counted: Iterable[Collection[str]] = ()
+) -> list[PeerId]:
     """Return those of the sites that a fingerprint lacks; none if that cannot be worked out.
 
     Args:
         sites: all that may have scored.
+        counted: guesses of the sites that have. Only choices near these, or near all sites, are
+            tried, since there are too many.
     """
-    marks = {site: np.array(_marks(site)) for site in sorted(sites)}
-    total = sum(marks.values())
-    choices = chain.from_iterable(combinations(marks, count) for count in range(len(marks)))
-    for lacking in islice(choices, MAX_CHOICES if any(fingerprint) else 0):
-        mean = (total - sum(marks[site] for site in lacking)) / (len(marks) - len(lacking))
-        if np.linalg.norm(mean - np.array(fingerprint)) <= SAME_MARKS:
-            return list(lacking)
+    if not any(fingerprint):
+        return []
+    order = sorted(sites)
+    marks = np.array([_marks(site) for site in order])
+    for guess in (*filter(None, counted), order):
+        guessed = np.array([site in guess for site in order])
+        choices = (combinations(range(len(order)), count) for count in range(len(order)))
+        for wrong in islice(chain.from_iterable(choices), MAX_CHOICES):
+            has_scored = guessed.copy()
+            has_scored[list(wrong)] ^= True
+            if has_scored.any() and math.dist(marks[has_scored].mean(0), fingerprint) <= SAME_MARKS:
+                return [site for site, scored in zip(order, has_scored, strict=True) if not scored]
     return []
 
 

@@ -29,7 +29,7 @@ class Joined:
         settings: this peer's settings for training and exchange that differ from the defaults,
             without what ``auto`` has chosen.
         choice: a sentence that says what ``federate.mode: auto`` has chosen; empty without it.
-        names: the sites' names from ``swarm.sites``, by PeerId.
+        names: the sites' names by PeerId, as far as they are known by then.
         invited_until: the Unix time at which this peer's invitation ends; 0 if it has none.
     """
 

@@ -63,6 +63,7 @@ class LightningCallback(Callback):
         importance: str | None = None,
         deadline: Deadline = ...,
         state_dir: str | os.PathLike[str] | None = None,
+        site: str | None = None,
         listen: Addresses | None = None,
         config: ConfigSources | None = None,
         evaluate: Evaluate | None = None,
@@ -71,6 +72,7 @@ class LightningCallback(Callback):
         options |= given_arguments(
             address=address, peers=peers, rounds=rounds, topology=topology, importance=importance,
             deadline=deadline, state_dir=state_dir, listen=listen, config=config, evaluate=evaluate,
+            site=site,
         )  # fmt: skip
         self._schedule = TrainerSchedule(
             peer, steps_per_round, num_samples, options, LightningCallback

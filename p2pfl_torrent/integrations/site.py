@@ -50,6 +50,7 @@ def attach(
     importance: str | None = None,
     deadline: Deadline = ...,
     state_dir: str | os.PathLike[str] | None = None,
+    site: str | None = None,
     listen: Addresses | None = None,
     config: ConfigSources | None = None,
     evaluate: Evaluate | None = None,
@@ -87,7 +88,7 @@ def attach(
             at every start, also as 0: see ``Site.step``.
         scheduler: a learning rate scheduler, or a list of them. It is advanced past the steps that
             this site skips, as often as the loop would have stepped it.
-        peers, rounds, topology, importance, deadline, state_dir, listen, config: as `join`.
+        peers, rounds, topology, importance, deadline, state_dir, site, listen, config: as `join`.
         evaluate, optimizer, gradients: as `Peer`.
         options: further arguments of `Peer`, and keys with two underscores, as for `join`.
 
@@ -98,7 +99,7 @@ def attach(
     options |= given_arguments(
         peers=peers, rounds=rounds, topology=topology, importance=importance, deadline=deadline,
         state_dir=state_dir, listen=listen, config=config, evaluate=evaluate, optimizer=optimizer,
-        gradients=gradients,
+        gradients=gradients, site=site,
     )  # fmt: skip
     if isinstance(model, Module) and options.get("show_progress", True):
         print_errors_briefly()

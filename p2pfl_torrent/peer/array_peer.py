@@ -105,7 +105,7 @@ class ArrayPeer:
         earlier_spec: ModelSpec | None = None,
     ) -> None:
         self.config = config
-        self.feed = feed or EventFeed()
+        self.feed = feed or EventFeed(SiteNames(config))
         self.model_bytes = spec.nbytes
         self._method = choose_method(config.chunk, architecture, gradients)
         self._gradients = gradients
@@ -259,7 +259,7 @@ class ArrayPeer:
         advice = "Give the others this peer's address, or each starts a swarm of its own."
         if all(map(is_loopback, self.addrs)):
             advice += " For other machines, set network.listen to /ip4/0.0.0.0/tcp/4001."
-        return SiteNames(self.config).in_text(advice)
+        return self.feed.names.in_text(advice)
 
     def advice_while_waiting(self, wait: WaitingForMembers) -> str:
         """Say what the user can do about a wait for members; empty if only patience helps."""
@@ -411,7 +411,7 @@ class ArrayPeer:
                 "`p2pfl-torrent next --fresh` does that for you."
                 f"{stays if linger else ''}"
             )
-            warn_user(SiteNames(self.config).in_text(message))
+            warn_user(self.feed.names.in_text(message))
         while self.member.has_next_round():
             before = self._exchanges
             self.member.value_sums.places.enter(self.round, Stage.TRAINING)

@@ -170,6 +170,7 @@ def make_membership_machine(
         entry_points=list(entry_points),
         former_members=[(peer, tuple(addrs)) for peer, addrs in known_members.items()],
         admission=None if admission.is_open else admission,
+        name=local.config.swarm.site_name,
     )
     if next_round > 1:
         machine.set_resumable(next_round)

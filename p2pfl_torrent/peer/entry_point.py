@@ -45,6 +45,7 @@ def join(
     importance: str | None = None,
     deadline: Deadline = ...,
     state_dir: str | os.PathLike[str] | None = None,
+    site: str | None = None,
     listen: Addresses | None = None,
     config: ConfigSources = (),
     evaluate: Evaluate | None = None,
@@ -67,6 +68,7 @@ def join(
         deadline: how long a round's exchange may take, in seconds or as in ``"10 min"``:
             ``bittorrent.timeout``. By default there is none; None removes that of ``config``.
         state_dir: where the peer keeps what it needs to resume: ``storage.state_dir``.
+        site: the name under which all sites show this one, such as ``"north"``.
         listen: ``network.listen``; ``"/ip4/0.0.0.0/tcp/4001"`` lets other machines in.
         config: a YAML file, a dictionary such as ``{"federate.overlap": True}``, or a list of
             these. Later keys replace earlier ones, and the arguments above replace them all.
@@ -79,7 +81,7 @@ def join(
     """
     options |= given_arguments(
         peers=peers, rounds=rounds, topology=topology, importance=importance, deadline=deadline,
-        state_dir=state_dir, listen=listen, evaluate=evaluate, optimizer=optimizer,
+        state_dir=state_dir, site=site, listen=listen, evaluate=evaluate, optimizer=optimizer,
         gradients=gradients,
     )  # fmt: skip
     return plan_peer(join, model, address, config=config, **options).make_peer()
@@ -192,6 +194,8 @@ def _suggestion(name: str, function: str, arguments: Iterable[str]) -> str:
     if name.endswith("epochs"):
         length = "its length as total_steps=, and " if function == "attach" else ""
         return f"your loop does the training: pass {length}the number of exchanges as rounds=."
+    if name == "name":
+        return "did you mean site=, the name of this site, or swarm__name=, that of the swarm?"
     others = {*PLAIN_NAMES, *arguments} - {name, "options"}
     close = difflib.get_close_matches(name, others, 1, 0.8)
     key = similar_key(PeerConfig, name)

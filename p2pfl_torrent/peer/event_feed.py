@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 
-from p2pfl_torrent.config import SiteNames
+from p2pfl_torrent.config import PeerConfig, SiteNames
 from p2pfl_torrent.core.advice import FOR_ROUNDS
 from p2pfl_torrent.core.user_events import PeerEvent, RoundStarted, StorageChanged, WarningIssued
 from p2pfl_torrent.runlog.sources.event_logging import log_event
@@ -101,7 +101,8 @@ class EventFeed:
     """
 
     def __init__(self, names: SiteNames | None = None) -> None:
-        self._with_names = str if names is None else names.in_text
+        self.names = names or SiteNames(PeerConfig())
+        self._with_names = self.names.in_text
         self.warnings = UserWarnings()
         self.advice = FOR_ROUNDS
         self.describe_room: Callable[[], str] | None = None

@@ -5,20 +5,22 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import replace
+from datetime import datetime, timedelta, timezone
+from typing import TYPE_CHECKING
 
 import trio
 
-from p2pfl_torrent.config import SiteNames
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.user_events import PeerEvent, RoundFinished, WaitingForMembers
 from p2pfl_torrent.peer.array_peer import ArrayPeer
-from p2pfl_torrent.runlog.lines.peer_progress import PeerProgress
-from p2pfl_torrent.runlog.lines.round_lines import RoundLines
-from p2pfl_torrent.runlog.lines.status_line import open_status_line
+from p2pfl_torrent.runlog.history.own_site import OwnSite
 from p2pfl_torrent.runlog.sources.error_output import repeat_at_exit
+
+if TYPE_CHECKING:
+    from p2pfl_torrent.runlog.view.status_line import CallStatus, StatusLine
 
 INTERVAL = 0.25  # seconds between two updates of the status
 
@@ -37,6 +39,19 @@ NEVER_TRAINED = (
 )
 
 
+def open_status_line() -> AbstractContextManager[StatusLine]:
+    """Open a status line. Rich is imported only now, since a silent peer does not need it."""
+    from p2pfl_torrent.runlog.view import status_line
+
+    return status_line.open_status_line()
+
+
+def _utc_time(seconds: int) -> str:
+    """Format a Unix time. On Windows, ``fromtimestamp`` would fail for far dates."""
+    when = datetime(1970, 1, 1, tzinfo=timezone.utc) + timedelta(seconds=seconds)
+    return f"{when:%Y-%m-%d %H:%M:%S} UTC"
+
+
 class ProgressOutput:
     """Prints only inside ``shown``, so that the program's own bars have the terminal otherwise.
 
@@ -49,14 +64,13 @@ class ProgressOutput:
     ) -> None:
         self._inner, self._token = inner, token
         self._events = inner.feed.subscribe() if is_on else None
-        self._names = SiteNames(inner.config).by_id
         self._reported: set[str] = set()  # advice
-        self._absent: set[str] = set()
-        self._rounds = RoundLines(lambda rounds: inner.member.sites.seconds_for(rounds))
+        self._site = OwnSite(
+            inner.feed.names.shown, lambda rounds: inner.member.sites.seconds_for(rounds), _utc_time
+        )
         self._snapshot: PeerStatistics | None = None
         self._has_reported_idling = False
         self._has_trained = False
-        inner.feed.warnings.has_round_lines = is_on
         if is_on:
             repeat_at_exit(inner.feed.warnings.about_result)
 
@@ -81,20 +95,20 @@ class ProgressOutput:
         stop.acquire()
         self._snapshot = None
 
-        def run(progress: PeerProgress) -> None:
+        def run(line: StatusLine, status: CallStatus) -> None:
             while not stop.acquire(timeout=INTERVAL):
-                self._handle_events(progress, time.monotonic() - began)
+                self._handle_events(line, time.monotonic() - began)
                 if self._inner.addrs:  # ``on_address`` prints first
-                    progress.show_status(self._snapshot, time.monotonic() - began)
+                    status.show(self._snapshot, time.monotonic() - began)
                 if activity == EXCHANGING and (token := self._token()) is not None:
                     with suppress(trio.RunFinishedError):
                         # Without waiting: trio's thread may be waiting for the end of this one.
                         token.run_sync_soon(self._take_snapshot, idempotent=True)
-            self._handle_events(progress, time.monotonic() - began)
+            self._handle_events(line, time.monotonic() - began)
 
         with open_status_line() as line:
-            progress = PeerProgress(line, activity, self._rounds, self._names, self._absent)
-            thread = threading.Thread(target=run, args=(progress,), name="progress", daemon=True)
+            status = line.begin_call(activity, self._site)
+            thread = threading.Thread(target=run, args=(line, status), name="progress", daemon=True)
             try:
                 with suppress(RuntimeError):  # early Python 3.12 starts no thread at exit
                     thread.start()
@@ -123,14 +137,15 @@ class ProgressOutput:
         """Print the line of a round now; its event may reach the feed only later."""
         if self._events is not None and (is_complete or not self._inner.holds(report)):
             with open_status_line() as line:
-                progress = PeerProgress(line, "", self._rounds, self._names, self._absent)
-                self._handle_events(progress, 0.0)
-                progress.handle_event(RoundFinished(report), 0.0)
+                self._handle_events(line, 0.0)
+                for text in self._site.handle_event(RoundFinished(report)):
+                    line.print(text)
 
-    def _handle_events(self, progress: PeerProgress, seconds: float) -> None:
+    def _handle_events(self, line: StatusLine, seconds: float) -> None:
         if self._events is not None:
             for event in self._events.drain():
-                progress.handle_event(self._with_advice(event), seconds)
+                for text in self._site.handle_event(self._with_advice(event), seconds):
+                    line.print(text)
 
     def _with_advice(self, event: PeerEvent) -> PeerEvent:
         """Add to a wait what the user can do about it, the first time that there is something."""

@@ -1,64 +1,25 @@
-"""Writes and reads run directories: a peer's logs, which other programs can read while it runs.
+"""Everything that is written about a run, and every display of it (docs/adr/displays.md).
 
-    events.jsonl                               every event, one per line
-    samples.jsonl                              traffic, processor time and memory over time
-    statistics.json                            the latest statistics
-    topology_logs/connection_messages.jsonl    the events about members and edges
-    bittorrent_logs/chunk_exchange.log         the exchange, as lines for grep
-    metrics.json                               the reports of all rounds
+    sources      turn a running peer's state into events, warnings and statistics
+    history      folds these into the model of a run; the only part that reads events
+    view         draws that model in a terminal
+    page         draws it as a page with plots
+    comparison   compares the models of several runs
 
-Each line is written in one piece and not buffered, so that readers see it at once and a crash does
-not lose it. ``docs/reference/events.md`` describes the format.
+The modules beside these write and read run directories, whose files docs/reference/events.md
+describes. Each line is written in one piece and not buffered, so that readers see it at once and a
+crash does not lose it.
 """
 
-from p2pfl_torrent.runlog.log_format import (
-    CONNECTIONS,
-    EVENTS,
-    EXCHANGE,
-    METRICS,
-    SAMPLES,
-    SCHEMA,
-    STATISTICS,
-    RunLogError,
-    TransferTimer,
-    decode_event,
-    encode_event,
-    encode_log_header,
-    exchange_line,
-)
-from p2pfl_torrent.runlog.log_reader import (
-    EventTail,
-    LineTail,
-    read_events,
-    read_json,
-    read_samples,
-    read_statistics,
-)
+from p2pfl_torrent.runlog.log_format import EVENTS, RunLogError
+from p2pfl_torrent.runlog.log_reader import read_events, read_samples, read_statistics
 from p2pfl_torrent.runlog.log_writer import RunLogWriter
-from p2pfl_torrent.runlog.recorder import Recorder
-from p2pfl_torrent.runlog.resource_samples import Sample
 
 __all__ = [
-    "CONNECTIONS",
     "EVENTS",
-    "EXCHANGE",
-    "METRICS",
-    "SAMPLES",
-    "SCHEMA",
-    "STATISTICS",
-    "EventTail",
-    "LineTail",
-    "Recorder",
-    "RunLogWriter",
     "RunLogError",
-    "Sample",
-    "TransferTimer",
-    "decode_event",
-    "encode_event",
-    "exchange_line",
-    "encode_log_header",
+    "RunLogWriter",
     "read_events",
-    "read_json",
     "read_samples",
     "read_statistics",
 ]

@@ -12,43 +12,28 @@ from __future__ import annotations
 
 import dataclasses
 import os
-from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
-from itertools import islice
 from pathlib import Path
 from typing import TypeVar
 
 import msgspec
 
 from p2pfl_torrent.core.decoding import MALFORMED, prepared
-from p2pfl_torrent.core.user_events import Joined, SitesChanged
 from p2pfl_torrent.core.user_input import repair_text
-from p2pfl_torrent.runlog import (
-    EVENTS,
-    LineTail,
-    RunLogError,
-    read_events,
-    read_json,
-    read_statistics,
-)
+from p2pfl_torrent.runlog import EVENTS, RunLogError, read_statistics
+from p2pfl_torrent.runlog.history.fleet import UNREADABLE_EVENT, FleetEvent, FleetFile, FleetPeer
+from p2pfl_torrent.runlog.log_reader import LineTail, read_json
 from p2pfl_torrent.system.files import replace, try_lock
-from p2pfl_torrent.wording import joined, name_order
+from p2pfl_torrent.wording import name_order
 
 FLEET = "fleet.json"
 FLEET_EVENTS_FILE = "fleet.jsonl"
 FAULTS = "faults.jsonl"
 LOCK = "lock"
 
-ENDED_EVENT = "ended"
-"""``what`` of a fleet's last event."""
 
-UNREADABLE_EVENT = "unreadable"
-"""``what`` of the event that replaces an unreadable line."""
-
-SILENCE = 60.0  # seconds; a running peer writes its statistics at least every five
-EVENTS_BEFORE_JOINING = 50  # most that are read to find a site's name
+N = TypeVar("N", bound=FleetEvent)
 
 RUNS_VARIABLE = "P2PFL_TESTNET_RUNS"
 
@@ -62,109 +47,9 @@ SWEEP_SUFFIX = ".sweep.json"
 VARIED_SUFFIX = ".varied.json"
 """Likewise for the file with each run's values of ``--vary``."""
 
-ALONE, FEDERATED, POOLED, SERVER = "alone", "federated", "pooled", "server"
-"""The values of ``FleetFile.training``."""
-
 
 class NoRunError(RunLogError):
     """There is no run in the given place."""
-
-
-@dataclass(frozen=True, slots=True)
-class FleetPeer:
-    """A peer of a fleet.
-
-    Attributes:
-        label: its name.
-        device: its type of device.
-        run_dir: its run directory, relative to the fleet's.
-        gpu: its share of a GPU, in thousandths; None without one.
-        up: its upload rate in bit/s; None without a limit.
-        down: its download rate in bit/s; None without a limit.
-    """
-
-    label: str
-    device: str
-    run_dir: str
-    gpu: int | None = None
-    up: float | None = None
-    down: float | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class FleetFile:
-    """The content of ``fleet.json``.
-
-    Attributes:
-        name: the run's name.
-        topology: a short name of the overlay, such as ``mesh of 3``.
-        rounds: the total number of rounds; 0 if only the peers' program knows it.
-        seats: the peers.
-        seed: the fleet's seed; None if it is not known.
-        settings: all else that defines the run, as text by key.
-        training: its kind, in a sweep with baselines. ``ALONE`` and ``POOLED`` have the settings
-            of their federated run.
-        congestion: the congestion control of TCP, real or simulated; empty if it is not known.
-    """
-
-    name: str
-    topology: str
-    rounds: int
-    seats: tuple[FleetPeer, ...]
-    seed: int | None = None
-    settings: Mapping[str, str] = field(default_factory=dict, hash=False)
-    training: str = ""
-    congestion: str = ""
-
-
-@dataclass(frozen=True, slots=True)
-class FleetEvent:
-    """An event of a fleet, or a fault injected into it.
-
-    Attributes:
-        t: seconds since 1970.
-        what: the kind of event, or a fault's action.
-        text: a description; can be empty.
-        fault: the fault's name; empty for other events.
-        peers: the peers affected.
-        others: the peers on the other side of a partition.
-        ends: whether this event ends the fault.
-        ok: whether it succeeded.
-        round: the latest round that any peer had begun, for a fault of the fleet's file; else 0.
-    """
-
-    t: float
-    what: str
-    text: str
-    fault: str = ""
-    peers: tuple[str, ...] = ()
-    others: tuple[str, ...] = ()
-    ends: bool = False
-    ok: bool = True
-    round: int = field(default=0, kw_only=True)
-
-
-N = TypeVar("N", bound=FleetEvent)
-
-
-def describe_simulated_time(settings: Mapping[str, str]) -> str:
-    """Return a sentence on the times of a fleet with these settings; "" if they are real."""
-    if settings.get("backend") != "virtual":
-        return ""
-    charges = [
-        f"{key} {value}"
-        for key, value in settings.items()
-        if key.endswith("step_time") or (key.endswith("round_time") and not value.startswith("0 "))
-    ]
-    return f"All times are simulated, with {', '.join(charges)} on one core."
-
-
-def describe_congestion(names: Iterable[str]) -> str:
-    """Return a sentence on the ``FleetFile.congestion`` of some runs; "" if none is known."""
-    known = sorted(set(filter(None, names)))
-    if len(known) > 1:
-        return f"The runs differ in TCP's congestion control: {joined(known)}."
-    return "".join(f"TCP had the congestion control {name}." for name in known)
 
 
 def runs_root(environment: Mapping[str, str] = os.environ) -> Path:
@@ -272,31 +157,11 @@ def read_run(directory: Path) -> FleetFile:
 
 
 def find_peers(directory: Path) -> tuple[FleetPeer, ...]:
-    """List the peers that have logs in a directory or its folders.
-
-    Each is named after its site or, if that has no name or several logs, after its folder.
-    """
-    sites = {path: _site_name(path) for path in log_folders(directory)}
-    taken = Counter([*sites.values(), *(path.name for path in sites if path.name != sites[path])])
+    """List the peers that have logs in a directory or its folders, named after their folders."""
     return tuple(
-        FleetPeer(
-            site if site and taken[site] == 1 else repair_text(path.absolute().name),
-            "",
-            str(path.relative_to(directory)),
-        )
-        for path, site in sites.items()
+        FleetPeer(repair_text(path.absolute().name), "", str(path.relative_to(directory)))
+        for path in log_folders(directory)
     )
-
-
-def _site_name(run_dir: Path) -> str:
-    """Return the name with which the peer of a log has first joined; empty if there is none."""
-    with suppress(RunLogError):
-        for logged in islice(read_events(run_dir), EVENTS_BEFORE_JOINING):
-            if isinstance(event := logged.event, Joined):
-                return event.names.get(event.peer, "")
-            if isinstance(event, SitesChanged):  # during ``agree``
-                return next((row.name for row in event.table.rows[:1]), "")
-    return ""
 
 
 def log_folders(directory: Path) -> list[Path]:

@@ -10,6 +10,7 @@ import msgspec
 
 from p2pfl_torrent.core.decoding import MALFORMED, prepared
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
+from p2pfl_torrent.runlog.history.traffic import Sample
 from p2pfl_torrent.runlog.log_format import (
     EVENTS,
     SAMPLES,
@@ -19,7 +20,6 @@ from p2pfl_torrent.runlog.log_format import (
     RunLogError,
     decode_event,
 )
-from p2pfl_torrent.runlog.resource_samples import Sample
 from p2pfl_torrent.system.files import read_file
 
 MAX_LINE = 16 << 20  # bytes; enough for a round report with 50,000 owners

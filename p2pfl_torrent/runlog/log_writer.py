@@ -24,6 +24,7 @@ from p2pfl_torrent.core.user_events import (
     PeerEvent,
     ReachabilityChanged,
 )
+from p2pfl_torrent.runlog.history.traffic import Sample
 from p2pfl_torrent.runlog.log_format import (
     CONNECTIONS,
     EVENTS,
@@ -37,7 +38,6 @@ from p2pfl_torrent.runlog.log_format import (
     exchange_line,
 )
 from p2pfl_torrent.runlog.metrics_file import MetricsFile
-from p2pfl_torrent.runlog.resource_samples import Sample
 from p2pfl_torrent.system.files import replace
 
 _ABOUT_CONNECTIONS = (Joined, MemberChanged, EdgeChanged, ReachabilityChanged, PeerDropped, Left)

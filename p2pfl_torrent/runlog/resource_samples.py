@@ -4,53 +4,13 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field
 
-from p2pfl_torrent.core.peer_statistics import BytesByPurpose, PeerStatistics
+from p2pfl_torrent.core.peer_statistics import PeerStatistics
+from p2pfl_torrent.runlog.history.traffic import Sample
 from p2pfl_torrent.system.processes import resident_memory
 
 SAMPLE_INTERVAL = 1.0  # seconds between samples; a round on a fast link takes only a few
-SAMPLES_PER_INTERVAL = (
-    3600  # samples until the spacing doubles, so that a week's log has about 12 MB
-)
-
-
-@dataclass(frozen=True, slots=True)
-class Sample:
-    """One line of ``samples.jsonl``; all counts start when the peer does.
-
-    Attributes:
-        t: seconds since 1970.
-        round: the peer's current round.
-        bytes_down: bytes of blocks received, including duplicates.
-        bytes_up: bytes of blocks sent.
-        control_down: all other bytes received on chunk streams.
-        control_up: all other bytes sent on chunk streams.
-        cpu_seconds: processor time that the process has used.
-        memory: bytes of memory that the process uses; None if the system does not report it.
-        gpu_memory: bytes of GPU memory that torch uses; None without a GPU.
-        missed: events that are not in the log: they came too fast, or could not be written.
-        relayed_down: all bytes received through relays.
-        traffic_down, traffic_up: all bytes, by purpose; zeros in logs of older versions.
-        duplicate_down: the part of ``bytes_down`` that was not needed.
-        connections: the most that it has had at once with a neighbour, if that is more than one.
-    """
-
-    t: float
-    round: int
-    bytes_down: int
-    bytes_up: int
-    control_down: int
-    control_up: int
-    cpu_seconds: float
-    memory: int | None = None
-    gpu_memory: int | None = None
-    missed: int = 0
-    relayed_down: int = 0
-    traffic_down: BytesByPurpose = field(default_factory=BytesByPurpose)
-    traffic_up: BytesByPurpose = field(default_factory=BytesByPurpose)
-    duplicate_down: int = 0
-    connections: dict[str, int] = field(default_factory=dict)
+SAMPLES_PER_INTERVAL = 3600  # until the spacing doubles, so that a week's log has about 12 MB
 
 
 class Sampler:

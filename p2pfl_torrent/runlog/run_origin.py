@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from p2pfl_torrent.runlog import read_json
+from p2pfl_torrent.runlog.log_reader import read_json
 from p2pfl_torrent.wording import joined, some_of
 
 ORIGIN = "origin.json"

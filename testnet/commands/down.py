@@ -5,7 +5,8 @@ from __future__ import annotations
 from argparse import Namespace
 
 from p2pfl_torrent.cli.command_output import print_lines
-from p2pfl_torrent.runlog.fleet_files import ENDED_EVENT, runs_root
+from p2pfl_torrent.runlog.fleet_files import runs_root
+from p2pfl_torrent.runlog.history.fleet import ENDED_EVENT
 from testnet.backends import docker_labels
 from testnet.backends.factory import open_backend
 from testnet.engine import wrong_engine_error

@@ -7,8 +7,9 @@ from argparse import Namespace
 from collections.abc import Iterable, Iterator
 from datetime import datetime, timezone
 
-from p2pfl_torrent.runlog import LineTail
-from p2pfl_torrent.runlog.fleet_files import FleetEvent, FleetEventTail
+from p2pfl_torrent.runlog.fleet_files import FleetEventTail
+from p2pfl_torrent.runlog.history.fleet import FleetEvent
+from p2pfl_torrent.runlog.log_reader import LineTail
 from p2pfl_torrent.wording import escape_controls
 from testnet.backends import BOOTSTRAP
 from testnet.runs import run_directory

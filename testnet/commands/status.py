@@ -9,9 +9,9 @@ from rich.console import Console
 from rich.table import Table
 
 from p2pfl_torrent.runlog.fleet_files import read_fleet, runs_root
+from p2pfl_torrent.runlog.history.live_run import LiveRun
+from p2pfl_torrent.runlog.run_reader import RunReader
 from p2pfl_torrent.runlog.view.display import Display, create_console
-from p2pfl_torrent.runlog.view.fleet_state import FleetState
-from p2pfl_torrent.runlog.view.follower import RunFollower
 from p2pfl_torrent.runlog.view.frame import final_frame
 from testnet.runs import run_directory
 from testnet.runs.run_directory import RunDir
@@ -64,9 +64,9 @@ def _print_one(run: RunDir, console: Console) -> int:
         f", in {run.path}",
         markup=False, soft_wrap=True,
     )  # fmt: skip
-    state = FleetState(fleet.name, fleet.topology, fleet.rounds, fleet.seats)
+    state = LiveRun(fleet.name, fleet.topology, fleet.rounds, fleet.seats, is_fleet=True)
     quiet = Console(quiet=True)
-    RunFollower(run.path, fleet, Display(state, quiet)).show_new()
+    Display(state, quiet).catch_up(RunReader(run.path, state))
     for label, peer in state.peers.items():
         if label not in life.alive and not peer.has_ended:
             peer.phase = "gone"

@@ -12,7 +12,9 @@ from p2pfl_torrent.cli.arguments import parse_arguments
 from p2pfl_torrent.cli.command_output import print_lines
 from p2pfl_torrent.cli.exit_with_parent import exit_with_parent
 from p2pfl_torrent.runlog.fleet_files import write_sweep, write_varied
+from p2pfl_torrent.runlog.history.findings import Findings
 from p2pfl_torrent.runlog.page.plotting import PlotsMissingError, check_matplotlib
+from p2pfl_torrent.runlog.run_reader import load_run
 from p2pfl_torrent.runlog.view.display import create_console
 from testnet import ray_cluster
 from testnet.commands import down, up
@@ -77,16 +79,22 @@ def _run_in_turn(trials: Sequence[Trial], arguments: Namespace) -> list[str]:
     checked_links = set()
     for number, trial in enumerate(trials, 1):
         is_done = trial.has_finished()
-        state = "has finished before" if is_done else "starts"
-        print_lines(f"Run {number} of {len(trials)} {state}: {trial.title}")
+        title = f"Run {number} of {len(trials)}"
         if is_done:
+            print_lines(f"{title} has finished before: {trial.title}")
             continue
+        if not arguments.plain:
+            print_lines(f"{title} starts: {trial.title}")
         links = trial.job.plan.backend, *(peer.link for peer in trial.job.plan.peers)
         try:
             problem = _run_trial(trial, arguments, are_links_checked=links in checked_links)
         except KeyboardInterrupt:
             print_lines(f"The same command continues with run {number}.")
             raise
+        if arguments.plain:
+            how = "failed" if problem else "finished"
+            outcome = problem or Findings(load_run(trial.run.path)).opening
+            print_lines(f"{title} has {how}: {trial.title}. {outcome}")
         if trial.job.checks_links:
             checked_links.add(links)
         if problem:
@@ -163,8 +171,10 @@ def _run_trial(trial: Trial, arguments: Namespace, *, are_links_checked: bool) -
     if job.plan.is_virtual:
         check_memory(job.plan, available_memory())
     up.prepare(job, yes=arguments.yes, stream=sys.stdout)
+    console = create_console(plain=arguments.plain)
+    console.quiet = arguments.plain and not arguments.only  # a worker's output goes to its log
     try:
-        problem = str(run_fleet(job, lambda _: create_console(plain=arguments.plain))["problem"])
+        problem = str(run_fleet(job, lambda _: console)["problem"])
     except (LauncherError, NodeHangs) as error:
         return str(error)
     if trial.server and not problem:

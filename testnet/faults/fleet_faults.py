@@ -15,8 +15,9 @@ from typing import Literal
 import msgspec
 
 from p2pfl_torrent.core.decoding import prepared
-from p2pfl_torrent.runlog import LineTail
-from p2pfl_torrent.runlog.fleet_files import FleetEvent, decode_fleet_event
+from p2pfl_torrent.runlog.fleet_files import decode_fleet_event
+from p2pfl_torrent.runlog.history.fleet import FleetEvent
+from p2pfl_torrent.runlog.log_reader import LineTail
 from testnet import node_commands
 from testnet.backends import Backend, ProcessStatus, Simulation
 from testnet.faults import clocks, limited_disks

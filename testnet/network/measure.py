@@ -12,7 +12,7 @@ from typing import Any
 
 from rich.table import Table
 
-from p2pfl_torrent.runlog.view.fitted_table import FittedTable
+from p2pfl_torrent.runlog.view.terminal_tables import FittedTable
 from testnet.backends import PROBE, Backend, ProcessSpec
 from testnet.network import probe
 from testnet.network.command import printed_object

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 
-from p2pfl_torrent.runlog.fleet_files import ALONE, FEDERATED, POOLED
+from p2pfl_torrent.runlog.history.fleet import ALONE, FEDERATED, POOLED
 from testnet.plans.description import Fleet
 from testnet.programs.workload import DATA_KEY, Keys, checked_keys
 

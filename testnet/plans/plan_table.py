@@ -9,7 +9,7 @@ from pathlib import Path
 from rich.console import Console
 
 from p2pfl_torrent.config import PeerConfig
-from p2pfl_torrent.runlog.view.fitted_table import FittedTable
+from p2pfl_torrent.runlog.view.terminal_tables import FittedTable
 from testnet import units
 from testnet.faults.fault_list import describe_faults
 from testnet.plans.description import Fleet, own_topology, swarm_config

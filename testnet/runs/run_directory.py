@@ -33,7 +33,8 @@ import msgspec
 from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import quoted
 from p2pfl_torrent.runlog import fleet_files
-from p2pfl_torrent.runlog.fleet_files import FleetEvent, runs_root
+from p2pfl_torrent.runlog.fleet_files import runs_root
+from p2pfl_torrent.runlog.history.fleet import ENDED_EVENT, FleetEvent
 from p2pfl_torrent.system.files import make_private_directory, read_file
 from testnet.backends import BOOTSTRAP
 from testnet.clock import Clock
@@ -155,7 +156,7 @@ class RunDir:
 
     def ended(self) -> bool:
         """Return whether the launcher has logged the end of the run."""
-        return self._noted(fleet_files.ENDED_EVENT)
+        return self._noted(ENDED_EVENT)
 
     def removed(self) -> bool:
         """Return whether the run was removed.

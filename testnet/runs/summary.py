@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -11,10 +11,10 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from p2pfl_torrent.runlog.history.run_history import count_models, has_scores, score
-from p2pfl_torrent.runlog.view import result_tables
-from p2pfl_torrent.runlog.view.fleet_state import FleetState
-from p2pfl_torrent.runlog.view.peer_state import PeerState
+from p2pfl_torrent.runlog.history.live_run import LiveRun
+from p2pfl_torrent.runlog.history.peer_history import PeerHistory
+from p2pfl_torrent.runlog.history.round_history import RoundHistory, has_scores, score
+from p2pfl_torrent.runlog.view.terminal_tables import rounds_table
 from p2pfl_torrent.statistics import RoundReport
 from p2pfl_torrent.wording import counted, describe_equal_rows, mean, named, number, printable
 from testnet.faults.fleet_faults import FaultRecord
@@ -56,14 +56,14 @@ class RunOutcome:
                 found.setdefault(each.place, each.wrong[0])
         return found
 
-    def finished(self, peer: PeerState, rounds: int) -> bool:
+    def finished(self, peer: PeerHistory, rounds: int) -> bool:
         """Return whether a peer has done all rounds and exited with code 0."""
         last = peer.last_report
         is_done = self.may_end_early or (last is not None and last.next_round > rounds)
         return self.exit_codes.get(peer.label) == 0 and is_done and not peer.problem
 
 
-def failure_reason(state: FleetState, outcome: RunOutcome) -> str | None:
+def failure_reason(state: LiveRun, outcome: RunOutcome) -> str | None:
     """Return a sentence that says why a run has failed; None if it has not.
 
     It has if a peer did not finish although no fault had killed it, or if limits differ from the
@@ -84,7 +84,7 @@ def failure_reason(state: FleetState, outcome: RunOutcome) -> str | None:
 
 
 def run_summary(
-    state: FleetState,
+    state: LiveRun,
     plan: Plan,
     outcome: RunOutcome,
     faults: Sequence[FaultRecord],
@@ -106,21 +106,22 @@ def run_summary(
         "links_planned": len(plan.peers) if plan.shaping != "none" else 0,
         "limits": outcome.limits,
         "without_gpu": outcome.without_gpu,
-        "rounds": [_round(state, n, reports) for n, reports in state.reports()],
+        "rounds": list(map(_round, state.rounds())),
         "by_peer": [_peer(state, outcome, peer) for peer in state.peers.values()],
         "faults": faults,
         **({"simulation": outcome.simulation} if outcome.simulation else {}),
     }
 
 
-def _round(state: FleetState, round: int, by_peer: Mapping[str, RoundReport]) -> dict[str, Any]:
+def _round(round: RoundHistory) -> dict[str, Any]:
     """Summarise a round. Its time is that of the slowest peer, from training to the aggregate."""
+    by_peer = round.reports
     reports = [report for report in by_peer.values() if not report.solo] or list(by_peer.values())
-    models = count_models(reports) or Counter(report.model_hash for report in reports)
-    scored = list(state.scored_in(round).values())
-    arrived = state.arrived_shares(round) or [0.0]
+    models = round.models or Counter(report.model_hash for report in reports)
+    scored = list(round.scored.values())
+    arrived = round.merges.arrived or [0.0]
     return {
-        "round": round,
+        "round": round.number,
         "peers": len(reports),
         "seconds": max(r.metrics.get("train_seconds", 0.0) + r.seconds for r in reports),
         "exchange_seconds": max(r.seconds for r in reports),
@@ -147,12 +148,12 @@ def _mean_scores(reports: Sequence[RoundReport]) -> dict[str, float | None]:
     return {name: mean(each.get(name) for each in scores) for name in names}
 
 
-def _peer(state: FleetState, outcome: RunOutcome, peer: PeerState) -> dict[str, Any]:
+def _peer(state: LiveRun, outcome: RunOutcome, peer: PeerHistory) -> dict[str, Any]:
     last = peer.last_report
     return {
         "peer": peer.label,
         "peer_id": peer.peer,
-        "device": state.seats[peer.label].device,
+        "device": peer.seat.device,
         "finished": outcome.finished(peer, state.total_rounds),
         "killed": peer.label in outcome.killed,
         "exit": outcome.exit_codes.get(peer.label),
@@ -165,11 +166,11 @@ def _peer(state: FleetState, outcome: RunOutcome, peer: PeerState) -> dict[str, 
 
 
 def print_results(
-    console: Console, state: FleetState, outcome: RunOutcome, faults: Sequence[FaultRecord]
+    console: Console, state: LiveRun, outcome: RunOutcome, faults: Sequence[FaultRecord]
 ) -> None:
     """Print the rounds, the peers, the number of faults, and limits that were not enforced."""
     if state.last_report is not None:
-        console.print(result_tables.rounds_table(state))
+        console.print(rounds_table(state))
         console.print()
     console.print(_peers(state, outcome))
     if faults:
@@ -209,28 +210,28 @@ def _first_and_count(sentences: Sequence[str]) -> str:
     return first.rstrip(".") + more if more else first
 
 
-def _peers(state: FleetState, outcome: RunOutcome) -> Table | Text:
+def _peers(state: LiveRun, outcome: RunOutcome) -> Table | Text:
     table = Table(box=None, padding=(0, 2, 0, 0), header_style="dim")
     table.add_column("device", no_wrap=True)
     table.add_column("peer", no_wrap=True)
     finals = {label: peer.last_scored or peer.last_report for label, peer in state.peers.items()}
-    shown = result_tables.main_score([report for report in finals.values() if report])
-    for name in ("rounds", "complete", *shown):
-        table.add_column(Text(printable(name)), justify="right", no_wrap=True)
+    name, when = state.main_score()
+    shown = [name] if state.score_names or state.means(name, when) else []
+    for head in ("rounds", "complete", *shown):
+        table.add_column(Text(printable(head)), justify="right", no_wrap=True)
     table.add_column("end", overflow="fold")
     many, unlimited = len(state.peers) > MANY, outcome.wrong_limits()
-    for label, seat in state.seats.items():
-        peer = state.peers[label]
+    for label, peer in state.peers.items():
         well = outcome.finished(peer, state.total_rounds)
         if many and well and label not in unlimited:
             continue
         complete = peer.arrived
         table.add_row(
-            seat.device,
+            peer.seat.device,
             label,
             str(len(peer.reports)),
             "-" if complete is None else f"{complete:.0%}",
-            *(_final_score(finals[label], name) for name in shown),
+            *(_final_score(finals[label], name, when) for name in shown),
             _finished_text(label in unlimited) if well else _end_text(peer, outcome),
         )
     if many:
@@ -243,13 +244,13 @@ def _peers(state: FleetState, outcome: RunOutcome) -> Table | Text:
     return Text(sentence) if sentence else table
 
 
-def _final_score(report: RoundReport | None, name: str) -> str:
+def _final_score(report: RoundReport | None, name: str, when: str) -> str:
     if report is None:
         return "-"
-    after = score(report, f"{name}_after")
+    after = score(report, name, "after")
     is_of_discarded_model = report.attested and has_scores(report)
     if after is None and not is_of_discarded_model:
-        return number(score(report, f"{name}_before"))
+        return number(score(report, name, when))
     return number(after)
 
 
@@ -259,7 +260,7 @@ def _finished_text(unlimited: bool) -> Text:
     return Text("finished", "green")
 
 
-def _end_text(peer: PeerState, outcome: RunOutcome) -> Text:
+def _end_text(peer: PeerHistory, outcome: RunOutcome) -> Text:
     if peer.phase == "killed":
         return Text("killed by a fault", "yellow")
     style = "yellow" if peer.label in outcome.killed else "red"

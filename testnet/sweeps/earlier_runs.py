@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import cache
 
-from p2pfl_torrent.runlog.fleet_files import ALONE, POOLED
+from p2pfl_torrent.runlog.history.fleet import ALONE, POOLED
 from p2pfl_torrent.runlog.run_origin import CHANGING, RunOrigin, describe_mixture, read_origin
 from p2pfl_torrent.wording import counted, some_of
 from testnet.plans.fleet_keys import peer_ids

@@ -14,9 +14,9 @@ from statistics import median
 import msgspec
 
 from p2pfl_torrent.config.plain_names import PLAIN_NAMES
-from p2pfl_torrent.runlog.page.load_run import load_run
-from p2pfl_torrent.runlog.page.run_summary import RunSummary
-from p2pfl_torrent.runlog.round_costs import SERVER_FILE, RoundCosts, ServerCosts
+from p2pfl_torrent.runlog.history.round_costs import SERVER_FILE, RoundCosts, ServerCosts
+from p2pfl_torrent.runlog.history.run_history import RunHistory
+from p2pfl_torrent.runlog.run_reader import load_run
 from p2pfl_torrent.wording import size
 from testnet import profiles
 from testnet.plans.description import CONFIGURED_BY, WEEK, Fleet
@@ -115,8 +115,8 @@ def write_server_costs(directory: RunDir, server: ServerPlan, seed: int) -> None
         Client(link, [peer.rounds[number].training_seconds for number in numbers])
         for link, peer in zip(server.clients, peers, strict=True)
     ]
-    update = max(peer.update_bytes for peer in peers)
-    sends_start = peers[0].settings.get("federate.start_weights") != "same"
+    update = max(peer.transfers.update_bytes for peer in peers)
+    sends_start = peers[0].joined.settings.get("federate.start_weights") != "same"
     ends = play_rounds(
         server.link, clients, update, seed, sends_start=sends_start, congestion=server.congestion
     )
@@ -125,7 +125,7 @@ def write_server_costs(directory: RunDir, server: ServerPlan, seed: int) -> None
     for number, times in zip(numbers, ends, strict=True):
         received = 2 * number * len(peers) * update
         rounds[number] = RoundCosts(round(median(times), 3), received, start_bytes + received)
-    aggregator = peers[0].settings.get("federate.aggregator", "fedavg")
+    aggregator = peers[0].joined.settings.get("federate.aggregator", "fedavg")
     method = (
         "The server is computed. Its scores and training times are those of a swarm with exact "
         f"averages ({aggregator}) and no deadline. In each round, every device uploads "
@@ -150,12 +150,12 @@ def _check_settings(settings: Mapping[str, object]) -> None:
             raise _unsupported(f"{key}: {str(settings[key]).lower()}")
 
 
-def _check_run(run: RunSummary) -> None:
+def _check_run(run: RunHistory) -> None:
     for peer in run.peers.values():
-        _check_settings(peer.settings)  # only now are the program's own settings known
+        _check_settings(peer.joined.settings)  # only now are the program's own settings known
     counts = {
-        len(by_peer[label].counted) if label in by_peer else 0
-        for _, by_peer in run.reports()
+        len(each.reports[label].counted) if label in each.reports else 0
+        for each in run.rounds()
         for label in run.peers
     }
     if counts != {len(run.peers)}:

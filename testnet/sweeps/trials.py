@@ -10,8 +10,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import product
 
-from p2pfl_torrent.runlog.fleet_files import ALONE, POOLED, SERVER, runs_root
-from p2pfl_torrent.runlog.round_costs import SERVER_FILE
+from p2pfl_torrent.runlog.fleet_files import runs_root
+from p2pfl_torrent.runlog.history.fleet import ALONE, POOLED, SERVER
+from p2pfl_torrent.runlog.history.round_costs import SERVER_FILE
 from p2pfl_torrent.system.files import read_file
 from testnet import from_arguments
 from testnet.commands import up

@@ -17,8 +17,9 @@ from p2pfl_torrent.cli.demo_result import (
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round_report import OwnerReport, RoundReport
 from p2pfl_torrent.core.user_events import Joined, Left, RoundFinished
-from p2pfl_torrent.runlog.view.peer_state import PeerState
-from p2pfl_torrent.runlog.view.swarm_state import SwarmState
+from p2pfl_torrent.runlog.history.fleet import FleetPeer
+from p2pfl_torrent.runlog.history.live_run import LiveRun
+from p2pfl_torrent.runlog.history.peer_history import PeerHistory
 
 REPORT = RoundReport(
     round=1, next_round=2, closed_by="complete", members=2, owners=(), completeness=1.0,
@@ -29,18 +30,18 @@ REPORT = RoundReport(
 )  # fmt: skip
 
 
-def finished(label: str, *reports: RoundReport) -> PeerState:
+def finished(label: str, *reports: RoundReport) -> PeerHistory:
     """A peer that has finished these rounds and ended."""
-    peer = PeerState(label)
-    peer.handle_event(Joined("ff" * 32, PeerId(f"id of {label}"), 0, 2))
+    peer = PeerHistory(label, FleetPeer(label, "", ""))
+    peer.handle_event(Joined("ff" * 32, PeerId(f"id of {label}"), 0, 2), 0.0)
     for report in reports:
-        peer.handle_event(RoundFinished(report))
-    peer.handle_event(Left("finished"))
+        peer.handle_event(RoundFinished(report), 0.0)
+    peer.handle_event(Left("finished"), 0.0)
     return peer
 
 
-def swarm_of(*peers: PeerState) -> SwarmState:
-    swarm = SwarmState("demo", "", 2, [peer.label for peer in peers])
+def swarm_of(*peers: PeerHistory) -> LiveRun:
+    swarm = LiveRun("demo", "", 2, [peer.label for peer in peers])
     swarm.peers.update((peer.label, peer) for peer in peers)
     return swarm
 

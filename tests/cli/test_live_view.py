@@ -8,8 +8,8 @@ import pytest
 from p2pfl_torrent.cli.live_view import LiveView
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import Joined, Left, PeerEvent
+from p2pfl_torrent.runlog.history.live_run import LiveRun
 from p2pfl_torrent.runlog.view.display import Display, create_console
-from p2pfl_torrent.runlog.view.swarm_state import SwarmState
 
 ME = PeerId("12D3KooWme")
 
@@ -28,7 +28,7 @@ class Source:
 
 
 def following(stream: io.StringIO, source: Source) -> LiveView:
-    swarm = SwarmState("digits", "mesh", 2, ["part 1/2"])
+    swarm = LiveRun("digits", "mesh", 2, ["part 1/2"])
     return LiveView(Display(swarm, create_console(stream)), "part 1/2", source, lambda: None)
 
 
@@ -49,11 +49,11 @@ def test_events_are_printed_during_the_block_and_at_its_end() -> None:
 def test_an_error_of_the_peer_is_not_printed() -> None:
     stream, source = io.StringIO(), Source()
     source.waiting.append(Left("The disk is full."))
-    display = Display(SwarmState("digits", "mesh", 2, ["part 1/2"]), create_console(stream))
+    display = Display(LiveRun("digits", "mesh", 2, ["part 1/2"]), create_console(stream))
     with LiveView(display, "part 1/2", source, lambda: None):
         pass
     assert stream.getvalue() == ""
-    assert display.swarm.peers["part 1/2"].phase == "left"
+    assert display.run.peers["part 1/2"].phase == "left"
 
 
 class Gone(io.StringIO):

@@ -12,7 +12,8 @@ from p2pfl_torrent.core.membership.overlay_topology import seeded_hash
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import ManifestSeen
 from p2pfl_torrent.overlay.identity import Identity
-from p2pfl_torrent.runlog import RunLogWriter, Sample
+from p2pfl_torrent.runlog import RunLogWriter
+from p2pfl_torrent.runlog.history.traffic import Sample
 
 SWARM = "federate: {{mode: swarm, client_num: {peers}}}\ntopology: {{type: {type}, {more}}}\n"
 

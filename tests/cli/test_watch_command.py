@@ -25,13 +25,12 @@ from p2pfl_torrent.runlog.fleet_files import (
     FLEET_EVENTS_FILE,
     LOCK,
     RUNS_VARIABLE,
-    FleetFile,
-    FleetPeer,
     launcher_pid,
     read_fleet,
     runs_root,
     write_fleet,
 )
+from p2pfl_torrent.runlog.history.fleet import FleetFile, FleetPeer
 
 HOLDS = """
 import fcntl, os, sys
@@ -133,13 +132,13 @@ def test_a_site_gets_its_name_when_it_joins(tmp_path):
     with RunLogWriter(tmp_path / "run-north") as log:
         log.flush()
         display, follower = create_view(tmp_path / "run-north", Console(file=io.StringIO()))
-        follower.poll()
-        assert list(display.swarm.peers) == ["run-north"]
+        display.catch_up(follower)
+        assert list(display.run.peers) == ["run-north"]
         log.write(Joined("f" * 64, PeerId("me"), 1, 2, names={"me": "north"}))
-    follower.poll()
+    display.catch_up(follower)
     follower.add_new_peers()
-    assert list(display.swarm.peers) == list(display.swarm.seats) == ["north"]
-    assert display.swarm.name_of("me") == "north"
+    assert list(display.run.peers) == ["north"]
+    assert display.run.name_of("me") == "north"
 
 
 def test_the_peers_of_a_demo_are_watched_together(

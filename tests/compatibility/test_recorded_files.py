@@ -79,7 +79,7 @@ def test_the_run_directory_of_a_fleet_is_read(
     assert main(["report", "fleet", "--json", "-"]) == 0
     report = json.loads(capsys.readouterr().out)
     assert Path(report["page"]).exists()
-    assert len(report["plots"]) >= 10
+    assert len(report["plots"]) >= 7
 
 
 @pytest.mark.thorough

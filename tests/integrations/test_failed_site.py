@@ -6,8 +6,8 @@ import pytest
 
 from p2pfl_torrent import attach, join
 from p2pfl_torrent.peer.local.loss_check import LossCheck
-from p2pfl_torrent.runlog.page.highlights import findings
-from p2pfl_torrent.runlog.page.load_run import load_run
+from p2pfl_torrent.runlog.history.findings import Findings
+from p2pfl_torrent.runlog.run_reader import load_run
 from tests.integrations.test_delivered_model import recorded_warnings
 from tests.integrations.test_site import ALONE, together
 
@@ -116,7 +116,7 @@ def test_a_loop_that_ends_early_is_warned():
 def test_the_losses_outlast_a_restart_and_the_page_shows_the_warning(tmp_path):
     assert warnings_of(with_attach([1, -9], last_round=4, folder=tmp_path), rounds=4) == []
     (message,) = warnings_of(with_attach([1, -9], folder=tmp_path))
-    assert f"1 warned: {message}" in findings(load_run(tmp_path / "logs"))[0]
+    assert f"1 warned: {message}" in Findings(load_run(tmp_path / "logs")).main
 
 
 @pytest.mark.parametrize("stored", ["", json.dumps({"version": 2}), "[" * 5000])

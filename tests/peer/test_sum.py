@@ -13,8 +13,8 @@ from p2pfl_torrent import Peer, SumError
 from p2pfl_torrent.core.value_sums.attendance import SumAttendance
 from p2pfl_torrent.core.value_sums.call import SumCall
 from p2pfl_torrent.core.value_sums.messages import Result
-from p2pfl_torrent.runlog.page.html_page import html_page
-from p2pfl_torrent.runlog.page.load_run import load_run
+from p2pfl_torrent.runlog.page.run_page import html_page
+from p2pfl_torrent.runlog.run_reader import load_run
 from tests.peer.sites import NOISE, SECURE, Sites, nudge
 
 AUTO = {"federate": {"mode": "auto"}}

@@ -55,23 +55,25 @@ from p2pfl_torrent.core.user_events import (
     WarningIssued,
 )
 from p2pfl_torrent.runlog import (
-    CONNECTIONS,
     EVENTS,
-    EXCHANGE,
-    METRICS,
-    SCHEMA,
-    EventTail,
-    Recorder,
     RunLogError,
     RunLogWriter,
-    decode_event,
-    encode_event,
-    encode_log_header,
     read_events,
     read_samples,
     read_statistics,
 )
+from p2pfl_torrent.runlog.log_format import (
+    CONNECTIONS,
+    EXCHANGE,
+    METRICS,
+    SCHEMA,
+    decode_event,
+    encode_event,
+    encode_log_header,
+)
+from p2pfl_torrent.runlog.log_reader import EventTail
 from p2pfl_torrent.runlog.metrics_file import MetricsFile
+from p2pfl_torrent.runlog.recorder import Recorder
 from p2pfl_torrent.runlog.resource_samples import SAMPLES_PER_INTERVAL, Sampler
 
 A, B = PeerId("12D3KooWA"), PeerId("12D3KooWB")

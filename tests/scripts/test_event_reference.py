@@ -11,7 +11,8 @@ import pytest
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.user_events import PeerEvent
-from p2pfl_torrent.runlog import RunLogWriter, Sample
+from p2pfl_torrent.runlog import RunLogWriter
+from p2pfl_torrent.runlog.history.traffic import Sample
 from scripts.event_reference import EXAMPLES, PAGE, attributes, main, markdown
 
 

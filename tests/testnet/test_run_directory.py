@@ -14,13 +14,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from p2pfl_torrent.runlog.fleet_files import (
-    RUNS_VARIABLE,
-    FleetEvent,
-    FleetEventTail,
-    launcher_pid,
-    runs_root,
-)
+from p2pfl_torrent.runlog.fleet_files import RUNS_VARIABLE, FleetEventTail, launcher_pid, runs_root
+from p2pfl_torrent.runlog.history.fleet import FleetEvent
 from testnet.entry import main
 from testnet.runs import run_directory
 from testnet.runs.run_directory import RunDir, RunError

@@ -26,12 +26,12 @@ from p2pfl_torrent.core.user_events import (
 )
 from p2pfl_torrent.runlog import read_events
 from p2pfl_torrent.runlog.history.event_text import describe_event
-from p2pfl_torrent.runlog.page.highlights import headline, highlights
-from p2pfl_torrent.runlog.page.html_page import html_page
-from p2pfl_torrent.runlog.page.load_run import load_run
-from p2pfl_torrent.runlog.page.round_attendance import rounds_by_member
+from p2pfl_torrent.runlog.history.findings import Findings
+from p2pfl_torrent.runlog.history.tables import rounds_by_member
+from p2pfl_torrent.runlog.page.run_page import html_page
+from p2pfl_torrent.runlog.run_reader import load_run
 from p2pfl_torrent.runlog.view.frame import final_frame
-from p2pfl_torrent.runlog.view.result_tables import rounds_table
+from p2pfl_torrent.runlog.view.terminal_tables import rounds_table
 from p2pfl_torrent.wording import MAX_NAMED, with_names
 from testnet.runs import summary
 from tests.virtual.truth import Kill, Model, Update, read_facts
@@ -94,7 +94,9 @@ class RecordedRun:
             for site, time in killed_at.items()
             if all(logged.t <= time + 0.001 for logged in self._logs[site])
         }
-        self._accounts = {number: self._run.account(number) for number, _ in self._run.reports()}
+        self._accounts = {
+            each.number: self._run.account(each.number) for each in self._run.rounds()
+        }
 
     def problems(self) -> list[str]:
         """Describe each statement that contradicts the facts, or the account of its round."""
@@ -129,7 +131,7 @@ class RecordedRun:
             yield from self._check_last_line(describe_event(event, self._run.name_of), site)
         for event in self._events(site, WarningIssued):
             yield from self._check_warning(site, event)
-        if "federate.overlap" not in self._run.peers[site].settings:
+        if "federate.overlap" not in self._run.peers[site].joined.settings:
             yield from self._check_order(site)
 
     def _check_account(self, report: RoundReport) -> Iterator[str]:
@@ -237,7 +239,7 @@ class RecordedRun:
         for member in rounds_by_member(run):
             if wrong := set().union(*member.not_counted.values()) - merged:
                 yield f"{member.member} has missed the rounds {wrong}, which it has not merged"
-        for sentence in highlights(run):
+        for sentence in Findings(run).sentences:
             if sentence.startswith(f"{site} was not waited for"):
                 yield f"it cannot know that {sentence}"
 
@@ -253,7 +255,11 @@ class RecordedRun:
 
     def _check_combined(self) -> Iterator[str]:
         for round, account in self._accounts.items():
-            reports = [each for each in self._run.reports_of(round) if each.next_round == round + 1]
+            reports = [
+                each
+                for each in self._run.round(round).reports.values()
+                if each.next_round == round + 1
+            ]
             if not any(report.owners for report in reports):
                 continue
             holders = Counter(report.model_hash for report in reports)
@@ -283,7 +289,9 @@ class RecordedRun:
             yield f"{display} contradicts the account of round {account.round}: {text}"
 
     def _check_kind(self, display: str, round: int, kind: str) -> Iterator[str]:
-        reports = [each for each in self._run.reports_of(round) if each.is_exact is not None]
+        reports = [
+            each for each in self._run.round(round).reports.values() if each.is_exact is not None
+        ]
         is_whole = True
         for report in reports:
             account = account_of(report)
@@ -295,8 +303,8 @@ class RecordedRun:
     def _check_view(self) -> Iterator[str]:
         console = Console(file=io.StringIO(), width=WIDTH)
         display, follower = watch_command.create_view(self._folder, console)
-        follower.poll()
-        state = display.swarm
+        display.catch_up(follower)
+        state = display.run
         for line in console.file.getvalue().splitlines():
             round = int(_after(r"^round (\d+) is over", line) or 0)
             if round and "no peer merged" not in line:
@@ -312,17 +320,18 @@ class RecordedRun:
         if have_ended and lost != self._logs.keys() and not watch_command._ended(state):
             yield "watch does not end"
         table = _drawn(rounds_table(state))
-        for round, by_peer in state.reports():
+        for each_round in state.rounds():
+            round, by_peer = each_round.number, each_round.reports
             account = self._accounts[round]
             cell = _after(rf"(?m)^ *{round} +\S+ s +(\d+/\d+)", table) if "counted" in table else ""
             if (cell or account.lacking) and cell != f"{len(account.counted)}/{account.expected}":
                 yield f"the table of rounds has '{cell}' for round {round}"
             arrived = [each.arrived for each in by_peer.values() if each.arrived is not None]
-            if summary._round(state, round, by_peer)["least_completeness"] != min(arrived or [0]):
+            if summary._round(each_round)["least_completeness"] != min(arrived or [0]):
                 yield f"the testnet's summary has another share for round {round}"
 
     def _check_page(self) -> Iterator[str]:
-        for part in headline(self._run).partition(": ")[2].split("; "):
+        for part in Findings(self._run).headline.partition(": ")[2].split("; "):
             if "fewest" not in part and " from " not in part:
                 for round in rounds_in(_after(r"counted in rounds? ([^(]*)", part)):
                     yield from self._check_count("the headline", self._accounts[round], part)
@@ -334,7 +343,7 @@ class RecordedRun:
             true = {n for n, each in self._accounts.items() if name in self._names(each.counted)}
             if shown != true or shown & rounds_in(missed) or "unknown" in counted:
                 yield f"the page's table has {name}: {counted} | {missed}"
-        for sentence in highlights(self._run):
+        for sentence in Findings(self._run).sentences:
             for problem in self._check_sentence(sentence):
                 yield f"{problem}: {sentence}"
 

@@ -10,7 +10,6 @@ from collections.abc import Callable, Collection, Set
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Protocol
 
 import trio
@@ -20,8 +19,7 @@ from p2pfl_torrent.config import combine_sources
 from p2pfl_torrent.core import user_events as events
 from p2pfl_torrent.peer.array_peer import ArrayPeer
 from p2pfl_torrent.peer.peer_identity import identity_of
-from p2pfl_torrent.runlog.lines.peer_progress import PeerProgress
-from p2pfl_torrent.runlog.lines.round_lines import RoundLines
+from p2pfl_torrent.runlog.history.own_site import OwnSite
 from p2pfl_torrent.simulation.wait_watch import Terminal, WaitEvent, WaitWatch
 from tests.virtual import threads
 from tests.virtual.cases import FOR_GOOD, PAUSES, Case, Fault
@@ -272,7 +270,4 @@ class Site:
 
 def _lines_of(event: WaitEvent) -> list[str]:
     """Return what a peer with ``show_progress`` writes to a log file."""
-    lines: list[str] = []
-    output = SimpleNamespace(print=lines.append, is_live=False)
-    PeerProgress(output, "", RoundLines()).handle_event(event, 0.0)
-    return lines
+    return OwnSite().handle_event(event)

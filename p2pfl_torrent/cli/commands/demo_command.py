@@ -36,10 +36,9 @@ from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.config.auto_mode import describe_choice
 from p2pfl_torrent.config.swarm_secret import SECRET_VARIABLE, new_secret
 from p2pfl_torrent.core.errors import P2PFLError
-from p2pfl_torrent.runlog.fleet_files import read_run
+from p2pfl_torrent.runlog.history.live_run import LiveRun
+from p2pfl_torrent.runlog.run_reader import RunReader
 from p2pfl_torrent.runlog.view.display import Display, create_console
-from p2pfl_torrent.runlog.view.follower import RunFollower
-from p2pfl_torrent.runlog.view.swarm_state import SwarmState
 
 POLL = 0.2  # seconds between two reads of the peers' logs
 CONFIG = "swarm.yaml"
@@ -66,7 +65,7 @@ def run(arguments: Namespace) -> int:
         console.print(describe_setup(config, labels[-1], arguments.slow_link), soft_wrap=True)
     began = time.monotonic()
     deadline = began + max_demo_seconds(arguments, config)
-    swarm = SwarmState(config.swarm.name, topology_name(config), rounds, labels)
+    swarm = LiveRun(config.swarm.name, topology_name(config), rounds, labels)
     run_dir = arguments.run_dir or (arguments.keep and tempfile.mkdtemp(prefix="p2pfl-demo-run-"))
     with open_run_directories("demo", run_dir or None, console, labels) as dirs:
         variables = {"TMPDIR": str(dirs.scratch), SECRET_VARIABLE: new_secret()}
@@ -139,12 +138,12 @@ def _show_progress(
         ProcessFailedError: one of the processes failed.
         DemoError: the peers did not finish in time.
     """
-    follower = RunFollower(dirs.run, read_run(dirs.run), display)
-    labels = list(display.swarm.peers)
+    reader = RunReader(dirs.run, display.run)
+    labels = list(display.run.peers)
     while True:
         # Read exit codes before the logs, so that the last lines of an ended peer are not missed.
         codes = {label: processes[label].exit_code() for label in labels}
-        follower.poll()
+        display.catch_up(reader)
         for label, code in codes.items():
             if code not in (None, 0):
                 display.show_failure(label, processes[label].failure_reason())

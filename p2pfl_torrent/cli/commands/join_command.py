@@ -24,8 +24,8 @@ from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.config.swarm_secret import without_secret
 from p2pfl_torrent.core.errors import ConfigError, P2PFLError, P2PFLWarning
 from p2pfl_torrent.core.round_report import RoundReport
+from p2pfl_torrent.runlog.history.live_run import LiveRun
 from p2pfl_torrent.runlog.view.display import Display, create_console
-from p2pfl_torrent.runlog.view.swarm_state import SwarmState
 from p2pfl_torrent.wording import describe_privacy_loss
 
 if TYPE_CHECKING:
@@ -74,7 +74,7 @@ def run(arguments: Namespace) -> int:
         console.print(text, markup=False, soft_wrap=True)
     label = config.swarm.site or f"part {part}/{parts}"
     rounds = config.federate.total_round_num
-    swarm = SwarmState(config.swarm.name, topology_name(config), rounds, [label])
+    swarm = LiveRun(config.swarm.name, topology_name(config), rounds, [label])
     display = Display(swarm, console)
     with ExitStack() as stack:
         stack.enter_context(warnings.catch_warnings())

@@ -9,7 +9,6 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from rich.console import Console
-from rich.table import Column, Table
 from rich.text import Text
 
 from p2pfl_torrent.cli.command_output import (
@@ -19,34 +18,22 @@ from p2pfl_torrent.cli.command_output import (
     write_json,
 )
 from p2pfl_torrent.core.errors import P2PFLError
+from p2pfl_torrent.runlog.comparison.comparison_page import comparison_page, comparison_plots
+from p2pfl_torrent.runlog.comparison.site_scores import site_findings
+from p2pfl_torrent.runlog.comparison.tables import comparison_tables, csv_files
+from p2pfl_torrent.runlog.comparison.targets import parse_target
+from p2pfl_torrent.runlog.comparison.variants import compare_runs
 from p2pfl_torrent.runlog.fleet_files import find_run, find_sweep
-from p2pfl_torrent.runlog.page.comparison import compare_runs
-from p2pfl_torrent.runlog.page.comparison_page import comparison_page, comparison_plots
-from p2pfl_torrent.runlog.page.comparison_tables import (
-    completeness_tables,
-    csv_files,
-    result_table,
-    tables_by_site,
-    tables_of_extremes,
-    target_tables,
-)
-from p2pfl_torrent.runlog.page.highlights import headline, highlights
-from p2pfl_torrent.runlog.page.html_page import create_plots, html_page
-from p2pfl_torrent.runlog.page.load_run import load_run
-from p2pfl_torrent.runlog.page.opening import opening
+from p2pfl_torrent.runlog.history.findings import Findings
+from p2pfl_torrent.runlog.history.tables import Table, attendance_table, rounds_by_member
+from p2pfl_torrent.runlog.page.plots import create_plots
 from p2pfl_torrent.runlog.page.plotting import plot_style, to_png, to_svg_file
-from p2pfl_torrent.runlog.page.round_attendance import (
-    HEADS,
-    TITLE,
-    attendance_rows,
-    rounds_by_member,
-)
-from p2pfl_torrent.runlog.page.site_scores import site_findings
-from p2pfl_torrent.runlog.page.targets import parse_target
+from p2pfl_torrent.runlog.page.run_page import html_page
+from p2pfl_torrent.runlog.run_origin import read_origin
+from p2pfl_torrent.runlog.run_reader import load_run
 from p2pfl_torrent.runlog.view.display import create_console
-from p2pfl_torrent.runlog.view.fitted_table import FittedTable
+from p2pfl_torrent.runlog.view.terminal_tables import FittedTable
 from p2pfl_torrent.system.files import replace
-from p2pfl_torrent.wording import describe_equal_rows
 
 PAGE = "report.html"
 
@@ -92,23 +79,13 @@ def _compare(arguments: Namespace, directories: Sequence[Path], sweeps: Mapping[
     _write_all(out, {**plots, **tables, PAGE: page.encode()})
     view = progress_stream(arguments.json)
     print_lines(comparison.headline, *(f"- {note}" for note in comparison.notes), file=view)
-    heads, rows = result_table(comparison)
-    further_scores = heads[3:-2]
-    shown = FittedTable([*reversed(further_scores), "runs"])
-    for head in heads:
-        shown.add_column(Text(head), no_wrap=head != heads[0], overflow="fold")
-    for row in rows:
-        shown.add_row(*map(Text, row))
     console = create_console(view)
-    console.print(shown)
-    for title, heads, rows, caption in (
-        *tables_by_site(comparison),
-        *completeness_tables(comparison),
-        *tables_of_extremes(comparison),
-        *target_tables(comparison, targets),
-    ):
-        _print_table([title, *heads[1:]], rows, console)
-        print_lines(caption, file=view)
+    results, *others = comparison_tables(comparison, targets)
+    _print_table(results, console)
+    for table in others:
+        console.print()
+        _print_table(table._replace(heads=[table.title, *table.heads[1:]]), console)
+        print_lines(table.caption, file=view)
     console.print()
     print_lines(f"The report is in {out / PAGE}, beside its SVG and CSV files", file=view)
     written = {"page": str(out / PAGE), "plots": list(plots), "tables": list(tables)}
@@ -125,33 +102,38 @@ def _report(arguments: Namespace, directory: Path) -> Path:
         summary = load_run(directory)
         drawn = create_plots(summary)
         plots = {f"{plot.name}.png": to_png(plot) for plot in drawn}
-        _write_all(out, {**plots, PAGE: html_page(summary, drawn).encode()})
-    first, more = headline(summary), highlights(summary)
+        page = html_page(summary, drawn, read_origin(directory))
+        _write_all(out, {**plots, PAGE: page.encode()})
+    found = Findings(summary)
     view = progress_stream(arguments.json)
-    print_lines(opening(summary), first, *(f"- {sentence}" for sentence in more), file=view)
-    updates = rounds_by_member(summary)
-    if updates:
-        _print_table(HEADS, attendance_rows(updates), create_console(view), TITLE)
+    print_lines(
+        found.opening, found.headline, *(f"- {each}" for each in found.sentences), file=view
+    )
+    if updates := rounds_by_member(summary):
+        print_lines(file=view)
+        _print_table(attendance_table(updates), create_console(view))
         print_lines(file=view)
     print_lines(f"The report is in {out / PAGE}", file=view)
     written = {"page": str(out / PAGE), "plots": list(plots)}
     write_json(
-        arguments.json, {"headline": first, "sentences": more, "updates": updates, **written}
+        arguments.json,
+        {"headline": found.headline, "sentences": found.sentences, "updates": updates, **written},
     )
     return out / PAGE
 
 
-def _print_table(
-    heads: Sequence[str], rows: Sequence[Sequence[str]], console: Console, title: str = ""
-) -> None:
-    if sentence := describe_equal_rows(heads, rows):
-        console.print(f"\n{title or heads[0]}. {sentence}", markup=False, soft_wrap=True)
+def _print_table(table: Table, console: Console) -> None:
+    if table.sentence:
+        console.print(f"{table.title}. {table.sentence}", markup=False, soft_wrap=True)
         return
-    columns = (Column(Text(head), overflow="fold") for head in heads)
-    shown = Table(*columns, box=None, padding=(0, 2, 0, 0))
-    for row in rows:
+    # Of a comparison's scores, a narrow terminal keeps the first.
+    first_score = 4 if "minus" in table.heads else 3
+    is_by_variant = table.heads[1] in ("runs", "minus") and "rounds" not in table.heads
+    shown = FittedTable([*table.heads[-3 : first_score - 1 : -1], "runs"] if is_by_variant else [])
+    for head in table.heads:
+        shown.add_column(Text(head), overflow="fold")
+    for row in table.rows:
         shown.add_row(*map(Text, row))
-    console.print()
     console.print(shown)
 
 

@@ -22,10 +22,9 @@ from p2pfl_torrent.config import OVERRIDES_VARIABLE
 from p2pfl_torrent.config.swarm_secret import SECRET_VARIABLE, new_secret
 from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.runlog import EVENTS
-from p2pfl_torrent.runlog.fleet_files import read_run
+from p2pfl_torrent.runlog.history.live_run import LiveRun
+from p2pfl_torrent.runlog.run_reader import RunReader
 from p2pfl_torrent.runlog.view.display import Display, create_console
-from p2pfl_torrent.runlog.view.follower import RunFollower
-from p2pfl_torrent.runlog.view.swarm_state import SwarmState
 
 POLL = 0.2  # seconds between two reads of the peers' logs
 OWN_OPTIONS = ("--peers", "--run-dir", "--plain")
@@ -42,7 +41,7 @@ def run(arguments: Namespace) -> int:
     program_copy.check_program(arguments.program, "p2pfl-torrent run")
     console = create_console(plain=arguments.plain)
     labels = [f"peer-{k}" for k in range(1, arguments.peers + 1)]
-    swarm = SwarmState(Path(arguments.program).name, "", 0, labels)
+    swarm = LiveRun(Path(arguments.program).name, "", 0, labels)
     with open_run_directories("run", arguments.run_dir, console, labels) as dirs:
         console.print(SHARED_DIRECTORY, soft_wrap=True)
         copies: dict[str, ChildProcess] = {}
@@ -114,14 +113,14 @@ def _show_progress(
         ProcessFailedError: a copy or the bootstrap node failed.
         ProgramError: a copy ended without having joined, or left too few others.
     """
-    follower = RunFollower(directory, read_run(directory), display)
+    reader = RunReader(directory, display.run)
     ended = EndedCopies({label: directory / label / STATE for label in copies})
     while True:
         # Read exit codes before the logs, so that the last lines of an ended peer are not missed.
         codes = {label: copy.exit_code() for label, copy in copies.items()}
-        for label, event in follower.poll():
+        for label, event in display.follow(reader):
             ended.handle_event(label, event)
-        gone = {display.swarm.peers[label].peer: label for label in codes if codes[label] == 0}
+        gone = {display.run.peers[label].peer: label for label in codes if codes[label] == 0}
         if notice := ended.go_on_without(gone):
             display.keep_line(notice)
         for label, reason in ended.take_stranded(gone).items():

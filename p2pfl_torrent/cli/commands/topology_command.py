@@ -31,8 +31,9 @@ from p2pfl_torrent.core.membership.registered_topologies import is_registered
 from p2pfl_torrent.core.membership.roster import first_roster
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.routes import MODES
+from p2pfl_torrent.runlog.graph_layout import Edge, Point
+from p2pfl_torrent.runlog.view.canvas import Canvas, node_positions
 from p2pfl_torrent.runlog.view.display import create_console
-from p2pfl_torrent.runlog.view.graph import Canvas, Edge, Point, node_positions
 from p2pfl_torrent.wording import printable
 
 MAX_DRAWN = 40  # peers; a drawing or list of more cannot be read in a terminal

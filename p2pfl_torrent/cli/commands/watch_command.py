@@ -4,23 +4,23 @@ from __future__ import annotations
 
 import time
 from argparse import Namespace
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 
 from rich.console import Console
+from rich.live import Live
+from rich.text import Text
 
 from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.runlog.fleet_files import (
-    FLEET,
     find_named,
     find_run,
     is_run,
     launcher_pid,
-    read_run,
 )
+from p2pfl_torrent.runlog.history.live_run import LiveRun
+from p2pfl_torrent.runlog.run_reader import RunReader, new_history
 from p2pfl_torrent.runlog.view.display import Display, create_console
-from p2pfl_torrent.runlog.view.fleet_state import FleetState
-from p2pfl_torrent.runlog.view.follower import RunFollower
-from p2pfl_torrent.runlog.view.swarm_state import SwarmState
 
 INTERVAL = 0.25  # seconds between two reads; the live view is redrawn about as often
 
@@ -34,48 +34,48 @@ def run(arguments: Namespace) -> int:
     console = create_console(plain=arguments.plain)
     path = Path(arguments.run)
     if path.is_dir() and not (is_run(path) or is_run(find_named(arguments.run))):
-        console.print(f"Waiting for a site's logs in {path}", markup=False, soft_wrap=True)
-        while path.is_dir() and not is_run(path):
-            time.sleep(INTERVAL)
+        with _shown_meanwhile(console, f"Waiting for a site's logs in {path}"):
+            while path.is_dir() and not is_run(path):
+                time.sleep(INTERVAL)
     directory = find_run(arguments.run).absolute()
-    display, follower = create_view(directory, console)
+    display, reader = create_view(directory, console)
     try:
-        _follow(follower, display, directory)
+        _follow(reader, display, directory)
     except KeyboardInterrupt:
         console.print(f"The run goes on; its logs are in {directory}", markup=False, soft_wrap=True)
         raise
     return 0
 
 
-def create_view(directory: Path, console: Console) -> tuple[Display, RunFollower]:
-    """Return a display for a run, and the follower that updates it from the logs."""
-    fleet = read_run(directory)
-    about = fleet.name, fleet.topology, fleet.rounds
-    state: SwarmState
-    if (directory / FLEET).exists():
-        state = FleetState(*about, fleet.seats)
-    else:
-        state = SwarmState(*about, [seat.label for seat in fleet.seats])
-    display = Display(state, console)
-    is_fleet = isinstance(state, FleetState)
-    return display, RunFollower(directory, fleet, display, renames_peers=not is_fleet)
+def _shown_meanwhile(console: Console, text: str) -> AbstractContextManager[object]:
+    """Show a line during a block. A terminal loses it afterwards, and a file keeps it."""
+    if console.is_terminal and not console.is_dumb_terminal:
+        return Live(Text(text), console=console, transient=True)
+    console.print(text, markup=False, soft_wrap=True)
+    return nullcontext()
 
 
-def _follow(follower: RunFollower, display: Display, directory: Path) -> None:
+def create_view(directory: Path, console: Console) -> tuple[Display, RunReader]:
+    """Return a display for a run, and the reader of its logs."""
+    run = new_history(directory, LiveRun)
+    return Display(run, console), RunReader(directory, run)
+
+
+def _follow(reader: RunReader, display: Display, directory: Path) -> None:
     """Show a run until it ends.
 
     Raises:
         WatchError: the fleet's launcher is gone, and the fleet was not ended.
     """
-    state = display.swarm
+    state = display.run
     with display:
         while True:
             # Check this before reading the log: a launcher that ends properly logs the end while
             # it still holds the run directory.
-            is_abandoned = isinstance(state, FleetState) and launcher_pid(directory) is None
-            if not isinstance(state, FleetState):
-                follower.add_new_peers()
-            follower.show_new()
+            is_abandoned = state.is_fleet and launcher_pid(directory) is None
+            if not state.is_fleet:
+                reader.add_new_peers()
+            display.catch_up(reader)
             if _ended(state):
                 return
             if is_abandoned:
@@ -87,8 +87,8 @@ def _follow(follower: RunFollower, display: Display, directory: Path) -> None:
     )
 
 
-def _ended(state: SwarmState) -> bool:
-    if isinstance(state, FleetState):
+def _ended(state: LiveRun) -> bool:
+    if state.is_fleet:
         return state.has_ended
     peers = state.peers.values()
     # While all are silent, they may only be suspended or about to be started again.

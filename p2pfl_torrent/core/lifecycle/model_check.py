@@ -135,6 +135,9 @@ class ModelCheck:
             )
             return None
         if ours is None or not alike:
+            share = f"{sum(base != own for base in votes.values())} of {len(votes)} members"
+            if (models := len(set(votes.values()))) > 2:
+                share += f", and there are {models} models"
             advice = "check the links between the sites"
             if life.round_terms.has_deadline:
                 advice = "raise bittorrent.timeout at every peer"

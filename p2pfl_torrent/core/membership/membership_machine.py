@@ -57,6 +57,7 @@ from p2pfl_torrent.core.membership.statements import (
     JOINING,
     LEFT,
     MAX_INCARNATION,
+    NAME,
     VERSION,
     Farewell,
     MemberRecord,
@@ -114,6 +115,7 @@ class Membership:
         entry_points: Sequence[PeerAddress] = (),
         former_members: Sequence[PeerAddress] = (),
         admission: Admission | None = None,
+        name: str = "",
     ) -> None:
         """Start without any other member.
 
@@ -121,6 +123,7 @@ class Membership:
             entry_points: bootstrap nodes with their addresses.
             former_members: members known from before a restart, with their addresses.
             admission: decides which peers may be members, in a swarm that is not open.
+            name: of this peer's site, which its record announces.
         """
         self.local = local
         self.policy = policy or FailureDetectorPolicy()
@@ -132,6 +135,7 @@ class Membership:
         self._activity: Activity | None = None
         self._activities: dict[PeerId, Activity | None] = {}  # as they were last reported
         self._classes = ""
+        self._name = name
         self._downlink = 0
         self._downlinks: dict[PeerId, int] = {}  # likewise
         self._admission = admission
@@ -448,6 +452,8 @@ class Membership:
         entries = [] if self._activity is None else list(self._activity.entries)
         if self._downlink:  # after the activity, which readers expect in the first place
             entries.append(f"{DOWNLINK}{self._downlink}")
+        if self._name:
+            entries.append(f"{NAME}{self._name}")
         signed = sign_record(
             self.local,
             self.member_table.swarm,

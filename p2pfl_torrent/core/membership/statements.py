@@ -37,6 +37,7 @@ JOINING, ACTIVE, LEFT = range(3)  # a record's status
 RESULT = "/result/"  # begins an entry among a record's addresses that is none; see ``result_entry``
 DOWNLINK = f"{RESULT}downlink/"  # begins such an entry, which ends with bytes per second
 CLASSES = f"{RESULT}classes/"  # begins such an entry, which ends with a hash of the classes
+NAME = f"{RESULT}name/"  # begins such an entry, which ends with the name of the site
 _DOWNLINK_ENTRY = re.compile(rf"{DOWNLINK}([0-9]{{1,13}})")
 
 Incarnation = Annotated[int, msgspec.Meta(ge=1, le=MAX_INCARNATION)]
@@ -52,7 +53,8 @@ class MemberRecord(msgspec.Struct, frozen=True, array_like=True, tag=1):
             JOINING, the round that it can resume after a restart, or 0 if it has finished none.
         addrs: multiaddrs at which the peer can be dialled, best first. The record with which a peer
             leaves after the last round has a ``result_entry`` before them, and that of a member in
-            a long round its ``Activity``. A slow downlink follows those. The classes come last.
+            a long round its ``Activity``. A slow downlink and the site's name follow those. The
+            classes come last.
     """
 
     version: Annotated[int, msgspec.Meta(ge=VERSION, le=VERSION)]
@@ -183,6 +185,11 @@ def read_downlink(addrs: Sequence[str]) -> int:
     """Return the bytes per second that a member announces for its downlink; 0 if it does not."""
     found = filter(None, map(_DOWNLINK_ENTRY.fullmatch, addrs))
     return next((int(entry[1]) for entry in found), 0)
+
+
+def read_name(addrs: Sequence[str]) -> str:
+    """Return the name that a member gives its site, unchecked; empty if it gives none."""
+    return next((each.removeprefix(NAME) for each in addrs if each.startswith(NAME)), "")
 
 
 def duplicate_entry(record: bytes) -> str:

@@ -27,7 +27,7 @@ from p2pfl_torrent.core.record.sync import Sync, decode_sync, first_request, rep
 from p2pfl_torrent.core.requests import Requests
 from p2pfl_torrent.core.round.context import Context
 from p2pfl_torrent.core.round.round_merger import MergedRound
-from p2pfl_torrent.core.round_report import RoundReport
+from p2pfl_torrent.core.round_report import RoundReport, account_of
 from p2pfl_torrent.core.routes.reduce.forwarding import followers
 from p2pfl_torrent.core.shared_metrics import read_standing
 
@@ -81,8 +81,8 @@ class RecordKeeper:
     ) -> None:
         """Sign a round that this peer has finished; the arguments are those of ``RecordRound``."""
         start = self._life.base_hash if merged is None else merged.start_hash
-        has_average = report.untouched < len(self._context.plan.layout.chunks)
-        counted = sorted({owner.owner for owner in report.owners if owner.merged and has_average})
+        account = account_of(report)
+        counted = sorted(map(PeerId, account.counted | {site for site, _ in account.late}))
         await self._sign(report.round, start, bytes.fromhex(report.model_hash), counted)
 
     async def confirm(self) -> None:

@@ -23,6 +23,8 @@ class MeetingLog:
     def __init__(self, local: LocalPeer) -> None:
         self._local = local
         self._log = TableLog(local.config, local.feed.emit)
+        if name := local.config.swarm.site_name:
+            self._log.names.setdefault(local.id, name)
         self._present: Collection[PeerId] = ()
 
     @asynccontextmanager

@@ -31,6 +31,7 @@ from p2pfl_torrent.peer.export.exported_tensors import (
 )
 from p2pfl_torrent.peer.export.model_record import (
     NoRecordError,
+    counted_in,
     record_path,
     sealed_record,
     signed_hash,
@@ -116,7 +117,9 @@ def export_model(
     if best:
         round, scorers = _best_round(genesis.terms, round, arrays, files)
         sites = site_names(state_dir, genesis)
-        if unscored := sites_without_score(scorers, sites):
+        if unscored := sites_without_score(
+            scorers, sites, counted_in(state_dir, genesis, round + 1)
+        ):
             notes.append(describe_unscored(round, [sites[site] for site in unscored]))
         arrays = read(round)
     tensors = exchanged_tensors(spec, arrays)

@@ -115,6 +115,12 @@ def site_names(state_dir: Path, genesis: Genesis) -> dict[PeerId, str]:
     return names
 
 
+def counted_in(state_dir: Path, genesis: Genesis, round: int) -> list[tuple[PeerId, ...]]:
+    """Return the sites whose updates have counted in a round, for each of the record's entries."""
+    entries = (signed.entry for signed in RecordLog(state_dir, genesis.swarm_id).read())
+    return list(dict.fromkeys(entry.counted for entry in entries if entry.round == round))
+
+
 def _identity(state_dir: Path) -> Identity:
     if not (state_dir / KEY_FILE).is_file():
         raise NoRecordError(f"{state_dir} has no {KEY_FILE} to sign one with.")

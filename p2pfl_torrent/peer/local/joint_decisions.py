@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from p2pfl_torrent.core.advice import FOR_ROUNDS
@@ -38,6 +38,7 @@ class JointDecisions:
     """Acts on the shared metrics in this peer's checkpoints. It stores nothing else.
 
     Args:
+        counted_in: returns the sites whose updates the record lists for a round.
         is_weighted: whether updates count by their numbers of samples.
         is_masked: whether the swarm has secure sums.
         evaluate_every: the rounds between two validations.
@@ -50,13 +51,16 @@ class JointDecisions:
         life: Lifecycle,
         emit: Callable[[WarningIssued], object],
         *,
+        counted_in: Callable[[int], Collection[str]],
         is_weighted: bool,
         is_masked: bool,
         evaluate_every: int,
     ) -> None:
         self._evaluate_every = evaluate_every
         self._longest_gap = evaluate_every  # rounds without a mean that are no reason to warn
+        self._counted_in = counted_in
         self._is_weighted = is_weighted
+        self._best_scorers: Collection[str] = ()  # as they were last worked out
         self._is_masked = is_masked
         self._scores: dict[int, float] = {}  # this site's, of the best round and the last
         self._terms = terms
@@ -127,16 +131,25 @@ class JointDecisions:
         return report
 
     def _with_best_round(self, report: RoundReport) -> RoundReport:
-        lacking = self._sites_without_score(self._standing.best_scorers, report)
-        return replace(report, best_round=self._standing.best_round, best_round_lacks=lacking)
+        best = self._standing.best_round
+        guesses = self._best_scorers, () if best is None else self._counted_in(best + 1)
+        lacking = self._sites_without_score(self._standing.best_scorers, report, guesses)
+        if lacking:
+            self._best_scorers = self._life.machine.state.members - set(lacking)
+        return replace(report, best_round=best, best_round_lacks=lacking)
 
     def _sites_without_score(
-        self, fingerprint: Sequence[float], report: RoundReport
+        self,
+        fingerprint: Sequence[float],
+        report: RoundReport,
+        guesses: Sequence[Collection[str]] = (),
     ) -> tuple[PeerId, ...]:
         """Return the sites that a fingerprint lacks, except those that are gone."""
         life = self._life
         present = {life.machine.local, *life.last_members, *report.counted, *report.lacking}
-        lacking = sites_without_score(fingerprint, present | life.machine.state.members)
+        lacking = sites_without_score(
+            fingerprint, present | life.machine.state.members, (report.counted, *guesses)
+        )
         return tuple(site for site in lacking if site in present)
 
     def _names(self, sites: Iterable[PeerId]) -> list[str]:

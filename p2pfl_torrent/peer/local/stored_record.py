@@ -36,7 +36,7 @@ def start_record(
     requests = MemberRequests(
         local.host, connection, PROTOCOL_ID, MAX_MESSAGE, nursery, keeps_streams=False
     )
-    name = SiteNames(local.config).by_id.get(local.id, "")
+    name = SiteNames(local.config).by_id.get(local.id, local.config.swarm.site_name)
     archive = resources.enter_context(closing(RecordArchive(local.state_dir)))
     keeper = RecordKeeper(
         context,

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from p2pfl_torrent import statistics as events
-from p2pfl_torrent.runlog.history.run_history import why_left
-from p2pfl_torrent.statistics import NameOf
+from p2pfl_torrent.core import user_events as events
+from p2pfl_torrent.core.round_report import NameOf, describe_result
 from p2pfl_torrent.wording import (
     NO_DEADLINE,
     counted,
@@ -115,7 +114,7 @@ def describe_event(event: events.PeerEvent, name_of: NameOf) -> str | None:
         case events.RoundFinished():
             report = event.report
             outcome = "finished" if report.next_round > report.round else "stays open"
-            return f"round {report.round} {outcome}: {events.describe_result(report, name_of)}"
+            return f"round {report.round} {outcome}: {describe_result(report, name_of)}"
         case events.ScoresShown():
             scores = ", ".join(f"{name} {value:.4g}" for name, value in event.scores.items())
             when = f"after round {event.round}" if event.round else "before the rounds"
@@ -134,6 +133,11 @@ def describe_event(event: events.PeerEvent, name_of: NameOf) -> str | None:
         case events.Left():
             return "has finished" if event.reason == "finished" else f"stopped: {why_left(event)}"
     return None
+
+
+def why_left(event: events.Left) -> str:
+    """Return "finished", or the most exact reason for which a peer has stopped."""
+    return f"its program raised {event.error}" if event.error else event.reason
 
 
 def _describe_participation(event: events.Participation, name_of: NameOf) -> str:

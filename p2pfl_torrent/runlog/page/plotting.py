@@ -1,15 +1,16 @@
-"""Creates plots with matplotlib: SVG whose colours the page can change, and PNG files."""
+"""Draws plots with matplotlib, as files or into a page whose style sheet sets their colours."""
 
 from __future__ import annotations
 
 import io
-import math
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from html import escape
 from typing import TYPE_CHECKING, Any
+
+import jinja2
 
 from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.core.extras import install_command
@@ -20,36 +21,24 @@ if TYPE_CHECKING:
 
 NARROW, WIDE = 4.4, 10.4  # inches; a phone or one column of the page, and the page's full width
 PNG_DPI = 180
+MAX_ROW_LABELS = 24
 
 # Each colour has one meaning. They also differ in lightness, for colour-blind readers and for
 # printing in grey. DARK has their replacements for dark screens.
 INK, QUIET, GRID, PAPER = "#1d242b", "#5d6873", "#dde2e7", "#fefefe"
 MERGED, OWN, THIRD, WRONG = "#1b6aa8", "#d9822b", "#9fb3c4", "#b02a30"
 WAITING = "#e9dfc4"
-RANKS = ("#0d3a61", "#2b659a", "#5a8fc0", "#8fb6d9", "#c0d7ea", "#e4eef6")
-"""Colours for importance, the most important first."""
+BLUES = ("#8fb6d9", "#5a8fc0", "#2b659a", "#0d3a61")
+"""Colours for amounts, the least first."""
 
 SERIES = (MERGED, OWN, "#2f8f6b", WRONG, "#8a5fb0", THIRD, "#7a5230")
 """Colours for the values of a varied name."""
-
-PHASES = (
-    ("training", THIRD),
-    ("waiting", WAITING),
-    ("exchange", MERGED),
-    ("model download", RANKS[0]),
-    ("averaging", OWN),
-)
-"""The parts of a round, as in ``PeerRound.phase_times``, with their colours."""
-
-SOLO_PHASES = (("training", THIRD), ("", OWN), ("", OWN), ("", OWN), ("end of the round", OWN))
-"""The same for peers that train alone. Parts without a name are left out of the legend."""
 
 DARK = {
     INK: "#e8ecf0", QUIET: "#a3aeb9", GRID: "#39424b", PAPER: "#1a2027",
     MERGED: "#63aee8", OWN: "#f2a65a", THIRD: "#5f7283", WRONG: "#ff8a86", WAITING: "#45412f",
     SERIES[2]: "#62c9a0", SERIES[4]: "#c3a0e6", SERIES[6]: "#b8926f",
-    **dict(zip(RANKS, ("#e2effb", "#a9cdee", "#74a7d4", "#4a7dab", "#315678", "#243a4f"),
-               strict=True)),
+    **dict(zip(BLUES, ("#4a7dab", "#74a7d4", "#a9cdee", "#e2effb"), strict=True)),
 }  # fmt: skip
 """The colours for dark screens."""
 
@@ -97,14 +86,14 @@ class PlotsMissingError(P2PFLError):
 
 @dataclass(frozen=True, slots=True)
 class Plot:
-    """A plot that can be drawn at different widths.
+    """A plot that can be drawn in several formats.
 
     Attributes:
         name: name of its PNG file, without the ending.
         caption: a description of one or two sentences.
         draw: draws it into a figure.
-        height: height in inches at the narrow width.
-        wide_height: height in inches at the page's full width; None if it is always narrow.
+        height: in inches.
+        is_wide: whether it takes the page's full width.
     """
 
     name: str
@@ -112,7 +101,7 @@ class Plot:
     caption: str
     draw: Callable[[Figure], None]
     height: float = 2.7
-    wide_height: float | None = None
+    is_wide: bool = False
 
 
 def check_matplotlib() -> None:
@@ -135,57 +124,61 @@ def plot_style() -> Iterator[None]:
         yield
 
 
-def to_svg(plot: Plot, width: float = NARROW) -> str:
-    """Draw a plot as an SVG element for HTML; its style sheet must include ``variables``."""
-    figure = _figure(plot, width)
-    file = io.StringIO()
-    figure.savefig(file, format="svg", metadata={"Date": None, "Creator": None})
-    text = file.getvalue()
+def render_page(plots: Sequence[Plot], **values: object) -> str:
+    """Fill in ``page.html``, which escapes every text."""
+    loader = jinja2.PackageLoader(__package__, "")
+    templates = jinja2.Environment(loader=loader, autoescape=True)
+    drawn = [(plot, _inline_svg(plot)) for plot in plots]
+    return templates.get_template("page.html").render(plots=drawn, colours=DARK, **values)
+
+
+def _inline_svg(plot: Plot) -> str:
+    """Draw a plot as an SVG element, with the variables of ``page.css`` for its colours."""
+    text = _save(plot, format="svg", metadata={"Date": None, "Creator": None}).decode()
     text = text[text.index("<svg") :]
     text = re.sub(r"<metadata>.*?</metadata>\s*", "", text, flags=re.DOTALL)
     text = re.sub(r' (?:width|height)="[\d.]+pt"', "", text, count=2)
-    # Matplotlib's ids are unique only in one file, and the page has many.
-    mark = f"{plot.name}-{'wide' if width == WIDE else 'narrow'}-"
-    text = re.sub(r'( id="|url\(#|href="#)', rf"\g<1>{mark}", text)
-    text = re.sub(r"font: ([\w. ]*px) '[^\"]*?sans-serif", r"font: \1 var(--font)", text)
-    text = re.sub("|".join(DARK), lambda found: f"var({variable(found[0])})", text)
-    label = f' role="img" aria-label="{escape(plot.title)}"'
-    return text.replace("<svg", f"<svg{label}", 1).strip()
+
+    def adapt(tag: re.Match[str]) -> str:
+        # Matplotlib's ids are unique only in one file, and the page has many.
+        adapted = re.sub(r'( id="|url\(#|href="#)', rf"\g<1>{plot.name}-", tag[0])
+        adapted = re.sub(r"font: ([\w. ]*px) '[^\"]*?sans-serif", r"font: \1 var(--font)", adapted)
+        return re.sub("|".join(DARK), lambda colour: f"var(--c{colour[0][1:]})", adapted)
+
+    text = re.sub(
+        r"<[^>]*(?:#|font| id=)[^>]*>", adapt, text
+    )  # names between tags stay as they are
+    return text.replace("<svg", f'<svg role="img" aria-label="{escape(plot.title)}"', 1).strip()
 
 
 def to_svg_file(plot: Plot) -> bytes:
     """Draw a plot as an SVG file, without a title, as a paper needs it."""
-    file, metadata = io.BytesIO(), {"Date": None, "Creator": None}
-    _figure(plot, NARROW).savefig(file, format="svg", facecolor=PAPER, metadata=metadata)
-    return file.getvalue()
+    return _save(plot, format="svg", facecolor=PAPER, metadata={"Date": None, "Creator": None})
 
 
 def to_png(plot: Plot) -> bytes:
     """Draw a plot with its title as a PNG picture."""
-    figure = _figure(plot, NARROW if plot.wide_height is None else WIDE)
-    figure.suptitle(plot.title, x=0.01, ha="left", fontsize=11, fontweight="bold")
+    return _save(plot, plot.title, format="png", dpi=PNG_DPI, facecolor=PAPER)
+
+
+def _save(plot: Plot, title: str = "", **options: Any) -> bytes:
+    from matplotlib.figure import Figure
+
+    figure = Figure(figsize=(WIDE if plot.is_wide else NARROW, plot.height))
+    plot.draw(figure)
+    if title:
+        figure.suptitle(title, x=0.01, ha="left", fontsize=11, fontweight="bold")
     file = io.BytesIO()
-    figure.savefig(file, format="png", dpi=PNG_DPI, facecolor=PAPER, metadata={"Software": None})
+    figure.savefig(file, **options)
     return file.getvalue()
 
 
-def variable(colour: str) -> str:
-    """Return the CSS variable of a colour."""
-    return f"--c{colour[1:]}"
-
-
-def variables(colours: Mapping[str, str]) -> str:
-    """Return CSS declarations of the colours' variables with the given values."""
-    return "".join(f"{variable(name)}:{value};" for name, value in colours.items())
-
-
-def _figure(plot: Plot, width: float) -> Figure:
-    from matplotlib.figure import Figure
-
-    height = plot.wide_height if plot.wide_height is not None and width == WIDE else plot.height
-    figure = Figure(figsize=(width, height))
-    plot.draw(figure)
-    return figure
+def phase_styles(trains_alone: bool) -> list[tuple[str, str]]:
+    """Return the name and colour of each part of a round. A legend leaves out empty names."""
+    if trains_alone:
+        return [("training", THIRD), *[("", OWN)] * 3, ("end of the round", OWN)]
+    names = "training", "waiting", "exchange", "model download", "averaging"
+    return list(zip(names, (THIRD, WAITING, MERGED, BLUES[-1], OWN), strict=True))
 
 
 def draw_boxes(axes: Axes, found: Iterable[Box], **look: Any) -> None:
@@ -198,7 +191,7 @@ def draw_boxes(axes: Axes, found: Iterable[Box], **look: Any) -> None:
         corners += [(left, low), (right, low), (right, high), (left, high), (left, low)]
     codes = [Path.MOVETO, Path.LINETO, Path.LINETO, Path.LINETO, Path.CLOSEPOLY]
     if corners:
-        axes.add_patch(PathPatch(Path(corners, codes * (len(corners) // 5)), lw=0, **look))
+        axes.add_patch(PathPatch(Path(corners, codes * (len(corners) // 5)), **{"lw": 0, **look}))
 
 
 def set_round_axis(axes: Axes, numbers: Sequence[int]) -> None:
@@ -212,19 +205,15 @@ def set_round_axis(axes: Axes, numbers: Sequence[int]) -> None:
         axes.set_xlim(numbers[0] - 0.5, numbers[-1] + 0.5)
 
 
-def set_log_axis(axes: Axes, name: Callable[[float, object], str]) -> None:
-    """Set up a logarithmic horizontal axis, with about five labels for any range."""
-    from matplotlib.ticker import LogLocator, MaxNLocator, NullLocator
-
-    axes.set_xscale("log")
-    low, high = axes.get_xlim()
-    decades = math.log10(high / low)
-    steps = (1.0,) if decades > 2 else (1.0, 2.0, 5.0) if decades > 1 else (1.0, 2.0, 3.0, 5.0)
-    axes.xaxis.set_major_locator(
-        LogLocator(subs=steps, numticks=7) if decades > 0.6 else MaxNLocator(nbins=4)
-    )
-    axes.xaxis.set_minor_locator(NullLocator())
-    axes.xaxis.set_major_formatter(name)
+def label_rows(axes: Axes, labels: Sequence[str]) -> None:
+    """Set up rows from top to bottom, with labels if there are not too many."""
+    if len(labels) <= MAX_ROW_LABELS:
+        axes.set_yticks(range(len(labels)), labels)
+    else:
+        axes.set_yticks([])
+        axes.set_ylabel(f"{len(labels)} peers")
+    axes.set_ylim(len(labels) - 0.4, -0.6)
+    axes.grid(axis="y", visible=False)
 
 
 def add_legend(axes: Axes, columns: int = 3, **options: Any) -> None:
@@ -242,12 +231,3 @@ def format_bytes(value: float, _: object = None) -> str:
             return f"{abs(value):.3g} {unit}"
         value /= 1000
     return f"{abs(value):.3g} TB"
-
-
-def format_bit_rate(value: float, _: object = None) -> str:
-    """Format a rate in bit/s."""
-    for unit in ("bit/s", "kbit/s", "Mbit/s"):
-        if value < 1000:
-            return f"{value:.3g} {unit}"
-        value /= 1000
-    return f"{value:.3g} Gbit/s"

@@ -1,1 +1,1 @@
-"""What a peer reports: logs, metrics, statistics and warnings."""
+"""Turns the state of a running peer into events, warnings and statistics, and passes them on."""

@@ -30,8 +30,8 @@ from p2pfl_torrent.core.user_events import (
     WaitingToLeave,
     WarningIssued,
 )
-from p2pfl_torrent.runlog import exchange_line
 from p2pfl_torrent.runlog.history.event_text import describe_event
+from p2pfl_torrent.runlog.log_format import exchange_line
 from p2pfl_torrent.wording import escape_controls
 
 log = logging.getLogger("p2pfl_torrent.peer")

@@ -34,7 +34,10 @@ def participation(
     membership = life.membership
     joined = {PeerId(each.peer) for each in membership.member_table if each.joined_round}
     lost = (joined & membership.dead()) - membership.revoked()
-    members = sorted({*counts, *life.last_members, *lost, *map(PeerId, named_sites)})
+    # A member that has failed in its first training is in no round of the record.
+    began = {PeerId(r.peer) for r in membership.member_table if 0 < r.joined_round < life.round}
+    began -= membership.revoked()
+    members = sorted({*counts, *life.last_members, *lost, *began, *map(PeerId, named_sites)})
     from_other_model: Counter[PeerId] = Counter()
     cut_off: Counter[PeerId] = Counter()
     if life.machine.route.has_common_model:

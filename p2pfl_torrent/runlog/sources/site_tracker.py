@@ -12,6 +12,7 @@ from p2pfl_torrent.config import PeerConfig, SiteNames
 from p2pfl_torrent.core.adaptation.rules import SPREAD_SHARE
 from p2pfl_torrent.core.exchange.waiting import ABSENT, Goal, planning_seconds
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
+from p2pfl_torrent.core.membership.statements import read_name
 from p2pfl_torrent.core.peer_statistics import SiteRow, SiteTable
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.record.record import Record
@@ -68,12 +69,14 @@ class SiteTracker:
     def __init__(
         self,
         config: PeerConfig,
+        names: SiteNames,
         life: Lifecycle,
         record: Record,
         phase: Callable[[], str],
         emit: Callable[[PeerEvent], None],
     ) -> None:
         self._exact_seconds = 0.0
+        self._names = names
         self._life = life
         self._state = life.machine.state
         self._route = life.machine.route
@@ -180,6 +183,9 @@ class SiteTracker:
         usual = {member: each.usual_seconds for member, each in life.pace.last_activities.items()}
         usual[state.local] = math.ceil(life.activity.usual_seconds)
         sites = {*self._log.names, *states, *state.live}
+        table = life.membership.member_table
+        self._names.announce({record.peer: read_name(record.addrs) for record in table})
+        named = {site: name for site in sorted(sites) if (name := self._names.by_id.get(site))}
         blocking = self._blocking()
         unsettled: set[PeerId] = set()
         if not self._route.has_common_model or self._route.group_number is not None:
@@ -187,7 +193,7 @@ class SiteTracker:
             unsettled = {state.local, *state.live, *blocking, *life.membership.finished()}
         return SiteFacts(
             local=state.local,
-            names=self._log.names,
+            names=self._log.names | named,
             states=states,
             round=state.round,
             live=state.live,

@@ -16,6 +16,7 @@ from p2pfl_torrent.wording import short_id, with_names
 
 _PACKAGE = __name__.partition(".")[0]
 _SKIPPED = (_PACKAGE, "lightning", "transformers")  # Lightning hides the category of its warnings
+_ABOUT_ROUNDS = ("In round", "The last round", "The best round")
 _RESULT_TOPICS = (FINAL_MODEL, "changed ", "added")  # prefixes
 
 
@@ -52,12 +53,10 @@ class UserWarnings:
 
     Attributes:
         about_result: the warnings that the program's result may not be the swarm's model.
-        has_round_lines: whether rounds are printed. Warnings about them then shorten PeerIds too.
     """
 
     def __init__(self) -> None:
         self.about_result: list[str] = []
-        self.has_round_lines = False
         self._topics: set[str] = set()
         self._pending: deque[str] = deque()
         self._lock = threading.Lock()
@@ -74,7 +73,7 @@ class UserWarnings:
                 return False
             self._topics.add(warning.topic)
         message = warning.message
-        if self.has_round_lines and message.startswith(("In round", "The last round")):
+        if message.startswith(_ABOUT_ROUNDS):  # they name a site as the line of the round does
             message = with_names(message, short_id)
         if warning.topic.startswith(_RESULT_TOPICS):
             self.about_result.append(message)

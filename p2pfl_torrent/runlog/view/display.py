@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import sys
 import time
-from collections.abc import Iterable
+from collections import deque
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack
 from typing import TextIO
 
@@ -13,9 +14,10 @@ from rich.console import Console, ConsoleDimensions, ConsoleOptions, RenderableT
 from rich.live import Live
 from rich.segment import Segment
 
+from p2pfl_torrent.core.user_events import PeerEvent
+from p2pfl_torrent.runlog.history.live_run import LiveRun
+from p2pfl_torrent.runlog.run_reader import RunReader
 from p2pfl_torrent.runlog.view import frame
-from p2pfl_torrent.runlog.view.swarm_state import SwarmState
-from p2pfl_torrent.statistics import PeerEvent, PeerStatistics
 from p2pfl_torrent.system.processes import around_suspension
 from p2pfl_torrent.wording import escape_controls
 
@@ -27,14 +29,14 @@ SHOW_CURSOR, HIDE_CURSOR = b"\x1b[?25h", b"\x1b[?25l"
 
 
 class Display:
-    """Updates a ``SwarmState`` and shows it. Must be used by one thread at a time.
+    """Shows a run. Must be used by one thread at a time.
 
     Args:
         console: where to print; Rich detects its size, its colours and whether it is a terminal.
     """
 
-    def __init__(self, swarm: SwarmState, console: Console) -> None:
-        self.swarm = swarm
+    def __init__(self, run: LiveRun, console: Console) -> None:
+        self.run = run
         self.console = console
         self._next_frame = 0.0
         self._spent: float | None = None  # this thread's processor time at the last frame
@@ -64,20 +66,31 @@ class Display:
         """Whether this is a live view, which also shows statistics, and not plain lines."""
         return self._live is not None
 
-    def show_event(self, label: str, event: PeerEvent, t: float = 0.0) -> None:
-        """Show a peer's event, with its time if it comes from a log."""
-        self.show_lines(self.swarm.handle_event(label, event, t))
+    def follow(self, reader: RunReader) -> Iterator[tuple[str, PeerEvent]]:
+        """Show all that is new in the logs, and yield the peers' events with their labels.
 
-    def show_statistics(self, label: str, snapshot: PeerStatistics) -> None:
-        """Show a peer's latest statistics."""
-        self.swarm.update_statistics(label, snapshot)
+        Raises:
+            RunLogError: a log cannot be read or is not valid.
+        """
+        running = sum(not peer.has_ended for peer in self.run.peers.values())
+        for label, event, lines in reader.read_events():
+            self.show_lines(lines)
+            if event is not None:
+                yield label, event
+        if self.is_due or sum(not peer.has_ended for peer in self.run.peers.values()) < running:
+            reader.read_statistics()
+            self.refresh()
+
+    def catch_up(self, reader: RunReader) -> None:
+        """As ``follow``, for a caller that needs no events."""
+        deque(self.follow(reader), maxlen=0)
 
     def show_failure(self, label: str, problem: str) -> None:
         """Show that a peer ended with an error."""
-        self.show_lines(self.swarm.mark_failed(label, problem))
+        self.show_lines(self.run.mark_failed(label, problem))
 
     def show_lines(self, lines: Iterable[str]) -> None:
-        """Print lines, unless there is a live view, which shows them from the swarm's state."""
+        """Print lines, unless there is a live view, which shows them from the run."""
         if self._live is None:
             for line in lines:
                 self._print(line)
@@ -124,10 +137,10 @@ class Display:
         width, height = self.console.size
         ascii_only = self.console.options.ascii_only
         if self._over:
-            return frame.final_frame(self.swarm, width, ascii_only=ascii_only)
+            return frame.final_frame(self.run, width, ascii_only=ascii_only)
         kept = sum(1 + len(line) // width for line in self._kept)
         return frame.live_frame(
-            self.swarm, width, height - kept if height - kept >= MIN_HEIGHT else height,
+            self.run, width, height - kept if height - kept >= MIN_HEIGHT else height,
             ascii_only=ascii_only,
         )  # fmt: skip
 

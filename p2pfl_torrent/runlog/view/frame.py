@@ -4,68 +4,65 @@ from __future__ import annotations
 
 import textwrap
 from collections.abc import Sequence
+from itertools import zip_longest
 
 from rich.console import Group
 
-from p2pfl_torrent.runlog.view.curve_panel import curve_panel
-from p2pfl_torrent.runlog.view.glyphs import ASCII, UNICODE, GlyphSet
+from p2pfl_torrent.runlog.history.live_run import LiveRun
+from p2pfl_torrent.runlog.view import panels
+from p2pfl_torrent.runlog.view.drawing import ASCII, UNICODE, GlyphSet, Line
 from p2pfl_torrent.runlog.view.header import describe_endings, header
-from p2pfl_torrent.runlog.view.overlay_panel import overlay_panel, overlay_width
 from p2pfl_torrent.runlog.view.peers_panel import peers_panel
-from p2pfl_torrent.runlog.view.sites_panel import sites_panel
-from p2pfl_torrent.runlog.view.swarm_state import SwarmState
-from p2pfl_torrent.runlog.view.text_lines import Line, side_by_side
-from p2pfl_torrent.runlog.view.updates_panel import updates_panel
 
 MIN_EVENTS = 4  # fewest lines for events, except in a tiny terminal
 FEWEST_EVENTS = 2  # lines for events if the curve would not fit otherwise
 MAX_EVENTS = 12  # most lines for events
 MIN_EVENT_WIDTH = 20  # columns below which events are cut off instead of wrapped
 MIN_PANEL_HEIGHT = 5  # smallest useful height of a panel, in lines
+PANEL_HEIGHT = 12  # lines of the curve and the graph, if there is space
+PANEL_WIDTH = 30  # columns of the graph, and the fewest that are kept for the curve
+WIDE_COLUMNS = 150  # from which three panels fit side by side
 FINAL_SITES = 21  # most lines of the table of sites in the last frame
 GAP = 3  # columns between panels
-MAX_OVERLAY_HEIGHT = 16  # most lines of the overlay, unless the panel beside it is higher
-CURVE_HEIGHT = 12  # lines of the curve, if there is space
-WIDE_COLUMNS = 150  # columns from which the overlay is beside all other panels
-MAX_OVERLAY_WIDTH = 44  # columns
-MIN_CURVE_WIDTH = 30  # columns that a narrow view keeps for the curve
 
 
-def live_frame(swarm: SwarmState, width: int, height: int, *, ascii_only: bool = False) -> Group:
+def live_frame(run: LiveRun, width: int, height: int, *, ascii_only: bool = False) -> Group:
     """Draw the view in fewer than ``height`` lines, so that the last one stays free."""
     glyphs = ASCII if ascii_only else UNICODE
-    top = _stack([header(swarm, width), sites_panel(swarm, width, height // 2 - 2)])
+    top = _stack(header(run, width), panels.sites_panel(run, width, height // 2 - 2))
     left = height - 2 - len(top)
-    events = min(MIN_EVENTS, max(0, left // 4)) + 1
-    arrange = _arrange_wide if width >= WIDE_COLUMNS and overlay_width(swarm) else _arrange_narrow
-    parts = arrange(swarm, width, left - events, glyphs)
-    if len(parts) == 1 and events > FEWEST_EVENTS + 1:  # the curve matters more than old events
-        lines = left - FEWEST_EVENTS - 1 - len(parts[0]) - 1
-        parts.append(curve_panel(swarm, width, lines, glyphs) if width < WIDE_COLUMNS else [])
-    panels = _stack(parts)
-    latest = latest_events(swarm, width, min(MAX_EVENTS, left - len(panels) - 1))
-    return Group(*_stack([top, panels, latest])[: max(1, height - 1)])
+    free = left - min(MIN_EVENTS, max(0, left // 4)) - 1
+    peers = peers_panel(run, width, free, glyphs)
+    if free - len(peers) > MIN_PANEL_HEIGHT:
+        below = _arrange(run, width, free - len(peers) - 1, glyphs)
+    else:  # the curve matters more than old events
+        below = panels.curve_panel(run, width, left - FEWEST_EVENTS - len(peers) - 2, glyphs)
+    middle = _stack(peers, below)
+    latest = _latest_events(run, width, min(MAX_EVENTS, left - len(middle) - 1))
+    return Group(*_stack(top, middle, latest)[: max(1, height - 1)])
 
 
-def _arrange_narrow(
-    swarm: SwarmState, width: int, height: int, glyphs: GlyphSet
-) -> list[list[Line]]:
-    """Arrange a narrow view: the peers, then the updates, the curve and the overlay."""
-    peers = peers_panel(swarm, width, height, glyphs)
-    left = height - len(peers) - 1
-    if left < MIN_PANEL_HEIGHT:
-        return [peers]
-    across = width - max(overlay_width(swarm), MIN_CURVE_WIDTH) - GAP
-    first = updates_panel(swarm, across, left, glyphs)
-    lines = min(left, max(len(first), CURVE_HEIGHT))
-    curve = curve_panel(swarm, width - _taken(first) if first else across, lines, glyphs)
-    if first and curve:
-        below = min(left - lines - 1, CURVE_HEIGHT)
-        overlay = overlay_panel(swarm, width - across, below, glyphs)
-        return [peers, side_by_side(first, curve, _taken(first)), overlay]
-    first = first or curve
-    overlay = overlay_panel(swarm, width - _taken(first), lines, glyphs)
-    return [peers, side_by_side(first, overlay, _taken(first))]
+def final_frame(run: LiveRun, width: int, *, ascii_only: bool = False) -> Group:
+    """Draw the last frame, which stays on the terminal."""
+    rows = peers_panel(run, width, len(run.peers) + 1, ASCII if ascii_only else UNICODE)
+    endings = [Line((line, "")) for text in describe_endings(run) for line in _wrap(text, width)]
+    sites = panels.sites_panel(run, width, FINAL_SITES)
+    return Group(*_stack(header(run, width), sites, rows, endings), Line())
+
+
+def _arrange(run: LiveRun, width: int, height: int, glyphs: GlyphSet) -> list[Line]:
+    """Put the chunks, the curve and the graph side by side; in a narrow view, the graph below."""
+    is_wide = width >= WIDE_COLUMNS
+    chunks = panels.chunks_panel(
+        run, width // 3 if is_wide else width - PANEL_WIDTH - GAP, height, glyphs
+    )
+    lines = min(height, max(len(chunks), PANEL_HEIGHT))
+    kept = PANEL_WIDTH + GAP if panels.has_graph(run) and (is_wide or not chunks) else 0
+    row = _beside(chunks, panels.curve_panel(run, width - _taken(chunks) - kept, lines, glyphs))
+    if width - _taken(row) >= PANEL_WIDTH:
+        return _beside(row, panels.graph_panel(run, PANEL_WIDTH, lines, glyphs))
+    below = min(height - lines - 1, PANEL_HEIGHT)
+    return _stack(row, panels.graph_panel(run, min(width, PANEL_WIDTH), below, glyphs))
 
 
 def _taken(panel: Sequence[Line]) -> int:
@@ -73,37 +70,21 @@ def _taken(panel: Sequence[Line]) -> int:
     return max((line.width for line in panel), default=-GAP) + GAP
 
 
-def _arrange_wide(swarm: SwarmState, width: int, height: int, glyphs: GlyphSet) -> list[list[Line]]:
-    """Arrange a wide view: the peers above the updates and the curve, all beside the overlay."""
-    across = min(MAX_OVERLAY_WIDTH, width // 3)
-    width_left = width - across - GAP
-    parts = [peers_panel(swarm, width_left, height, glyphs)]
-    left = height - len(parts[0]) - 1
-    if left >= MIN_PANEL_HEIGHT:
-        updates = updates_panel(swarm, width_left // 2, left, glyphs)
-        taken, lines = _taken(updates), min(left, max(len(updates), CURVE_HEIGHT))
-        curve = curve_panel(swarm, width_left - taken, lines, glyphs)
-        parts.append(side_by_side(updates, curve, taken))
-    panels = _stack(parts)
-    overlay = overlay_panel(
-        swarm, across, min(max(len(panels), MAX_OVERLAY_HEIGHT), height), glyphs
-    )
-    return [side_by_side(panels, overlay, width_left + GAP)]
+def _beside(left: Sequence[Line], right: Sequence[Line]) -> list[Line]:
+    taken = _taken(left)
+    pairs = zip_longest(left, right, fillvalue=Line())
+    return [Line(*a.fitted(taken).cells, *b.cells) if b.cells else a for a, b in pairs]
 
 
-def final_frame(swarm: SwarmState, width: int, *, ascii_only: bool = False) -> Group:
-    """Draw the last frame, which stays on the terminal."""
-    glyphs = ASCII if ascii_only else UNICODE
-    rows = peers_panel(swarm, width, len(swarm.peers) + 1, glyphs)
-    endings = [Line((line, "")) for text in describe_endings(swarm) for line in _wrap(text, width)]
-    sites = sites_panel(swarm, width, FINAL_SITES)
-    return Group(*_stack([header(swarm, width), sites, rows, endings]), Line())
+def _stack(*parts: Sequence[Line]) -> list[Line]:
+    """Stack panels with an empty line between them."""
+    return [line for part in filter(None, parts) for line in (Line(), *part)][1:]
 
 
-def latest_events(swarm: SwarmState, width: int, height: int) -> list[Line]:
+def _latest_events(run: LiveRun, width: int, height: int) -> list[Line]:
     """Return the latest events that fit, oldest first. A long one takes several lines."""
     shown: list[str] = []
-    for text in reversed(swarm.latest_events):
+    for text in reversed(run.latest_lines):
         if (free := height - len(shown)) <= 0:
             break
         lines = _wrap(text, width)
@@ -114,14 +95,5 @@ def latest_events(swarm: SwarmState, width: int, height: int) -> list[Line]:
 
 
 def _wrap(text: str, width: int) -> list[str]:
-    return textwrap.wrap(
-        text, max(width, MIN_EVENT_WIDTH), subsequent_indent="  ", break_on_hyphens=False
-    )
-
-
-def _stack(parts: Sequence[Sequence[Line]]) -> list[Line]:
-    """Stack panels with an empty line between them."""
-    lines: list[Line] = []
-    for part in filter(None, parts):
-        lines += [*([Line()] if lines else []), *part]
-    return lines
+    width = max(width, MIN_EVENT_WIDTH)
+    return textwrap.wrap(text, width, subsequent_indent="  ", break_on_hyphens=False)

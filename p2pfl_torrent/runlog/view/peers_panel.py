@@ -1,108 +1,87 @@
-"""Lists the peers with their phase, progress, speed and accuracy; groups them if there are many."""
+"""Lists the peers with their phase, progress, speed and scores; groups them if there are many."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Mapping, Sequence
 
 from rich.cells import cell_len
 
-from p2pfl_torrent.runlog.view.glyphs import GlyphSet
-from p2pfl_torrent.runlog.view.header import PHASE_STYLES, phase_name
-from p2pfl_torrent.runlog.view.peer_state import PeerState, current_peers, current_score
-from p2pfl_torrent.runlog.view.swarm_state import SwarmState
-from p2pfl_torrent.runlog.view.text_lines import Cell, Line, fitted
+from p2pfl_torrent.runlog.history.live_run import LiveRun
+from p2pfl_torrent.runlog.history.peer_history import PeerHistory
+from p2pfl_torrent.runlog.history.round_history import mean_score
+from p2pfl_torrent.runlog.view.drawing import (
+    PHASE_NAMES,
+    PHASE_STYLES,
+    Cell,
+    GlyphSet,
+    Line,
+    fitted,
+)
 from p2pfl_torrent.wording import byte_share, mean, number, rate, size
 
 MIN_BAR, MAX_BAR = 10, 24  # columns of the progress bar
-GAP = 1  # columns between two table columns
 SCORE_WIDTH = 8  # fewest columns of a score
-EVAL_LOSS = "eval loss"  # "loss" is that of the training
-AFTER_EXCHANGE = ("aggregating", "seeding", "left")
-"""Phases in which a peer downloads nothing."""
+WIDTHS = {
+    "gpu": 4, "state": 11, "rnd": 3, "progress": 0, "": 4, "down": 9, "up": 9, "received": 8,
+    "sent": 8, "depth": 5, "loss": 6,
+}  # fmt: skip
+"""The columns before the scores, in their order. The one without a head has the percentage."""
 
-Row = tuple[str, str, Sequence[PeerState]]
+ALWAYS = ("state", "progress", "")
+BY_IMPORTANCE = ("down", "up", "depth", "rnd", "gpu", "loss", "received", "sent")
+FAULTS_WIDTH = 28  # columns
+
+Row = tuple[str, str, Sequence[PeerHistory]]
 """A row's device, name and peers."""
 
 
-@dataclass(frozen=True, slots=True)
-class _TableContext:
-    """The data that all cells of a frame use.
-
-    Attributes:
-        accuracy_range: lowest and highest accuracy of all peers, for one scale of all curves.
-        with_faults: whether there is a column for faults; otherwise the state column shows them.
-    """
-
-    swarm: SwarmState
-    glyphs: GlyphSet
-    bar_width: int
-    accuracy_range: tuple[float, float]
-    with_faults: bool
-
-
-CellText = Callable[[_TableContext, Sequence[PeerState]], Cell]
-"""Returns the cell of a row with these peers."""
-
-
-@dataclass(frozen=True, slots=True)
-class _Column:
-    """A column. ``applies`` may depend on a swarm's settings, but not on its progress."""
-
-    name: str
-    width: int
-    cell: CellText
-    align_right: bool = True
-    applies: Callable[[SwarmState], bool] = lambda swarm: True
-
-
-def peers_panel(swarm: SwarmState, width: int, height: int, glyphs: GlyphSet) -> list[Line]:
+def peers_panel(run: LiveRun, width: int, height: int, glyphs: GlyphSet) -> list[Line]:
     """Return the table of peers, in at most ``height`` lines."""
-    rows = peer_rows(swarm, height - 1)
-    device = min(width // 4, max(cell_len(seat.device) for seat in swarm.seats.values()))
-    label = min(
-        width // 3, max(4, *map(cell_len, swarm.peers), *(cell_len(row[1]) for row in rows))
-    )
-    taken = (device + GAP if device else 0) + label + GAP
-    columns, bar = _choose_columns(swarm, width - taken)
-    scores = [score for peer in swarm.peers.values() for score in peer.accuracies]
-    span = (min(scores, default=0.0), max(scores, default=0.0))
-    context = _TableContext(swarm, glyphs, bar, span, _FAULTS in columns)
-    names = [fitted("device", device)] if device else []
-    names.append(fitted("peer", label))
-    names += [fitted(c.name, c.width or bar, align_right=c.align_right) for c in columns]
-    return [
-        Line((" ".join(names).rstrip(), "dim")),
-        *(_line(context, columns, row, device, label) for row in rows),
-    ]
+    rows = _rows(run, height - 1)
+    device = min(width // 4, max(cell_len(peer.seat.device) for peer in run.peers.values()))
+    label = max(4, *map(cell_len, run.peers), *(cell_len(name) for _, name, _ in rows))
+    names = {"device": device, "peer": min(width // 3, label)}
+    names = {head: each for head, each in names.items() if each}
+    columns = names | _choose_columns(run, width - sum(names.values()) - len(names))
+
+    def line(cells: Mapping[str, Cell]) -> Line:
+        texts: list[Cell] = []
+        for head, cell_width in columns.items():
+            text, style = cells[head]
+            is_text = head in ("device", "peer", "state", "progress", "faults")
+            texts += [
+                (" " if texts else "", ""),
+                (fitted(text, cell_width, align_right=not is_text), style),
+            ]
+        return Line(*texts)
+
+    heads = {head: (_title(head), "dim") for head in columns}
+    return [line(heads), *(line(_cells(run, row, columns, glyphs)) for row in rows)]
 
 
-def peer_rows(swarm: SwarmState, max_rows: int) -> list[Row]:
-    """Arrange the peers in at most ``max_rows`` rows, if possible.
+def _title(head: str) -> str:
+    """Return a column's head. That of a score begins with a colon, since users choose its name."""
+    return "eval loss" if head == ":loss" else head.removeprefix(":")
 
-    They are sorted by device. If there are too many, the peers of the most frequent devices share a
-    row.
-    """
-    groups: dict[str, list[PeerState]] = {}
-    for name, peer in swarm.peers.items():
-        groups.setdefault(swarm.seats[name].device, []).append(peer)
-    if len(groups) == 1:
-        [(device, peers)] = groups.items()
-        shown = peers if len(peers) <= max_rows else peers[: max(0, max_rows - 1)]
-        rows: list[Row] = [
-            ("" if place else device, peer.label, [peer]) for place, peer in enumerate(shown)
-        ]
-        rest = peers[len(shown) :]
-        return [*rows, ("", f"{len(rest)} more", rest)] if rest else rows
+
+def _rows(run: LiveRun, max_rows: int) -> list[Row]:
+    """Arrange the peers by device. If there are too many, the most frequent ones share a row."""
+    groups: dict[str, list[PeerHistory]] = {}
+    for peer in run.peers.values():
+        groups.setdefault(peer.seat.device, []).append(peer)
     folded = groups_to_fold({device: len(peers) for device, peers in groups.items()}, max_rows)
-    rows = []
+    rows: list[Row] = []
     for device, peers in groups.items():
+        count = len(peers)  # of the rows with a single peer
         if device in folded:
-            rows.append((device, f"{len(peers)} peers", peers))
-        else:
-            rows += [("" if n else device, peer.label, [peer]) for n, peer in enumerate(peers)]
-    return rows[:max_rows]
+            count = max(0, max_rows - 1) if len(groups) == 1 else 0
+        rows += [("" if n else device, peer.label, [peer]) for n, peer in enumerate(peers[:count])]
+        if rest := peers[count:]:
+            rows.append(
+                ("", f"{len(rest)} more", rest) if count else (device, f"{len(rest)} peers", rest)
+            )
+    return rows[: max(1, max_rows)]
 
 
 def groups_to_fold(sizes: Mapping[str, int], max_rows: int) -> frozenset[str]:
@@ -117,220 +96,112 @@ def groups_to_fold(sizes: Mapping[str, int], max_rows: int) -> frozenset[str]:
     return frozenset(folded)
 
 
-def _line(
-    context: _TableContext, columns: Sequence[_Column], row: Row, device: int, label: int
-) -> Line:
-    device_name, name, peers = row
-    cells: list[Cell] = [(fitted(device_name, device) + " " * GAP, "")] if device else []
-    cells.append((fitted(name, label), ""))
-    for column in columns:
-        text, style = column.cell(context, peers)
-        width = column.width or context.bar_width
-        cells += [(" " * GAP, ""), (fitted(text, width, align_right=column.align_right), style)]
-    return Line(*cells)
+def _choose_columns(run: LiveRun, width: int) -> dict[str, int]:
+    """Return the most important columns that fit, with their widths.
 
-
-def _choose_columns(swarm: SwarmState, width: int) -> tuple[list[_Column], int]:
-    """Return the most important columns that fit, and the width that is left for the bar.
-
-    Their places do not depend on what has happened, so that the table stands still. Scores get the
-    places that are kept for them. Further scores and faults are added only where there is room.
+    Room for one score is kept from the start, and further columns are only appended, so that the
+    table stands still.
     """
-    scores = [_score_column(name) for name in swarm.score_names() if name != "accuracy"]
-    shown = {}  # the columns that take another one's place
-    if not _are_scored(swarm):
-        shown[_TREND] = _blank(_TREND)
-        shown[_ACCURACY] = scores.pop(0) if scores else replace(_LOSS, width=SCORE_WIDTH)
-        if shown[_ACCURACY].name == _LOSS.name:
-            shown[_LOSS] = _blank(_LOSS)
-    if scores:
-        second = scores.pop(0)
-        shown[_SECOND_SCORE] = replace(second, width=max(second.width, _SECOND_SCORE.width))
-    chosen = set(_ALWAYS)
-    left = width - sum(column.width + GAP for column in _ALWAYS)
-    for column in _BY_IMPORTANCE:
-        needed = shown.get(column, column).width + GAP
-        if column.applies(swarm) and left - needed >= MIN_BAR:
-            chosen.add(column)
-            left -= needed
-    columns = [shown.get(column, column) for column in _IN_ORDER if column in chosen]
-    bar = max(1, min(left, MAX_BAR))
-    for column in [*scores, _FAULTS] if _have_faults(swarm) else scores:
-        if left - column.width - GAP >= bar:
-            columns.append(column)
-            left -= column.width + GAP
-    return columns, bar
+    peers = run.peers.values()
+    has_layers = "progressive" in (run.setting("chunk.compression") or run.choice)
+    has_layers |= not any(peer.peer for peer in peers)  # assumed until a peer has joined
+    applies = {"depth": has_layers, "gpu": any(peer.seat.gpu is not None for peer in peers)}
+    later = {f":{name}": max(SCORE_WIDTH, cell_len(_title(f":{name}"))) for name in run.score_names}
+    first_score = dict(list(later.items())[:1])
+    chosen = set(ALWAYS)
+    left = width - sum(WIDTHS[head] + 1 for head in chosen) - max([9, *first_score.values()]) - 1
+    for head in BY_IMPORTANCE:
+        if applies.get(head, True) and left - WIDTHS[head] > MIN_BAR:
+            chosen.add(head)
+            left -= WIDTHS[head] + 1
+    if run.last_over and not first_score and "loss" not in chosen:
+        first_score = {"loss": SCORE_WIDTH}
+    columns = {head: WIDTHS[head] for head in WIDTHS if head in chosen} | first_score
+    columns["progress"] = max(1, min(left, MAX_BAR))
+    if any(peer.problem or run.active_faults(peer.label) for peer in peers):
+        later["faults"] = FAULTS_WIDTH
+    for head, needed in later.items():
+        if sum(columns.values()) + len(columns) + needed <= width:
+            columns[head] = needed
+    return columns
 
 
-def _blank(column: _Column) -> _Column:
-    """Return an empty column that keeps another one's place."""
-    return replace(_SECOND_SCORE, width=column.width)
+def _cells(run: LiveRun, row: Row, columns: Mapping[str, int], glyphs: GlyphSet) -> dict[str, Cell]:
+    """Return a row's cells by their heads. Means leave out the peers that have dropped out."""
+    device, name, peers = row
+    current = [peer for peer in peers if not peer.is_unfinished] or peers
+    snapshots = [peer.snapshot for peer in peers if peer.snapshot]
+    running = (peer.snapshot for peer in peers if peer.snapshot and not peer.has_ended)
+    neighbours = [each for snapshot in running for each in snapshot.neighbours]
+    reports = [peer.last_report for peer in current if peer.last_report]
+    depth = mean(o.depth for r in reports for o in r.owners if o.owner == r.peer and o.merged)
+    gpu = mean(peer.seat.gpu for peer in peers)
+    share = mean(map(_progress, peers))
+    texts = {
+        "device": device,
+        "peer": name,
+        "gpu": "-" if gpu is None else f"{gpu / 10:.0f}%",
+        "rnd": "-".join(str(n) for n in sorted({f(p.round for p in peers) for f in (min, max)})),
+        "": "" if share is None else f"{share:.0%}",
+        "down": rate(sum(each.rate_down for each in neighbours)),
+        "up": rate(sum(each.rate_up for each in neighbours)),
+        "received": size(sum(each.bytes_down for each in snapshots)),
+        "sent": size(sum(each.bytes_up for each in snapshots)),
+        "depth": "" if depth is None else byte_share(depth),
+        "loss": number(mean(peer.loss for peer in current)),
+    }
+    scored = [peer.last_scored for peer in current if peer.last_scored and not peer.has_old_scores]
+    for score in run.score_names:
+        values = ((each.scores("after").get(score), each.test_samples) for each in scored)
+        texts[f":{score}"] = number(mean_score(values))
+    faults = Counter(word for peer in peers for word in run.active_faults(peer.label))
+    problems = [peer.problem for peer in peers if peer.problem]
+    if len(peers) == 1:
+        troubles = [*problems, *faults]
+    else:
+        troubles = [f"{n} {word}" for word, n in (faults + Counter(failed=len(problems))).items()]
+    return {head: (text, "") for head, text in texts.items()} | {
+        "state": _state(peers, [] if "faults" in columns else list(faults)),
+        "progress": _bar(peers, share, columns["progress"], glyphs),
+        "faults": (", ".join(troubles), "red"),
+    }
 
 
-def _score_column(name: str) -> _Column:
-    """Return the column of a score of ``evaluate``, with its latest value after a merge."""
-
-    def cell(context: _TableContext, peers: Sequence[PeerState]) -> Cell:
-        return number(current_score(peers, name)), ""
-
-    title = EVAL_LOSS if name == "loss" else name
-    return _Column(title, max(SCORE_WIDTH, cell_len(title)), cell)
-
-
-# --- cells ---------------------------------------------------------------------------------------
-
-
-def _state(context: _TableContext, peers: Sequence[PeerState]) -> Cell:
+def _state(peers: Sequence[PeerHistory], faults: Sequence[str]) -> Cell:
     """Return the number of lost peers, a fault or, if there are none, the most frequent phase."""
-    counts = Counter(peer.shown_phase for peer in peers)
-    [(phase, count)] = counts.most_common(1)
+    [(phase, count)] = Counter(peer.shown_phase for peer in peers).most_common(1)
     lost = sum(peer.is_lost for peer in peers)
     if lost and len(peers) > 1:
         return f"{lost} lost", "bold red"
-    if not lost and not context.with_faults:
-        faults = [word for peer in peers for word in context.swarm.active_faults(peer.label)]
-        if faults:
-            return faults[0], "red"
-    name = phase_name(phase)
-    if count < len(peers) and len(f"{count} {name}") <= _STATE.width:
+    if faults and not lost:
+        return faults[0], "red"
+    name = PHASE_NAMES.get(phase, phase)
+    if count < len(peers) and len(f"{count} {name}") <= WIDTHS["state"]:
         name = f"{count} {name}"
     return name, PHASE_STYLES.get(phase, "")
 
 
-def _progress(context: _TableContext, peers: Sequence[PeerState]) -> Cell:
-    """Draw the share of batches during training, later that of the updates or averages."""
-    glyphs, share = context.glyphs, _mean_progress(peers) or 0.0
-    if len(peers) > 1:
-        return glyphs.bar(share, 1.0, context.bar_width), ""
-    [peer] = peers
-    style = PHASE_STYLES.get(peer.shown_phase, "")
+def _progress(peer: PeerHistory) -> float | None:
+    """Return a peer's progress in its current phase, 0-1; None if it is not known."""
     if peer.is_unfinished:
+        return None
+    if peer.phase == "training":
+        done, total = peer.batches or (0, 0)
+        return done / total if total and peer.shown_phase == "training" else None
+    if peer.phase in ("seeding", "left"):
+        return 1.0
+    is_exchanging = peer.phase in ("exchanging", "aggregating") and peer.snapshot is not None
+    return peer.exchange_share if is_exchanging and peer.shown_phase != "waiting" else None
+
+
+def _bar(peers: Sequence[PeerHistory], share: float | None, width: int, glyphs: GlyphSet) -> Cell:
+    """Draw the share of batches during training, later that of the updates or averages."""
+    if share is None:
         return "", ""
-    if peer.phase == "exchanging" and peer.mode != "reduce":
-        return glyphs.chunk_bar(peer.other_updates, context.bar_width), style
-    if peer.phase in ("exchanging", *AFTER_EXCHANGE):
-        held = int(share * context.bar_width)
-        return glyphs.shades[-1] * held + glyphs.shades[0] * (context.bar_width - held), style
-    return glyphs.bar(share, 1.0, context.bar_width), style
-
-
-def _share(context: _TableContext, peers: Sequence[PeerState]) -> Cell:
-    """Return the progress in percent."""
-    share = _mean_progress(peers)
-    return ("" if share is None else f"{share:.0%}"), ""
-
-
-def _mean_progress(peers: Sequence[PeerState]) -> float | None:
-    """Return the peers' mean progress in their current phase, 0-1; None if it is not known."""
-    shares = []
-    for peer in peers:
-        if peer.is_unfinished:
-            continue
-        if peer.phase == "training":
-            done, total = peer.batches
-            shares.append(done / total if total else 0.0)
-        elif (shown := peer.snapshot) is None:
-            continue
-        elif shown.round > shown.total_rounds:
-            shares.append(1.0)
-        elif peer.other_updates or shown.bytes_announced or peer.phase in AFTER_EXCHANGE:
-            shares.append(peer.exchange_share)
-    return mean(shares)
-
-
-def _round(context: _TableContext, peers: Sequence[PeerState]) -> Cell:
-    low, high = min(peer.round for peer in peers), max(peer.round for peer in peers)
-    return (str(low) if low == high else f"{low}-{high}"), ""
-
-
-def _total(field: str) -> CellText:
-    """Return a cell with the peers' sum of a field of their statistics, in bytes."""
-    return lambda context, peers: (
-        size(sum(getattr(p.snapshot, field) for p in peers if p.snapshot is not None)),
-        "",
-    )
-
-
-def _trend(context: _TableContext, peers: Sequence[PeerState]) -> Cell:
-    """Draw the mean accuracy after each round that all these peers have finished."""
-    curves = [peer.accuracies for peer in current_peers(peers) if peer.accuracies]
-    means = [sum(scores) / len(scores) for scores in zip(*curves, strict=False)]
-    return context.glyphs.sparkline(means, *context.accuracy_range, _TREND.width), "cyan"
-
-
-def _depth(context: _TableContext, peers: Sequence[PeerState]) -> Cell:
-    """Return the mean share of the bytes with which the peers' last updates have counted."""
-    depth = mean(peer.depth for peer in current_peers(peers))
-    return ("" if depth is None else byte_share(depth)), ""
-
-
-def _have_layers(swarm: SwarmState) -> bool:
-    """Whether updates may be sent in layers; assumed until a peer has joined."""
-    if any(peer.depth is not None and peer.depth < 1 for peer in swarm.peers.values()):
-        return True  # older logs lack the settings
-    joined = next((peer for peer in swarm.peers.values() if peer.peer), None)
-    return joined is None or "progressive" in joined.settings.get(
-        "chunk.compression", joined.choice
-    )
-
-
-def _gpu(context: _TableContext, peers: Sequence[PeerState]) -> Cell:
-    """Return the peers' mean share of a GPU."""
-    shares = mean([context.swarm.seats[peer.label].gpu for peer in peers])
-    return ("-" if shares is None else f"{shares / 10:.0f}%"), ""
-
-
-def _faults(context: _TableContext, peers: Sequence[PeerState]) -> Cell:
-    problems = [peer.problem for peer in peers if peer.problem and peer.is_lost]
-    faults = Counter(word for peer in peers for word in context.swarm.active_faults(peer.label))
-    if len(peers) == 1:
-        return ", ".join([*problems, *faults]), "red"
-    counted = [f"{count} {word}" for word, count in faults.most_common()]
-    return ", ".join([*counted, *(f"{len(problems)} failed" for _ in problems[:1])]), "red"
-
-
-def _have_gpus(swarm: SwarmState) -> bool:
-    return any(seat.gpu is not None for seat in swarm.seats.values())
-
-
-def _are_scored(swarm: SwarmState) -> bool:
-    """Whether models have an accuracy; assumed until the first round is finished."""
-    peers = swarm.peers.values()
-    return any(peer.accuracies for peer in peers) or not any(peer.reports for peer in peers)
-
-
-def _have_faults(swarm: SwarmState) -> bool:
-    return any(peer.problem or swarm.active_faults(name) for name, peer in swarm.peers.items())
-
-
-_STATE = _Column("state", 11, _state, align_right=False)
-_BAR = _Column("progress", 0, _progress, align_right=False)
-_SHARE = _Column("", 4, _share)
-_ROUND = _Column("rnd", 3, _round)
-_DOWN = _Column("down", 9, lambda context, peers: (rate(sum(p.rates[0] for p in peers)), ""))
-_UP = _Column("up", 9, lambda context, peers: (rate(sum(p.rates[1] for p in peers)), ""))
-_RECEIVED, _SENT = (
-    _Column("received", 8, _total("bytes_down")),
-    _Column("sent", 8, _total("bytes_up")),
-)
-_LOSS = _Column(
-    "loss", 6, lambda context, peers: (number(mean(peer.loss for peer in current_peers(peers))), "")
-)
-_ACCURACY = _Column(
-    "accuracy", SCORE_WIDTH,
-    lambda context, peers: (number(current_score(peers, "accuracy")), ""),
-)  # fmt: skip
-_TREND = _Column("by round", 8, _trend, align_right=False)
-_SECOND_SCORE = _Column("", len(EVAL_LOSS), lambda context, peers: ("", ""))
-_DEPTH = _Column("depth", 5, _depth, applies=_have_layers)
-_GPU = _Column("gpu", 4, _gpu, applies=_have_gpus)
-_FAULTS = _Column("faults", 28, _faults, align_right=False)
-
-_ALWAYS = (_STATE, _BAR, _SHARE)
-_BY_IMPORTANCE = (
-    _ACCURACY, _DOWN, _UP, _DEPTH, _TREND, _ROUND, _GPU, _SECOND_SCORE, _LOSS, _RECEIVED, _SENT,
-)  # fmt: skip
-_IN_ORDER = (
-    _GPU, _STATE, _ROUND, _BAR, _SHARE, _DOWN, _UP, _RECEIVED, _SENT, _DEPTH, _LOSS,
-    _ACCURACY, _TREND, _SECOND_SCORE,
-)  # fmt: skip
+    peer = peers[0]
+    style = PHASE_STYLES.get(peer.shown_phase, "") if len(peers) == 1 else ""
+    if len(peers) > 1 or peer.phase == "training":
+        return glyphs.bar(share, 1.0, width), style
+    if peer.phase == "exchanging" and peer.joined.mode != "reduce":
+        return glyphs.chunk_bar(peer.other_updates, width), style
+    return (glyphs.shades[-1] * int(share * width)).ljust(width, glyphs.shades[0]), style

@@ -19,7 +19,7 @@ from p2pfl_torrent.peer.agreement.collecting import Contribution
 from p2pfl_torrent.peer.agreement.site_input import SiteInput
 from p2pfl_torrent.peer.event_feed import EventFeed
 from p2pfl_torrent.peer.local_peer import open_local_peer
-from p2pfl_torrent.runlog.page.load_run import load_run
+from p2pfl_torrent.runlog.run_reader import load_run
 from tests.peer.agreement.studies import KINDS, open_study, until
 from tests.peer.consortium import config_of, init
 

@@ -91,7 +91,6 @@ def test_a_warning_is_issued_once_and_only_when_the_user_asks():
 def test_a_warning_about_a_round_names_a_site_as_the_rounds_line_does(text, is_short):
     peer = "12D3KooW" + "A" * 44
     feed = EventFeed()
-    feed.warnings.has_round_lines = True
     events = feed.subscribe()
     feed.emit(WarningIssued("late", text.format(peer)))
     with pytest.warns(P2PFLWarning) as issued:

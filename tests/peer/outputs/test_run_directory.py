@@ -10,14 +10,8 @@ from torch import nn
 
 from p2pfl_torrent import AsyncPeer, P2PFLError, Peer, PeerConfig
 from p2pfl_torrent.core.user_events import Joined, Left, RoundFinished
-from p2pfl_torrent.runlog import (
-    CONNECTIONS,
-    EXCHANGE,
-    METRICS,
-    RunLogError,
-    read_events,
-    read_statistics,
-)
+from p2pfl_torrent.runlog import RunLogError, read_events, read_statistics
+from p2pfl_torrent.runlog.log_format import CONNECTIONS, EXCHANGE, METRICS
 from tests.peer.swarms import ANY_SECRET
 
 ROUNDS = 2

@@ -11,6 +11,7 @@ from torch import nn
 from p2pfl_torrent import ConfigError, P2PFLWarning, Peer, PeerConfig
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.runlog.sources.user_warnings import UserWarnings
+from p2pfl_torrent.wording import short_id
 from tests.peer.sites import NOISE, OVERLAP, REDUCE, SECURE, STOP, Sites, merged, nudge
 
 SAME = {"federate": {"start_weights": "same"}}
@@ -49,7 +50,7 @@ async def test_each_site_is_warned_once_of_a_member_that_is_gone(tmp_path):
 
     await sites.run(nn.Linear(4, 2), train)
 
-    assert len(sites.warned(f"lacks members that were not running: {sites.ids[2]}")) == 2
+    assert len(sites.warned(f"lacks members that were not running: {short_id(sites.ids[2])}")) == 2
 
 
 def test_an_optimizer_of_flattened_copies_is_named():

@@ -14,8 +14,8 @@ from p2pfl_torrent.core.exchange import exchange_machine
 from p2pfl_torrent.core.exchange.sampling import draw_members
 from p2pfl_torrent.core.lifecycle.gathering import Step
 from p2pfl_torrent.core.lifecycle.join_procedure import JoinProcedure
-from p2pfl_torrent.runlog.page.highlights import highlights
-from p2pfl_torrent.runlog.page.load_run import load_run
+from p2pfl_torrent.runlog.history.findings import Findings
+from p2pfl_torrent.runlog.run_reader import load_run
 from tests.peer.sites import NOISE, Sites, are_equal, mean, nudge
 from tests.peer.swarms import until
 
@@ -90,7 +90,7 @@ async def test_a_site_that_is_not_drawn_gets_true_messages(tmp_path, capsys):
     )
     assert "has not changed" not in capsys.readouterr().err
     assert len(sites.warned("at the end of each round, also if this peer is not drawn")) == 1
-    assert "were drawn for a round" in " ".join(highlights(load_run(tmp_path / "logs")))
+    assert "were drawn for a round" in " ".join(Findings(load_run(tmp_path / "logs")).sentences)
     assert main(["watch", str(tmp_path / "logs"), "--plain"]) == 0
     assert "round 1 begins: each drawn peer trains" in capsys.readouterr().out
 

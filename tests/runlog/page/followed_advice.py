@@ -22,8 +22,8 @@ from p2pfl_torrent.cli.needed_link import estimate_needed_link
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.user_events import RoundFinished
 from p2pfl_torrent.runlog import read_events
-from p2pfl_torrent.runlog.page.highlights import highlights
-from p2pfl_torrent.runlog.page.load_run import load_run
+from p2pfl_torrent.runlog.history.findings import Findings
+from p2pfl_torrent.runlog.run_reader import load_run
 from tests.runlog.page.run_plans import MEGABYTE, VALUES, RunPlan, open_runner
 from tests.runlog.page.slow_fleets import SlowFleet, draw_fleet
 from tests.virtual.runner import MEMORY_DISK
@@ -62,7 +62,7 @@ class Outcome:
 
     def figure(self, pattern: str) -> float:
         """Return a figure in the report's sentences; 0 if there is none."""
-        found = re.search(pattern, "\n".join(highlights(load_run(self._folder))))
+        found = re.search(pattern, "\n".join(Findings(load_run(self._folder)).sentences))
         return float(found[1]) if found else 0.0
 
 

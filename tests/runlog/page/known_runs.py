@@ -23,17 +23,8 @@ def with_last(keys=SWARM, **changes):
     return RunPlan((USUAL, USUAL, SitePlan(**changes)), keys)
 
 
-def pair(selection, site):
-    """Return the plan of two sites with enough chunks to see their order."""
-    keys = {**SWARM, "bittorrent.chunk_selection": selection, "chunk.num_chunks": 32}
-    return RunPlan((site, site), keys, rounds=2, chunks=32)
-
-
 PLANS = {
     "calm": with_last({**SWARM, **BEST}),
-    "by importance": pair("importance", SitePlan(rate=4 * SLOW_RATE)),
-    "at random": pair("random", SitePlan(rate=4 * SLOW_RATE)),
-    "at random on fast links": pair("random", SitePlan(rate=100 * MEGABYTE, delay=0.001)),
     "opposite goal": with_last(
         {**SWARM, **BEST, "federate.greater_is_better": True}, goal=-1.0, samples=20
     ),

@@ -12,14 +12,18 @@ from matplotlib.figure import Figure
 
 from p2pfl_torrent import RoundFinished
 from p2pfl_torrent.cli import main
-from p2pfl_torrent.runlog import fleet_files, read_events
-from p2pfl_torrent.runlog.page.comparison import Spread, compare_runs
-from p2pfl_torrent.runlog.page.comparison_page import comparison_plots
-from p2pfl_torrent.runlog.page.comparison_tables import completeness_tables, csv_files
-from p2pfl_torrent.runlog.page.deadline_advice import advised_deadline
-from p2pfl_torrent.runlog.page.highlights import headline
-from p2pfl_torrent.runlog.page.load_run import load_run
-from p2pfl_torrent.runlog.page.slow_links import SlowLink
+from p2pfl_torrent.runlog import RunLogWriter, fleet_files, read_events
+from p2pfl_torrent.runlog.comparison.comparison_page import comparison_plots
+from p2pfl_torrent.runlog.comparison.tables import (
+    completeness_table,
+    csv_files,
+    paired_table,
+)
+from p2pfl_torrent.runlog.comparison.variants import Spread, compare_runs
+from p2pfl_torrent.runlog.history.findings import Findings
+from p2pfl_torrent.runlog.history.slow_links import SlowLink, advised_deadline
+from p2pfl_torrent.runlog.run_reader import load_run
+from tests.runlog.page import written_runs
 from tests.runlog.page.written_runs import ROUND, Written, write_demo, write_run
 
 
@@ -93,21 +97,20 @@ def test_a_variant_keeps_its_colour_in_a_plot_that_lacks_another(tmp_path):
 
 def test_the_share_that_arrived_is_that_of_the_runs_own_page(tmp_path):
     write_run(tmp_path, Written(partial=frozenset({(1, 2)}), cut_off=frozenset({(2, 3)})))
-    [(_, _, [[_, share]], _)] = completeness_tables(compare_runs([tmp_path]))
-    assert share.replace(" ", "") in headline(load_run(tmp_path))
+    [[_, share]] = completeness_table(compare_runs([tmp_path])).rows
+    assert share.replace(" ", "") in Findings(load_run(tmp_path)).headline
 
 
 def test_an_outlier_does_not_decide_the_advised_deadline(tmp_path):
     run = load_run(write_run(tmp_path, Written()))
     peer = run.peers["peer-1"]
-    peer.peak_up = peer.peak_down = 1e4
 
     def advice(*shares):
         for round, share in enumerate(shares, 1):
             peer.reports[round] = replace(
                 peer.reports[round], completeness=share, bytes_payload=10**7
             )
-        return advised_deadline(run, [SlowLink(peer.peer, cut_rounds=[1, 2, 3])])
+        return advised_deadline(run, [SlowLink(peer, cut_rounds=[1, 2, 3])])
 
     assert advice(0.5, 0.01, 0.5) == advice(0.5, 0.5, 0.5) < advice(0.01, 0.01, 0.5)
 
@@ -157,3 +160,45 @@ def test_names_stay_text_in_a_spreadsheet(tmp_path, name):
     assert (
         [row["variant"] for row in rows] == [row["run"] for row in rows] == [f"'{name}", "Zürich"]
     )
+
+
+def scored_runs(folder, monkeypatch, accuracies):
+    """Write a run for each codec and seed, with its accuracy in all rounds."""
+    usual = written_runs._report
+    runs = []
+    for (codec, seed), value in accuracies.items():
+
+        def report(*arguments, value=value):
+            return replace(usual(*arguments), accuracy_after=value)
+
+        monkeypatch.setattr(written_runs, "_report", report)
+        runs.append(a_run(folder / f"{codec}{seed}", seed, codec, rounds=1))
+    return runs
+
+
+def test_differences_are_paired_by_seed(tmp_path, monkeypatch):
+    accuracies = {("none", 1): 0.5, ("none", 2): 0.7, ("none", 3): 0.9, ("none", 4): 0.1}
+    accuracies |= {("int8", 3): 0.88, ("int8", 2): 0.67, ("int8", 1): 0.46}
+    comparison = compare_runs(scored_runs(tmp_path, monkeypatch, accuracies))
+    [row] = paired_table(comparison).rows
+    assert row[:4] == [
+        "chunk.compression=int8",
+        "chunk.compression=none",
+        "3",
+        "-0.030 ± 0.010 (3)",
+    ]
+    rows = rows_of(csv_files(comparison)["differences.csv"])
+    [accuracy] = [row for row in rows if row["value"] == "accuracy"]
+    assert float(accuracy["mean"]) == pytest.approx(-0.03)
+
+
+def test_a_curve_ends_with_its_last_round_and_the_result_is_the_final_model(tmp_path, monkeypatch):
+    [run] = scored_runs(tmp_path, monkeypatch, {("none", 1): 0.5})
+    last = load_run(run).peers["peer-2"].last_report
+    with RunLogWriter(run / "peers/peer-2/run") as log:
+        log.write(RoundFinished(replace(last, model_hash="ef" * 32, accuracy_after=0.7)))
+    files = csv_files(compare_runs([run]))
+    assert [rows_of(files[name])[0]["accuracy"] for name in ("runs.csv", "final.csv")] == [
+        "0.5",
+        "0.6",
+    ]

@@ -7,10 +7,10 @@ import pytest
 from p2pfl_torrent import PeerConfig
 from p2pfl_torrent.cli.exchange_estimate import example_layout
 from p2pfl_torrent.core.user_events import Left, RoundFinished
-from p2pfl_torrent.runlog.fleet_files import FleetEvent
-from p2pfl_torrent.runlog.page.highlights import headline, highlights
-from p2pfl_torrent.runlog.page.html_page import html_page
-from p2pfl_torrent.runlog.page.load_run import load_run
+from p2pfl_torrent.runlog.history.findings import Findings
+from p2pfl_torrent.runlog.history.fleet import FleetEvent
+from p2pfl_torrent.runlog.page.run_page import html_page
+from p2pfl_torrent.runlog.run_reader import load_run
 from p2pfl_torrent.runlog.sources.round_warnings import round_warnings
 from p2pfl_torrent.runlog.view.frame import live_frame
 from p2pfl_torrent.runlog.view.header import describe_endings
@@ -45,9 +45,9 @@ def test_the_chunk_map_is_not_drawn_from_the_last_statistics_of_a_dead_peer():
     for peer, peer_id in zip(state.peers.values(), IDS, strict=True):
         peer.peer = peer_id
     state.update_statistics("peer-1", snapshot(0))
-    assert "chunks by owner" in "".join(drawn(live_frame(state, 120, 40), 120))
+    assert "chunks of round" in "".join(drawn(live_frame(state, 120, 40), 120))
     state.handle_fleet_event(fault("kill", "peer-1"))
-    assert "chunks by owner" not in "".join(drawn(live_frame(state, 120, 40), 120))
+    assert "chunks of round" not in "".join(drawn(live_frame(state, 120, 40), 120))
 
 
 def test_the_view_reports_a_kill_in_the_round_of_the_fleet():
@@ -67,10 +67,13 @@ def test_the_page_says_only_that_the_peers_were_killed(tmp_path):
         faults=(kill,),
     )
     run = load_run(write_run(tmp_path, written))
-    assert headline(run) == (
+    assert Findings(run).headline == (
         "4 rounds by 10 peers: 8 of 10 counted in rounds 2-4 (without peer-9 and peer-10)."
     )
-    assert "peer-9 and peer-10 were killed in round 3 and not started again." in highlights(run)
+    assert (
+        "peer-9 and peer-10 were killed in round 3 and not started again."
+        in Findings(run).sentences
+    )
     page = html_page(run, [])
     assert not [words for words in ("too late", "in time", "waited for") if words in page]
 

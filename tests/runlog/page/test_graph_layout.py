@@ -9,7 +9,7 @@ import random
 import networkx as nx
 import pytest
 
-from p2pfl_torrent.runlog.page.graph_layout import lay_out
+from p2pfl_torrent.runlog.graph_layout import lay_out
 
 
 def shuffled(graph):
@@ -33,13 +33,14 @@ def cross(a, b, c, d):
     [
         *map(nx.cycle_graph, (4, 5, 10, 40)),
         nx.star_graph(9),
-        nx.grid_2d_graph(3, 4),
+        nx.Graph([*nx.cycle_graph(5).edges, (0, 2)]),  # a ring that a late site has widened
+        nx.Graph([*nx.cycle_graph(8).edges, (1, 3), (4, 7)]),
         nx.balanced_tree(2, 3),
     ],
     ids=str,
 )
 def test_no_edges_cross(graph):
-    places = lay_out(shuffled(graph))
+    places = lay_out(list(shuffled(graph)), graph.edges)
     for one, other in itertools.combinations(graph.edges, 2):
         assert set(one) & set(other) or not cross(*(places[node] for node in (*one, *other)))
 
@@ -56,6 +57,6 @@ def test_no_edges_cross(graph):
     ids=str,
 )
 def test_nodes_are_apart_and_within_the_picture(graph):
-    places = lay_out(graph).values()
+    places = lay_out(list(graph), graph.edges).values()
     assert min(itertools.starmap(math.dist, itertools.combinations(places, 2))) > 0.2
     assert max(math.hypot(*place) for place in places) == pytest.approx(1)

@@ -15,11 +15,12 @@ import pytest
 from matplotlib.figure import Figure
 
 from p2pfl_torrent.cli import main
-from p2pfl_torrent.runlog.fleet_files import FleetEvent
-from p2pfl_torrent.runlog.page.html_page import create_plots, html_page
-from p2pfl_torrent.runlog.page.load_run import load_run
-from p2pfl_torrent.runlog.page.plotting import NARROW, plot_style
-from p2pfl_torrent.runlog.page.round_plots import describe_usual_round, plot_round_times
+from p2pfl_torrent.runlog.history.findings import Findings
+from p2pfl_torrent.runlog.history.fleet import FleetEvent
+from p2pfl_torrent.runlog.page.plots import create_plots, plot_round_times
+from p2pfl_torrent.runlog.page.plotting import NARROW, WIDE, plot_style
+from p2pfl_torrent.runlog.page.run_page import html_page
+from p2pfl_torrent.runlog.run_reader import load_run
 from tests.runlog.page.written_runs import Written, peer_id, write_demo, write_run
 
 VOID = {"meta", "link", "br", "img", "path", "use"}
@@ -67,8 +68,7 @@ def test_the_page_is_valid_and_needs_no_other_files(
     assert re.search(r"^member +counted in rounds +not counted *$", output, re.MULTILINE)
     assert f"The report is in {tmp_path / 'out' / 'report.html'}" in output
     assert {path.stem for path in (tmp_path / "out").glob("*.png")} == {
-        "learning", "course", "completeness", "round-time", "traffic", "speed", "arrival",
-        "topology", "connections", "memory",
+        "learning", "course", "completeness", "round-time", "traffic", "topology", "memory",
     }  # fmt: skip
     text = (tmp_path / "out" / "report.html").read_text(encoding="utf-8")
     page = Checked()
@@ -79,7 +79,7 @@ def test_the_page_is_valid_and_needs_no_other_files(
     assert len(page.ids) == len(set(page.ids))
     assert "<script" not in text
     assert "&lt;script&gt;" in text
-    assert text.count("<figure") == 10
+    assert text.count("<figure") == 7
     used = set(re.findall(r"var\((--[\w-]+)", text))
     assert used <= set(re.findall(r"(--[\w-]+):", text))  # every colour is defined
     assert len(text) < 1_000_000
@@ -91,7 +91,7 @@ def test_plots_of_long_runs_are_readable(tmp_path: Path, rounds: int) -> None:
     run_summary = load_run(write_demo(tmp_path, Written(peers=2, rounds=rounds)))
     for plot in create_plots(run_summary):
         with plot_style():
-            figure = Figure(figsize=(NARROW, plot.height))
+            figure = Figure(figsize=(WIDE if plot.is_wide else NARROW, plot.height))
             plot.draw(figure)
             figure.canvas.draw()
         for axes in figure.axes:
@@ -139,13 +139,6 @@ def test_a_missing_run_or_an_invalid_output_directory_is_an_error(
 
 def test_the_report_of_the_mode_reduce_is_about_averages(tmp_path: Path) -> None:
     run = load_run(write_demo(tmp_path, Written(mode="reduce")))
-    captions = {plot.name: plot.caption for plot in create_plots(run)}
-    assert (
-        captions["completeness"]
-        == "Every peer received the average of every chunk, with all updates in it."
-    )
-    assert captions["connections"].startswith("The peers opened 6 edges in all")
-    assert "arrival" not in captions
     page = html_page(run, [])
     assert "Mode reduce: each chunk" in page
     assert "<td>federate.mode</td><td>reduce</td><td>all</td>" in page
@@ -159,7 +152,7 @@ def test_waiting_for_a_slow_trainer_is_not_counted_as_exchange(tmp_path: Path) -
 
 def test_the_page_says_how_deep_each_progressive_update_has_counted(tmp_path: Path) -> None:
     run = load_run(write_demo(tmp_path, Written(rounds=2, mode="reduce")))
-    assert "bytes that counted" not in html_page(run, [])
+    assert "bytes that counted" not in html_page(load_run(tmp_path), [])
     for peer in run.peers.values():
         for round, report in peer.reports.items():
             owners = tuple(replace(own, depth=0.02 * round) for own in report.owners)
@@ -173,7 +166,7 @@ def test_the_page_says_how_deep_each_progressive_update_has_counted(tmp_path: Pa
 
 def test_the_device_for_which_the_others_waited_is_named(tmp_path: Path) -> None:
     run = load_run(write_run(tmp_path, Written(hurried=frozenset({(1, 2), (2, 2)}))))
-    assert "of the waiting was for peer-2 (iot_device)." in describe_usual_round(run)
+    assert "of the waiting was for peer-2 (iot_device)." in Findings(run).usual_round
 
 
 def test_the_page_begins_with_the_shares_of_training_exchanging_and_waiting(tmp_path: Path) -> None:

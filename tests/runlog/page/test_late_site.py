@@ -8,15 +8,15 @@ import pytest
 from p2pfl_torrent.core.peer_statistics import SiteRow
 from p2pfl_torrent.core.round_report import TAKEN
 from p2pfl_torrent.core.user_events import Joined, RoundFinished, RoundStarted
-from p2pfl_torrent.runlog import RunLogWriter, Sample
-from p2pfl_torrent.runlog.page.highlights import headline, highlights
-from p2pfl_torrent.runlog.page.html_page import html_page
-from p2pfl_torrent.runlog.page.load_run import load_run
-from p2pfl_torrent.runlog.page.opening import opening
-from p2pfl_torrent.runlog.page.run_figures import count_received
-from p2pfl_torrent.runlog.page.run_summary import PeerRound, PeerSummary
-from p2pfl_torrent.runlog.page.site_findings import describe_holdups
-from p2pfl_torrent.runlog.view.result_tables import rounds_table
+from p2pfl_torrent.runlog import RunLogWriter
+from p2pfl_torrent.runlog.history.findings import Findings
+from p2pfl_torrent.runlog.history.round_costs import bytes_received
+from p2pfl_torrent.runlog.history.run_history import RunHistory
+from p2pfl_torrent.runlog.history.traffic import Sample
+from p2pfl_torrent.runlog.history.transfers import PeerRound
+from p2pfl_torrent.runlog.page.run_page import html_page
+from p2pfl_torrent.runlog.run_reader import load_run
+from p2pfl_torrent.runlog.view.terminal_tables import rounds_table
 from testnet.runs import summary
 from tests.runlog.view.swarms import IDS, drawn, owners, report, run_of
 
@@ -53,8 +53,8 @@ def run(tmp_path):
 
 
 def test_a_site_that_has_taken_the_last_model_has_finished(run):
-    assert opening(run) == "Three peers finished round 3."
-    assert "All 3 peers hold the same model after round 3." in highlights(run)
+    assert Findings(run).opening == "Three peers finished round 3."
+    assert "All 3 peers hold the same model after round 3." in Findings(run).sentences
 
 
 def test_its_line_says_of_which_round_the_model_is():
@@ -64,15 +64,15 @@ def test_its_line_says_of_which_round_the_model_is():
 
 
 def test_a_later_model_is_not_counted_among_those_of_a_round(run):
-    rows = re.findall(r"<td>([^<]*)</td><td>complete[^<]*</td></tr>", html_page(run, []))
-    assert rows == ["1", "1", "1"]
+    rows = re.findall(r"equal on (\d)</td><td>complete[^<]*</td></tr>", html_page(run, []))
+    assert rows == ["3", "2", "2"]
     assert drawn(rounds_table(run), 120)[2].endswith("02020202 equal on 2")
-    second = summary._round(run, *run.reports()[1])
+    second = summary._round(run.round(2))
     assert (second["hashes_equal"], second["models"]) == (True, {"02" * 32: 2})
 
 
 def test_a_training_loss_counts_only_in_its_own_round(run):
-    assert run.means("loss_before") == {1: 2.0, 2: 2.0, 3: 1.0}
+    assert run.means("loss", "training") == {1: 2.0, 2: 2.0, 3: 1.0}
 
 
 @pytest.mark.parametrize(
@@ -82,17 +82,18 @@ def test_a_training_loss_counts_only_in_its_own_round(run):
 )
 def test_a_late_site_with_the_others_average_does_not_lift_the_share(model, shares):
     late = replace(merged(1), model_hash=model, late=True)
-    assert run_of([merged(1), merged(1), late]).arrived_shares(1) == shares
+    assert run_of([merged(1), merged(1), late]).round(1).merges.arrived == shares
 
 
 def test_a_round_has_received_at_least_what_it_has_used():
-    peer = PeerSummary("north")
+    peer = RunHistory("s", "", 3, ["north"]).peers["north"]
     for round in (1, 2, 3):
-        peer.rounds[round] = PeerRound(None, 0, 0, round, report(round, bytes_payload=100))
+        peer.rounds[round] = PeerRound(0, 0, 0, round, report(round, bytes_payload=100))
     # The second round's chunks came right after the first report, and others in the third round.
     counts = {0: 0, 1: 200, 2: 200, 3: 500}
-    count_received(peer, [Sample(t, t, n, 0, 0, 0, 0.0, 0, None) for t, n in counts.items()])
-    first, second, third = (each.chunks for each in peer.received_until.values())
+    for t, count in counts.items():
+        peer.traffic.add(Sample(t, t, count, 0, 0, 0, 0.0))
+    first, second, third = (bytes_received(peer)[round][0] for round in (1, 2, 3))
     assert min(first, second - first, third - second) >= 100
     assert third == 500
 
@@ -103,7 +104,7 @@ def test_a_round_has_received_at_least_what_it_has_used():
     ids=["some", "all"],
 )
 def test_the_headline_does_not_judge_unknown_rounds(tmp_path, reports, unknown):
-    assert headline(written(tmp_path, reports)).endswith(
+    assert Findings(written(tmp_path, reports)).headline.endswith(
         f", with no record of whose updates counted in rounds {unknown}."
     )
 
@@ -116,6 +117,6 @@ def test_of_two_sites_that_miss_each_other_neither_is_blamed(tmp_path, seconds, 
     run = written(tmp_path, [], [])
     first, second = run.peers.values()
     first.sites = replace(first.sites, rows=(SiteRow(first.peer),))
-    first.holdups[second.peer, "silent"] = 60
-    second.holdups[first.peer, "silent"] = seconds
-    assert list(describe_holdups(run)) == [f"The run waited 60 s {cause}."]
+    first.transfers.holdups[second.peer, "silent"] = 60
+    second.transfers.holdups[first.peer, "silent"] = seconds
+    assert f"The run waited 60 s {cause}." in Findings(run).sentences

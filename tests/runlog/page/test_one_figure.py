@@ -7,12 +7,13 @@ from dataclasses import replace
 import pytest
 
 from p2pfl_torrent.core.round_report import TAKEN
-from p2pfl_torrent.runlog.page.comparison import compare_runs
-from p2pfl_torrent.runlog.page.highlights import headline
-from p2pfl_torrent.runlog.page.html_page import create_plots, html_page
-from p2pfl_torrent.runlog.page.load_run import load_run
-from p2pfl_torrent.runlog.page.targets import parse_target
-from p2pfl_torrent.runlog.view.result_tables import rounds_table
+from p2pfl_torrent.runlog.comparison.targets import parse_target
+from p2pfl_torrent.runlog.comparison.variants import compare_runs
+from p2pfl_torrent.runlog.history.findings import Findings
+from p2pfl_torrent.runlog.page.plots import create_plots
+from p2pfl_torrent.runlog.page.run_page import html_page
+from p2pfl_torrent.runlog.run_reader import load_run
+from p2pfl_torrent.runlog.view.terminal_tables import rounds_table
 from tests.runlog.page import written_runs
 from tests.runlog.page.written_runs import Written, write_run
 from tests.runlog.view.swarms import drawn, owners, report, run_of
@@ -25,9 +26,9 @@ def test_an_update_that_was_never_announced_has_not_arrived(mode, tmp_path, monk
     directory = write_run(tmp_path, Written(rounds=1, absent=frozenset({(1, 4)}), mode=mode))
     run = load_run(directory)
     # Three of the four peers lacked one of three updates.
-    assert "75.0% of the updates' bytes arrived" in headline(run)
+    assert "75.0% of the updates' bytes arrived" in Findings(run).headline
     assert " 75% " in drawn(rounds_table(run), 120)[1]
-    assert ">75" in html_page(run, [])
+    assert ">75%" in html_page(run, [])
     assert compare_runs([directory]).runs[0].rounds[1]["completeness"] == pytest.approx(0.75)
     [plot] = [plot for plot in create_plots(run) if "arrived in time" in plot.title]
     assert "a merge lacked an update" in plot.caption
@@ -37,7 +38,7 @@ def test_only_a_peer_that_has_merged_counts_for_what_arrived():
     alone = report(1, owners=owners("complete", "missing", "missing"), completeness=0.0)
     whole = report(1, owners=owners("complete", "complete", "complete"))
     taken = report(1, closed_by=TAKEN, late=True, completeness=0.0)
-    assert run_of([alone, whole, taken]).arrived_shares(1) == [0.0, 1.0]
+    assert run_of([alone, whole, taken]).round(1).merges.arrived == [0.0, 1.0]
 
 
 def test_a_peer_that_skips_rounds_counts_in_the_mean_but_one_that_is_gone_does_not(
@@ -68,4 +69,4 @@ def test_a_slow_peer_counts_with_its_latest_score_if_its_late_round_has_none():
         [fast[2]],
         [report(4, **unscored)],
     )
-    assert run.means("accuracy_after") == {1: 0.5, 2: 0.5, 3: 0.5}
+    assert run.means("accuracy", "after") == {1: 0.5, 2: 0.5, 3: 0.5}

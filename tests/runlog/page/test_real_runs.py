@@ -14,20 +14,15 @@ from dataclasses import replace
 from functools import cache
 
 import pytest
-from matplotlib.colors import to_hex
 from matplotlib.figure import Figure
 
 from p2pfl_torrent.core.round_report import describe_result
-from p2pfl_torrent.runlog.page.highlights import findings, headline, highlights
-from p2pfl_torrent.runlog.page.html_page import create_plots
-from p2pfl_torrent.runlog.page.load_run import load_run
-from p2pfl_torrent.runlog.page.plotting import INK, RANKS, plot_style
-from p2pfl_torrent.runlog.page.round_attendance import (
-    attendance_rows,
-    rounds_by_member,
-)
-from p2pfl_torrent.runlog.page.round_plots import describe_usual_round
-from tests.runlog.page.known_runs import PLANS, SLOW_RATE, USUAL
+from p2pfl_torrent.runlog.history.findings import Findings
+from p2pfl_torrent.runlog.history.tables import attendance_table, rounds_by_member
+from p2pfl_torrent.runlog.page.plots import create_plots
+from p2pfl_torrent.runlog.page.plotting import plot_style
+from p2pfl_torrent.runlog.run_reader import load_run
+from tests.runlog.page.known_runs import PLANS, SLOW_RATE
 from tests.runlog.page.run_plans import MEGABYTE, VALUES, open_runner
 
 pytestmark = pytest.mark.slow
@@ -44,7 +39,7 @@ class Page:
         self.folder = folder
         self.run = load_run(folder)
         self.plots = {plot.name: plot for plot in create_plots(self.run)}
-        self.sentences = [headline(self.run), *highlights(self.run)]
+        self.sentences = [Findings(self.run).headline, *Findings(self.run).sentences]
 
     def says(self, words):
         return any(words in sentence for sentence in self.sentences)
@@ -67,6 +62,11 @@ class Page:
     def bars(self, name, label):
         (bars,) = (each for each in self.draw(name)[0].containers if each.get_label() == label)
         return list(bars.datavalues)
+
+    def traffic(self, label):
+        (boxes,) = (each for each in self.draw("traffic")[0].patches if each.get_label() == label)
+        corners = boxes.get_path().vertices.reshape(-1, 5, 2)
+        return list(corners[:, 1, 0] - corners[:, 0, 0])
 
 
 @pytest.fixture(scope="module")
@@ -92,8 +92,8 @@ def row_labels(axes):
 @pytest.mark.first_level
 def test_every_plot_of_a_page_has_a_test_here(page_of):
     assert list(page_of("calm").plots) == [
-        "learning", "loss", "score-1", "shared-1", "completeness", "round-time", "course",
-        "traffic", "speed", "arrival", "topology", "connections", "memory",
+        "learning", "loss", "score-1", "shared-1", "round-time", "course", "traffic", "topology",
+        "memory",
     ]  # fmt: skip
 
 
@@ -166,50 +166,7 @@ def test_a_peer_that_trains_alone_has_no_merge_and_no_traffic(page_of):
     page = page_of("alone")
     assert page.sentences[0] == "3 rounds by 1 peer, with the exchange switched off."
     assert not page.says("merge")
-    assert not page.plots.keys() & {"completeness", "traffic", "speed", "arrival", "topology"}
-
-
-# --- the order of chunks ---------------------------------------------------------------------
-
-
-def arrival_shades(page):
-    """Return each drawn chunk's place in the legend, from 0 for "most important"."""
-    (axes,) = page.draw("arrival")
-    legend = {line.get_label(): to_hex(line.get_color()) for line in axes.lines}
-    assert (legend["most important"], legend["least"]) == (RANKS[0], RANKS[-1])
-    return [RANKS.index(to_hex(patch.get_facecolor())) for patch in axes.patches]
-
-
-def test_important_chunks_that_came_first_are_drawn_first(page_of):
-    page = page_of("by importance")
-    shades = arrival_shades(page)
-    assert max(shades[:4]) <= 1
-    assert min(shades[-4:]) >= 4
-    assert page.plots["arrival"].caption.endswith("The more important half arrived earlier.")
-
-
-@pytest.mark.parametrize("name", ["at random", "at random on fast links"])
-def test_a_random_order_is_not_taken_for_one_by_importance(page_of, name):
-    assert page_of(name).plots["arrival"].caption.endswith("Importance made no difference.")
-
-
-def test_important_chunks_that_came_last_are_drawn_last(page_of, tmp_path):
-    """No setting requests them in this order, so the ranks in real logs are turned round."""
-    shutil.copytree(page_of("by importance").folder, tmp_path, dirs_exist_ok=True)
-    for log in tmp_path.glob("*/events.jsonl"):
-        text = re.sub(r'(?<="rank":)\d+', lambda rank: str(31 - int(rank[0])), log.read_text())
-        log.write_text(text)
-    page = Page(tmp_path)
-    assert min(arrival_shades(page)[:4]) >= 4
-    assert page.plots["arrival"].caption.endswith("The less important half arrived earlier.")
-
-
-def test_a_few_chunks_allow_no_verdict_on_their_order(page_of):
-    assert "too few chunks to tell" in page_of("leaves").plots["arrival"].caption
-
-
-def test_no_arrivals_are_shown_of_a_round_whose_result_was_downloaded(page_of):
-    assert not page_of("late trainer").plots["arrival"].caption.startswith("s2")
+    assert not page.plots.keys() & {"completeness", "traffic", "topology"}
 
 
 # --- time ------------------------------------------------------------------------------------
@@ -224,7 +181,7 @@ def test_the_parts_of_a_round(page_of):
     slow = page_of("slow trainer")
     assert slow.bars("round-time", "training") == pytest.approx([14 / 3] * 3, abs=0.05)
     assert slow.bars("round-time", "waiting") == pytest.approx([16 / 3] * 3, abs=0.5)
-    assert "100% of the waiting was for s2." in describe_usual_round(slow.run)
+    assert "100% of the waiting was for s2." in Findings(slow.run).usual_round
     assert not slow.says("link")
 
     link = page_of("slow link")
@@ -239,11 +196,11 @@ def test_the_wait_for_a_site_that_misses_the_deadline_is_not_an_exchange(page_of
     assert published - called > 5
     assert closed - published < 1
     assert (closed > published) == bool(keys)  # the averages of reduce come after the wait
-    assert "100% of the waiting was for s3." in describe_usual_round(late.run)
+    assert "100% of the waiting was for s3." in Findings(late.run).usual_round
 
 
 def test_no_site_is_blamed_for_the_delay_of_messages(page_of):
-    assert "of the waiting" not in describe_usual_round(page_of("calm").run)
+    assert "of the waiting" not in Findings(page_of("calm").run).usual_round
 
 
 def seconds_by_row(page, phase):
@@ -267,16 +224,7 @@ def test_the_timeline_shows_who_trained_and_who_waited(page_of):
 
 def test_the_timeline_shows_the_rate_of_all_downloads(page_of):
     times, rates = page_of("slow trainer").draw("course")[0].lines[0].get_data()
-    assert sum(rates) * (times[1] - times[0]) / 8 == pytest.approx(3 * 6 * UPDATE_BYTES, rel=0.1)
-
-
-def test_the_time_to_connect_grows_with_the_delay(page_of):
-    def longest(name):
-        return page_of(name).draw("connections")[0].lines[0].get_xdata()[-1]
-
-    round_trip = 2 * (USUAL.delay + PLANS["slow link"].sites[-1].delay)
-    assert longest("calm") < round_trip < longest("slow link")
-    assert page_of("calm").plots["connections"].caption.startswith("The peers opened 3 edges")
+    assert sum(rates) * (times[1] - times[0]) == pytest.approx(3 * 6 * UPDATE_BYTES, rel=0.1)
 
 
 # --- traffic ---------------------------------------------------------------------------------
@@ -284,21 +232,21 @@ def test_the_time_to_connect_grows_with_the_delay(page_of):
 
 def test_each_peer_receives_the_others_updates_and_the_hub_of_a_star_sends_most(page_of):
     calm = page_of("calm")
-    assert calm.bars("traffic", "received") == pytest.approx([-6 * UPDATE_BYTES] * 3, rel=0.05)
-    assert calm.bars("traffic", "sent") == pytest.approx([6 * UPDATE_BYTES] * 3, rel=0.1)
-    updates = sorted(sent / UPDATE_BYTES for sent in page_of("star").bars("traffic", "sent"))
+    assert calm.traffic("received") == pytest.approx([-6 * UPDATE_BYTES] * 3, rel=0.05)
+    assert calm.traffic("sent") == pytest.approx([6 * UPDATE_BYTES] * 3, rel=0.1)
+    updates = sorted(sent / UPDATE_BYTES for sent in page_of("star").traffic("sent"))
     assert updates == pytest.approx([2, 2, 2, 18], rel=0.05)
 
 
 def drawn_edges(page):
     """Return the width of each edge, by the labels of its ends."""
     (axes,) = page.draw("topology")
-    places = [tuple(line.get_xydata()[0]) for line in axes.lines if len(line.get_xdata()) == 1]
+    places = map(tuple, axes.lines[0].get_xydata())
     labels = dict(zip(places, (text.get_text() for text in axes.texts), strict=True))
+    (edges,) = axes.collections
     return {
-        frozenset(labels[tuple(end)] for end in line.get_xydata()): line.get_linewidth()
-        for line in axes.lines
-        if len(line.get_xdata()) == 2
+        frozenset(labels[tuple(end)] for end in ends): width
+        for ends, width in zip(edges.get_segments(), edges.get_linewidths(), strict=True)
     }
 
 
@@ -311,7 +259,7 @@ def test_the_drawn_graph_is_the_topology(page_of):
     assert sorted(degrees(page_of("neighbours")).values()) == [2, 2, 2, 2]
     star = page_of("star")
     assert sorted(degrees(star).values()) == [1, 1, 1, 3]
-    sent = star.bars("traffic", "sent")
+    sent = star.traffic("sent")
     assert degrees(star)[f"s{sent.index(max(sent))}"] == 3
 
 
@@ -322,22 +270,9 @@ def test_the_edges_of_a_slow_peer_are_thinner(page_of):
     assert "The busiest edge, between s0 and s1," in page.plots["topology"].caption
 
 
-def mean_speeds(page, marker):
-    (axes,) = page.draw("speed")
-    marks = (line for line in axes.lines if line.get_marker() == marker and line.get_color() != INK)
-    return {row_labels(axes)[round(y)]: bits / 8 for line in marks for bits, y in line.get_xydata()}
-
-
-def test_the_speed_of_a_slow_link(page_of):
-    received = mean_speeds(page_of("slow link"), "o")
-    assert received["s3"] == pytest.approx(SLOW_RATE, rel=0.5)
-    assert min(mean_speeds(page_of("calm"), "o").values()) > 5 * SLOW_RATE
-
-
 def test_the_slow_link_is_named(page_of):
-    assert page_of("slow link").says("s3's link was slow (it received at ")
-    (kilobits,) = page_of("slow uplink").figures_in(r"s2 had the slowest measured uplink, (\S+) k")
-    assert 1000 * kilobits / 8 == pytest.approx(5 * SLOW_RATE, rel=0.3)
+    assert page_of("slow link").says("s3's link was slow when it received")
+    assert page_of("slow uplink").says("s2's link was slow")
 
 
 def test_traffic_through_a_relay_is_that_between_the_hidden_peers(page_of):
@@ -348,8 +283,8 @@ def test_traffic_through_a_relay_is_that_between_the_hidden_peers(page_of):
 @pytest.mark.parametrize(("name", "megabytes"), [("calm", 100), ("slow trainer", 300)])
 def test_the_memory_of_each_process(page_of, name, megabytes):
     page = page_of(name)
-    lines = page.draw("memory")[0].lines
-    assert [max(line.get_ydata()) / MEGABYTE for line in lines] == [100, 100, megabytes]
+    lines = page.draw("memory")[0].collections[0].get_segments()
+    assert [max(line[:, 1]) / MEGABYTE for line in lines] == [100, 100, megabytes]
     assert f"The largest process used {megabytes} MB." in page.plots["memory"].caption
 
 
@@ -357,7 +292,6 @@ def test_the_memory_of_each_process(page_of, name, megabytes):
 
 
 def test_rounds_that_a_slow_link_has_cut_short(page_of):
-    assert page_of("calm").curve("completeness", "mean") == [1, 1, 1]
     page = page_of("cut short")
     assert max(page.curve("completeness", "mean")) < 0.7
     assert page.plots["completeness"].caption.startswith("In 3 of 3 rounds")
@@ -367,8 +301,8 @@ def test_rounds_that_a_slow_link_has_cut_short(page_of):
     )
     assert page.says("The average was partial in every round.")
     assert page.says("All 3 peers hold the same model after round 3.")  # by the final download
-    assert any(each.startswith("s2's link was slow") for each in findings(page.run)[0])
-    assert not page.says("Most links were slow")
+    assert any(each.startswith("s2's link was slow") for each in Findings(page.run).main)
+    assert not page.says("The exchange ended too early")
 
 
 def test_a_site_that_has_merged_nothing_was_alone(page_of):
@@ -424,7 +358,7 @@ def test_lossy_rounds_are_named_with_the_setting_that_makes_them_exact(page_of):
             ],
             True,
         ),
-        ("restarts", ["s2 was too late in round 3 and caught up", "s2 was restarted."], False),
+        ("restarts", ["s2 was absent in round 3 and caught up", "s2 was restarted."], False),
     ],
     ids=["leaves", "is killed", "restarts"],
 )
@@ -434,7 +368,7 @@ def test_the_fate_of_a_site(page_of, name, beginnings, is_marked):
     assert len(sentences) == len(beginnings)
     assert all(map(str.startswith, sentences, beginnings))
     assert page.sentences[0].endswith("2 of 3 counted in rounds 2-3 (without s2).")
-    rows = attendance_rows(rounds_by_member(page.run))
+    rows = attendance_table(rounds_by_member(page.run)).rows
     assert [row[:2] for row in rows] == [("s0", "1-3"), ("s1", "1-3"), ("s2", "1")]
     ends = [line for line in page.draw("course")[-1].lines if line.get_marker() == "x"]
     assert [line.get_ydata()[0] for line in ends] == [2] * is_marked

@@ -15,9 +15,10 @@ from p2pfl_torrent import (
 )
 from p2pfl_torrent.config.auto_mode import describe_choice
 from p2pfl_torrent.runlog import RunLogWriter
-from p2pfl_torrent.runlog.page.highlights import findings
-from p2pfl_torrent.runlog.page.html_page import create_plots, html_page
-from p2pfl_torrent.runlog.page.load_run import load_run
+from p2pfl_torrent.runlog.history.findings import Findings
+from p2pfl_torrent.runlog.page.plots import create_plots
+from p2pfl_torrent.runlog.page.run_page import html_page
+from p2pfl_torrent.runlog.run_reader import load_run
 from p2pfl_torrent.runlog.sources.snapshot import changed_settings
 from tests.runlog.view.swarms import IDS, owners, report
 
@@ -102,12 +103,12 @@ def test_the_mean_does_not_hide_a_site_at_which_the_model_fails(tmp_path):
     for site, value in zip(SITES, (0.9, 0.2, 0.7), strict=True):
         start_site(tmp_path, site, validated(val_loss=1.0, val_acc=value))
     run = load_run(tmp_path)
-    main, details = findings(run)
+    main = Findings(run).main
     assert main[0] == (
         "val_acc was 0.600 after round 1. The last scores range from 0.200 at south to 0.900 "
         "at north."
     )
-    assert "val_loss was 1.000 after round 1." in details
+    assert "val_loss was 1.000 after round 1." in Findings(run).sentences
     assert "<td>0.700</td>" in html_page(run, []).partition("<h2>Peers</h2>")[2]
 
 
@@ -116,7 +117,7 @@ def test_all_warnings_are_listed_and_those_about_the_model_come_first(tmp_path):
         unlike = WarningIssued("unlike statistics", "The statistics differ.")
         start_site(tmp_path, site, WarningIssued("kernels", "No <kernels>."), unlike, validated())
     run = load_run(tmp_path)
-    warned = [each for each in findings(run)[0] if "warned" in each]
+    warned = [each for each in Findings(run).main if "warned" in each]
     assert warned == ["north and south warned: The statistics differ."]
     assert "<li>north and south warned: No &lt;kernels&gt;.</li>" in html_page(run, [])
 
@@ -125,7 +126,7 @@ def test_a_restart_is_named_also_without_a_testnet(tmp_path):
     start_site(tmp_path, "north")  # it founds a swarm, and then moves to that of south
     for site in ("north", "south", "south"):
         start_site(tmp_path, site, RoundStarted(1, "ab" * 32, 3), validated())
-    assert "south was restarted." in findings(load_run(tmp_path))[0]
+    assert "south was restarted." in Findings(load_run(tmp_path)).main
 
 
 def test_rounds_without_a_validation_hide_no_scores_and_add_no_training_loss(tmp_path):
@@ -135,7 +136,7 @@ def test_rounds_without_a_validation_hide_no_scores_and_add_no_training_loss(tmp
         report(1, loss_before=0.5, scores_after={"auc": 0.75}),
         report(2, metrics={"loss": 9.125}, **unscored),
     )
-    assert run.means("loss_before") == {1: 0.5}
+    assert run.means("loss", "before") == {1: 0.5}
     page = html_page(run, [])
     assert "auc at north was 0.750 after round 1" in page
     assert "9.125" not in page

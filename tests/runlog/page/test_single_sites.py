@@ -9,8 +9,9 @@ import pytest
 
 from p2pfl_torrent.runlog import read_events
 from p2pfl_torrent.runlog.history.event_text import describe_event
-from p2pfl_torrent.runlog.page.html_page import create_plots, html_page
-from p2pfl_torrent.runlog.page.load_run import load_run
+from p2pfl_torrent.runlog.page.plots import create_plots
+from p2pfl_torrent.runlog.page.run_page import html_page
+from p2pfl_torrent.runlog.run_reader import load_run
 from tests.runlog.page.run_plans import open_runner
 from tests.runlog.page.watched_plans import KINDS, NAMES, Notes, WatchedPlan, draw_plan
 

@@ -6,9 +6,9 @@ import math
 
 import pytest
 
-from p2pfl_torrent.runlog.page.comparison import Comparison, RunCurve, SiteResult, Variant
-from p2pfl_torrent.runlog.page.comparison_tables import tables_by_site
-from p2pfl_torrent.runlog.page.site_scores import site_findings
+from p2pfl_torrent.runlog.comparison.site_scores import site_findings
+from p2pfl_torrent.runlog.comparison.tables import tables_by_site
+from p2pfl_torrent.runlog.comparison.variants import Comparison, RunCurve, SiteResult, Variant
 
 OWN, COMMON = [(1, 11), (3, 22)], [(4, 33)] * 2  # each site's test samples and checksum
 

@@ -4,8 +4,8 @@ from dataclasses import replace
 
 from p2pfl_torrent import RoundFinished, SlowTraining
 from p2pfl_torrent.runlog import RunLogWriter
-from p2pfl_torrent.runlog.page.highlights import findings
-from p2pfl_torrent.runlog.page.load_run import load_run
+from p2pfl_torrent.runlog.history.findings import Findings
+from p2pfl_torrent.runlog.run_reader import load_run
 from tests.runlog.page.written_runs import BEGAN, Written, peer_id, write_run
 
 
@@ -15,7 +15,7 @@ def test_the_key_is_advised_until_the_site_has_short_rounds(tmp_path):
     def findings_after(event):
         with RunLogWriter(directory / "peers/peer-4/run", clock=lambda: BEGAN) as log:
             log.write(event, BEGAN + 40)
-        return [each for each in findings(load_run(directory))[0] if "min_work" in each]
+        return [each for each in Findings(load_run(directory)).main if "min_work" in each]
 
     [advice] = findings_after(SlowTraining(peer_id(4), 3, 750, 600))
     assert "waited 10 min for the training of peer-4" in advice

@@ -1,14 +1,11 @@
-"""The summary names a slow uplink, the reason for lossy rounds, and what was not emulated."""
+"""The summary names the reason for lossy rounds, and what was not emulated."""
 
 from dataclasses import replace
 
-import pytest
-
 from p2pfl_torrent import ChoiceMade, LinksObserved
 from p2pfl_torrent.runlog import RunLogWriter
-from p2pfl_torrent.runlog.page.highlights import highlights
-from p2pfl_torrent.runlog.page.load_run import load_run
-from p2pfl_torrent.runlog.page.traffic_plots import _link_speeds
+from p2pfl_torrent.runlog.history.findings import Findings
+from p2pfl_torrent.runlog.run_reader import load_run
 from testnet.runs.run_directory import RunDir
 from tests.runlog.page.written_runs import BEGAN, Written, write_demo
 
@@ -24,23 +21,17 @@ def run_with(folder, megabits):
     return load_run(folder)
 
 
-@pytest.mark.parametrize(("others", "is_named"), [(20, True), (0, True), (3, False)])
-def test_the_summary_says_why_rounds_were_lossy(tmp_path, others, is_named):
-    run = run_with(tmp_path, [others, others, 2.5])
+def test_the_summary_says_why_rounds_were_lossy(tmp_path):
+    run = run_with(tmp_path, [20, 20, 2.5])
     for peer in run.peers.values():
         peer.reports = {n: replace(each, is_exact=n == 2) for n, each in peer.reports.items()}
-    summary = " ".join(highlights(run))
-    assert ("peer-3 had the slowest measured uplink, 2.5 Mbit/s" in summary) == is_named
+    summary = " ".join(Findings(run).sentences)
+    assert "Mbit/s" not in summary  # a short transfer does not show a link's rate
     assert "Round 1 was lossy because exact values take 9 s." in summary
     assert "chunk.compression: none" in summary
-
-
-def test_the_plot_shows_the_rate_at_which_data_arrived(tmp_path):
-    run = run_with(tmp_path, [20, 20, 2.5])
-    assert _link_speeds(run.peers["peer-3"], run.seats["peer-3"])[1].highest_rate == 2.5e6
 
 
 def test_the_summary_says_what_a_testnet_could_not_emulate(tmp_path):
     run_with(tmp_path, [])
     RunDir(tmp_path).log_event("limits", "Links have no rate.")
-    assert "Links have no rate." in " ".join(highlights(load_run(tmp_path)))
+    assert "Links have no rate." in " ".join(Findings(load_run(tmp_path)).sentences)

@@ -9,13 +9,13 @@ import pytest
 
 from p2pfl_torrent import ConfigError
 from p2pfl_torrent.cli import main
-from p2pfl_torrent.runlog.page.comparison import compare_runs
-from p2pfl_torrent.runlog.page.comparison_tables import (
-    completeness_tables,
+from p2pfl_torrent.runlog.comparison.tables import (
+    completeness_table,
     tables_of_extremes,
-    target_tables,
+    target_table,
 )
-from p2pfl_torrent.runlog.page.targets import parse_target
+from p2pfl_torrent.runlog.comparison.targets import parse_target
+from p2pfl_torrent.runlog.comparison.variants import compare_runs
 from tests.runlog.page import written_runs
 from tests.runlog.page.test_comparison import a_run, rows_of
 
@@ -52,11 +52,11 @@ def test_a_variant_counts_until_the_first_round_with_the_target(text, scored_run
         scored_run(1, "topk", alike(0.1, 0.2, 0.7)),
     ]
     comparison = compare_runs(runs)
-    [(_, _, rows, _)] = target_tables(comparison, [parse_target(text, comparison)])
+    rows = target_table(comparison, parse_target(text, comparison)).rows
     assert rows[0][1:3] == ["2 of 3", "2.0 ± 1.4"]
     assert rows[0][4] == "2.5 MB ± 1.7 MB"  # 1.2 MB in each round, and 0.1 MB twice in the first
     assert rows[1][1:] == ["0 of 1", "not reached", "not reached", "not reached"]
-    assert not [*tables_of_extremes(comparison), *completeness_tables(comparison)]
+    assert not [*tables_of_extremes(comparison), *completeness_table(comparison).rows]
 
 
 def test_the_worst_peer_has_the_lowest_accuracy_and_the_highest_loss(scored_run):
@@ -85,7 +85,7 @@ def test_a_variant_shows_the_share_that_arrived(scored_run):
         scored_run(1, "none", alike(0, 0, 0), starved=starved),
         scored_run(1, "topk", alike(0, 0, 0)),
     ]
-    [(_, _, rows, _)] = completeness_tables(compare_runs(runs))
+    rows = completeness_table(compare_runs(runs)).rows
     assert [row[1] for row in rows] == ["50.0 %", "100.0 %"]
 
 

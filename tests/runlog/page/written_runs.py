@@ -23,15 +23,10 @@ from p2pfl_torrent.core.user_events import (
     RoundFinished,
     RoundStarted,
 )
-from p2pfl_torrent.runlog import RunLogWriter, Sample
-from p2pfl_torrent.runlog.fleet_files import (
-    FAULTS,
-    FLEET_EVENTS_FILE,
-    FleetEvent,
-    FleetFile,
-    FleetPeer,
-    write_fleet,
-)
+from p2pfl_torrent.runlog import RunLogWriter
+from p2pfl_torrent.runlog.fleet_files import FAULTS, FLEET_EVENTS_FILE, write_fleet
+from p2pfl_torrent.runlog.history.fleet import FleetEvent, FleetFile, FleetPeer
+from p2pfl_torrent.runlog.history.traffic import Sample
 
 BEGAN = 1_797_487_179.0
 ROUND = 10.0  # seconds
@@ -129,9 +124,13 @@ def _write_peer(log: RunLogWriter, run: Written, number: int, rng: random.Random
             log.write(seen, closed - 0.2 if (round, other) in run.hurried else called + 0.1)
         sending = [] if (round, number) in run.cut_off else others
         is_starved = (round, number) in run.starved
+        before = down
         for t, chunk in _chunks(run, round, sending, called, closed, rng, starved=is_starved):
             down += chunk.size
             log.write(chunk, t)
+        for second in range(int(closed - called)):
+            share = second / (closed - called)
+            _sample(log, run, round, called + second, before + int(share * (down - before)), up)
         up += CHUNK * CHUNKS * len(others)
         _sample(log, run, round, closed, down, up)
         report = _report(run, round, number, closed - called, rng)
@@ -143,7 +142,7 @@ def _write_peer(log: RunLogWriter, run: Written, number: int, rng: random.Random
 
 def _sample(log: RunLogWriter, run: Written, round: int, t: float, down: int, up: int) -> None:
     size = 300_000_000 + round * 1_000_000
-    log.write_sample(Sample(t, round, down, up, down // 50, up // 50, round * 2.0, size, run.gpu))
+    log.write_sample(Sample(t, round, down, up, down // 50, up // 50, round * 0.1, size, run.gpu))
 
 
 def _chunks(

@@ -12,7 +12,7 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round_account import MERGED, OwnerReport
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.user_events import Joined, RoundFinished, RoundStarted, TrainingProgress
-from p2pfl_torrent.runlog.view.swarm_state import SwarmState
+from p2pfl_torrent.runlog.history.live_run import LiveRun
 
 IDS = [PeerId(f"12D3KooW{letter * 44}") for letter in "ABCDEF"]
 
@@ -55,9 +55,9 @@ def snapshot(index: int, phase: str = "exchanging") -> PeerStatistics:
     )  # fmt: skip
 
 
-def a_swarm(peers: int = 6) -> SwarmState:
+def a_swarm(peers: int = 6) -> LiveRun:
     """A swarm that is exchanging updates in round 2."""
-    swarm = SwarmState("digits", "mesh of 3", 8, [f"peer-{n}" for n in range(1, peers + 1)])
+    swarm = LiveRun("digits", "mesh of 3", 8, [f"peer-{n}" for n in range(1, peers + 1)])
     for index, label in enumerate(swarm.peers):
         swarm.handle_event(label, Joined("f" * 64, IDS[index], 1, 6))
     for index, label in enumerate(swarm.peers):
@@ -75,12 +75,12 @@ def drawn(renderable: RenderableType, width: int) -> list[str]:
     return [line.rstrip() for line in console.export_text().splitlines()]
 
 
-def run_of(*rounds: list[RoundReport]) -> SwarmState:
+def run_of(*rounds: list[RoundReport]) -> LiveRun:
     """A swarm whose peers have finished these rounds, each given as its reports in their order."""
-    swarm = SwarmState("s", "", 8, [f"peer-{n + 1}" for n in range(max(map(len, rounds)))])
-    for peer, peer_id in zip(swarm.peers.values(), IDS, strict=False):
-        peer.peer = peer_id
+    swarm = LiveRun("s", "", 8, [f"peer-{n + 1}" for n in range(max(map(len, rounds)))])
+    for label, peer_id in zip(swarm.peers, IDS, strict=False):
+        swarm.handle_event(label, Joined("f" * 64, peer_id, 0, len(swarm.peers)))
     for reports in rounds:
-        for peer, each in zip(swarm.peers.values(), reports, strict=False):
-            peer.handle_event(RoundFinished(each))
+        for label, each in zip(swarm.peers, reports, strict=False):
+            swarm.handle_event(label, RoundFinished(each))
     return swarm

@@ -8,20 +8,20 @@ import pytest
 from rich.console import Console
 
 from p2pfl_torrent.core.user_events import Joined, RoundFinished, TrainingProgress
+from p2pfl_torrent.runlog.history.live_run import LiveRun
 from p2pfl_torrent.runlog.view.display import Display, create_console
-from p2pfl_torrent.runlog.view.swarm_state import SwarmState
 from tests.runlog.view.swarms import IDS, a_swarm, report, snapshot
 
 
 def test_without_a_terminal_events_are_printed_as_plain_lines() -> None:
     out = io.StringIO()
-    display = Display(SwarmState("s", "", 8, ["peer-1"]), Console(file=out, width=40))
+    display = Display(LiveRun("s", "", 8, ["peer-1"]), Console(file=out, width=40))
     with display:
         display.keep_line("/ip4/127.0.0.1/tcp/4001")
-        display.show_event("peer-1", Joined("f" * 64, IDS[0], 1, 6))
-        display.show_event("peer-1", TrainingProgress(1, 1, 2))
-        display.show_event("peer-1", RoundFinished(report(1)))
-        display.show_statistics("peer-1", snapshot(0))
+        display.show_lines(display.run.handle_event("peer-1", Joined("f" * 64, IDS[0], 1, 6)))
+        display.show_lines(display.run.handle_event("peer-1", TrainingProgress(1, 1, 2)))
+        display.show_lines(display.run.handle_event("peer-1", RoundFinished(report(1))))
+        display.run.update_statistics("peer-1", snapshot(0))
         display.refresh()
         display.show_failure("peer-1", "It [broke].")
     assert out.getvalue().splitlines() == [

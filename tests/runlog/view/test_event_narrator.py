@@ -25,18 +25,18 @@ from p2pfl_torrent.core.user_events import (
     WaitingToLeave,
     WarningIssued,
 )
-from p2pfl_torrent.runlog.fleet_files import FleetPeer
-from p2pfl_torrent.runlog.view.swarm_state import SwarmState
+from p2pfl_torrent.runlog.history.fleet import FleetPeer
+from p2pfl_torrent.runlog.history.live_run import LiveRun
 from tests.runlog.view.swarms import IDS, owners, report
 
 
-def apply_to_all(swarm: SwarmState, event: PeerEvent) -> list[str]:
+def apply_to_all(swarm: LiveRun, event: PeerEvent) -> list[str]:
     """Pass an event to all peers, and return the lines that describe it."""
     return [line for label in swarm.peers for line in swarm.handle_event(label, event)]
 
 
-def joined(count: int) -> tuple[SwarmState, list[str]]:
-    swarm = SwarmState("s", "", 8, [f"peer-{n}" for n in range(1, count + 1)])
+def joined(count: int) -> tuple[LiveRun, list[str]]:
+    swarm = LiveRun("s", "", 8, [f"peer-{n}" for n in range(1, count + 1)])
     lines = [
         line
         for place, label in enumerate(swarm.peers)
@@ -164,19 +164,6 @@ def test_a_peer_says_how_it_is_reached() -> None:
     ]
 
 
-def test_a_member_that_secure_sums_lacked_is_named_once() -> None:
-    swarm, _ = joined(3)
-    lines = apply_to_all(swarm, RoundFinished(replace(report(1), unsummed=(PeerId("id-2"),))))
-    (warning,) = [line for line in lines if line.startswith("warning")]
-    assert warning.startswith("warning: in round 1, sums lacked peer-3, and comparing")
-
-
-def test_changes_that_secure_sums_rounded_to_zero_are_reported() -> None:
-    swarm, _ = joined(3)
-    lines = apply_to_all(swarm, RoundFinished(replace(report(1), rounded_to_zero=True)))
-    assert sum("rounded to 0 in round 1: lower" in line for line in lines) == 3
-
-
 def test_a_dead_peer_does_not_hold_back_the_lines_of_later_rounds() -> None:
     swarm, _ = joined(2)
     swarm.handle_event("peer-1", MemberChanged(PeerId("id-1"), "dead"))
@@ -227,30 +214,6 @@ def test_a_death_takes_two_entries(logs) -> None:
     assert "create the file go-on" in advice
 
 
-@pytest.mark.parametrize(
-    ("settings", "order"),
-    [
-        ({}, ["1 begins", "1 finished:", "2 begins", "2 finished:"]),
-        ({"federate.overlap": "True"}, ["1 begins", "2 begins", "1 finished:", "2 finished:"]),
-    ],
-)
-def test_a_single_site_finishes_a_round_before_the_next_unless_they_overlap(settings, order):
-    swarm = SwarmState("s", "", 2, ["north"])
-    swarm.handle_event("north", Joined("f" * 64, IDS[0], 1, 2, settings=settings))
-    logged = [RoundStarted(n, "ab" * 32, 2) for n in (1, 2)]
-    logged += [RoundFinished(report(n)) for n in (1, 2)]
-    lines = [line for event in logged for line in swarm.handle_event("north", event)]
-    assert [" ".join(line.split()[1:3]) for line in lines] == order
-
-
-def test_a_round_that_a_site_has_skipped_to_begins_before_it_finishes():
-    swarm = SwarmState("s", "", 4, ["north"])
-    logged = [*(RoundStarted(n, "ab" * 32, 2) for n in (1, 3, 4)), RoundFinished(report(3))]
-    lines = [line for event in logged for line in swarm.handle_event("north", event)]
-    order = ["1 begins", "3 begins", "3 finished:", "4 begins"]
-    assert [" ".join(line.split()[1:3]) for line in lines] == order
-
-
 def test_the_peers_of_a_fleet_do_not_repeat_each_other_when_they_leave() -> None:
     swarm, _ = joined(3)
     apply_to_all(swarm, RoundFinished(report(1)))
@@ -274,7 +237,7 @@ def test_a_peer_that_merged_nothing_lowers_the_share() -> None:
 
 @pytest.mark.parametrize("labels", [["north"], ["north", "south"]])
 def test_a_warning_names_sites_as_the_table_does_and_keeps_addresses(labels):
-    swarm = SwarmState("s", "", 2, labels)
+    swarm = LiveRun("s", "", 2, labels)
     known, unknown = (PeerId(f"12D3KooW{letter * 44}") for letter in "AB")
     swarm.handle_event("north", Joined("f" * 64, known, 1, 2))
     address = f"/ip4/127.0.0.1/tcp/4001/p2p/{known}"
@@ -310,7 +273,7 @@ def without_the_last(count: int, round: int) -> RoundFinished:
     return RoundFinished(report(round, owners=listed, expected=count))
 
 
-def with_known_ids(count: int) -> SwarmState:
+def with_known_ids(count: int) -> LiveRun:
     swarm, _ = joined(count)
     for peer, peer_id in zip(swarm.peers.values(), IDS, strict=False):
         peer.peer = peer_id
@@ -347,3 +310,14 @@ def test_a_peer_that_is_lost_later_has_still_finished_its_round():
     swarm.mark_failed("peer-1", "out of memory")
     [line] = swarm.handle_event("peer-2", RoundFinished(report(1)))
     assert line.endswith("2 peers, one model")
+
+
+def test_a_site_that_comes_back_was_not_too_late():
+    swarm = with_known_ids(3)
+    without = report(1, owners=owners("complete", "complete", "absent"), expected=3)
+    swarm.handle_event("peer-3", RoundStarted(1, "", 3))
+    for label in ("peer-1", "peer-2"):
+        swarm.handle_event(label, RoundFinished(without))
+    swarm.handle_event("peer-3", Joined("f" * 64, IDS[2], 1, 3))
+    lines = swarm.handle_event("peer-3", RoundFinished(report(1, closed_by="late", late=True)))
+    assert lines == ["peer-3 was absent in round 1 and caught up with the others"]

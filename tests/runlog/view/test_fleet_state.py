@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 from p2pfl_torrent.core.peer_statistics import NeighbourStatistics, PeerStatistics
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import Joined, Left, RoundFinished, RoundStarted
-from p2pfl_torrent.runlog.fleet_files import FleetEvent, FleetPeer
-from p2pfl_torrent.runlog.view.fleet_state import FleetState
+from p2pfl_torrent.runlog.history.fleet import FleetEvent, FleetPeer
+from p2pfl_torrent.runlog.history.live_run import LiveRun
 from p2pfl_torrent.runlog.view.frame import live_frame
 from p2pfl_torrent.runlog.view.peers_panel import groups_to_fold
 from tests.runlog.view.swarms import drawn, report
@@ -29,13 +29,13 @@ def snapshot(label: str, completeness: float) -> PeerStatistics:
     )  # fmt: skip
 
 
-def a_fleet(devices: dict[str, int]) -> FleetState:
+def a_fleet(devices: dict[str, int]) -> LiveRun:
     names = [device for device, count in devices.items() for _ in range(count)]
     seats = [
         FleetPeer(f"peer-{n}", device, f"peers/peer-{n}/run", 300 if "phone" in device else None)
         for n, device in enumerate(names, 1)
     ]
-    state = FleetState("seed", "mesh of 3", 3, seats)
+    state = LiveRun("seed", "mesh of 3", 3, seats, is_fleet=True)
     for n, seat in enumerate(seats, 1):
         state.handle_event(seat.label, Joined("f" * 64, PeerId(seat.label), 1, len(seats)))
         state.handle_event(seat.label, RoundStarted(2, "cd" * 32, len(seats)))

@@ -11,8 +11,9 @@ from rich.console import Console
 from p2pfl_torrent.cli import main
 from p2pfl_torrent.cli.commands.watch_command import create_view
 from p2pfl_torrent.core.user_events import MemberChanged
-from p2pfl_torrent.runlog import STATISTICS, EventTail, RunLogWriter
-from p2pfl_torrent.runlog.log_reader import MAX_BATCH
+from p2pfl_torrent.runlog import RunLogWriter
+from p2pfl_torrent.runlog.log_format import STATISTICS
+from p2pfl_torrent.runlog.log_reader import MAX_BATCH, EventTail
 from tests.runlog.page.written_runs import BEGAN, Written, peer_id, write_demo
 from tests.runlog.view.swarms import snapshot
 
@@ -23,12 +24,12 @@ def test_a_killed_peer_is_shown_as_silent_until_it_writes_again(tmp_path):
         log.write_statistics(snapshot(1))
         os.utime(tmp_path / "peer-2" / STATISTICS, (0, 0))
         display, follower = create_view(tmp_path, Console(file=io.StringIO()))
-        follower.poll()
-        follower.poll()
-        assert display.swarm.peers["peer-2"].phase == "silent"
+        display.catch_up(follower)
+        display.catch_up(follower)
+        assert display.run.peers["peer-2"].phase == "silent"
         log.write_statistics(snapshot(1))
-        follower.poll()
-    assert display.swarm.peers["peer-2"].phase == "exchanging"
+        display.catch_up(follower)
+    assert display.run.peers["peer-2"].phase == "exchanging"
 
 
 @pytest.mark.parametrize(("seconds", "phase"), [(25, "silent"), (5, "training")])
@@ -37,8 +38,8 @@ def test_the_others_word_counts_unless_a_peer_has_written_since(tmp_path, second
     with RunLogWriter(tmp_path / "peer-1") as log:
         log.write(MemberChanged(peer_id(3), "dead"), BEGAN + seconds)
     display, follower = create_view(tmp_path, Console(file=io.StringIO()))
-    follower.poll()
-    assert display.swarm.peers["peer-3"].phase == phase
+    display.catch_up(follower)
+    assert display.run.peers["peer-3"].phase == phase
     if phase == "silent":
         assert main(["watch", str(tmp_path), "--plain"]) == 0
 
@@ -50,5 +51,5 @@ def test_long_logs_are_read_in_parts_and_shown_in_order(tmp_path):
             for step in range(count):
                 log.write(MemberChanged(peer_id(3), "alive"), BEGAN + 2 * step + number)
     assert len(EventTail(tmp_path / "peer-1").poll()) == MAX_BATCH
-    _, follower = create_view(tmp_path, Console(file=io.StringIO()))
-    assert [label for label, _ in follower.poll()] == ["peer-1", "peer-2"] * count
+    display, follower = create_view(tmp_path, Console(file=io.StringIO()))
+    assert [label for label, _ in display.follow(follower)] == ["peer-1", "peer-2"] * count

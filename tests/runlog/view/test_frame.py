@@ -19,10 +19,10 @@ from p2pfl_torrent.core.user_events import (
     StateProgress,
     TrainingProgress,
 )
+from p2pfl_torrent.runlog.history.live_run import LiveRun
+from p2pfl_torrent.runlog.view.drawing import UNICODE
 from p2pfl_torrent.runlog.view.frame import final_frame, live_frame
-from p2pfl_torrent.runlog.view.glyphs import UNICODE
 from p2pfl_torrent.runlog.view.peers_panel import peers_panel
-from p2pfl_torrent.runlog.view.swarm_state import SwarmState
 from tests.runlog.view.swarms import IDS, a_swarm, drawn, owners, report, snapshot
 
 
@@ -44,21 +44,18 @@ def test_a_terminal_of_80_by_24_shows_all_panels() -> None:
     assert lines[1] == (
         f"Each peer fetches the others' updates, chunk by chunk.{'closes within 42 s':>26}"
     )
-    assert (
-        lines[3]
-        == "peer   state       rnd progress                down        up accuracy by round"
-    )
-    assert lines[6] == "peer-3 exchanging    2 ██████▒▒▒░░··  50%  3.8 MB/s  1.9 MB/s    0.935 █"
-    assert lines[11].startswith("chunks by owner, important first               connections: idle")
+    assert lines[3].split() == "peer state rnd progress down up loss accuracy".split()
+    assert lines[6].startswith("peer-3 exchanging    2 ███████▒▒▒░░··  50%  3.8 MB/s  1.9 MB/s")
+    assert lines[11].startswith("chunks of round 2, important first")
+    assert lines[11].endswith("connections: idle, busy")
     assert lines[14].startswith("peer-3 ████████████████················  50%")
     assert lines[-1] == "round 2 begins: each peer trains on its own data"
 
 
 def test_a_wide_terminal_shows_more_columns_and_the_graph_beside_them() -> None:
     lines = drawn(live_frame(a_swarm(), 200, 60), 200)
-    assert (
-        lines[3].split()[-9:] == "loss accuracy by round eval loss connections: idle, busy".split()
-    )
+    assert lines[3].split()[-4:] == ["loss", "accuracy", "eval", "loss"]
+    assert lines[11].endswith("connections: idle, busy")
     assert "5.0 MB" in lines[4]
 
 
@@ -76,14 +73,14 @@ def test_the_view_of_a_single_peer_shows_its_downloads() -> None:
     lines = drawn(live_frame(a_swarm(1), 80, 24), 80)
     text = "\n".join(lines)
     assert lines[1].startswith("This peer fetches the others' updates")
-    assert "..BBBBBB ████████████████▒▒▒▒▒▒▒▒░░░░····" in text
+    assert "..BBBBBB ████████████████················" in text
 
 
 def test_the_progress_of_training_is_shown() -> None:
     swarm = a_swarm()
     swarm.update_statistics("peer-1", snapshot(0, "training"))
     row = drawn(live_frame(swarm, 80, 24), 80)[4]
-    assert row.startswith("peer-1 training      2 ━━━━━━╌╌╌╌╌╌╌  50%"), row
+    assert row.startswith("peer-1 training      2 ━━━━━━━╌╌╌╌╌╌╌  50%"), row
 
 
 def test_a_failed_peers_error_is_shown_and_its_round_is_ignored() -> None:
@@ -91,7 +88,7 @@ def test_a_failed_peers_error_is_shown_and_its_round_is_ignored() -> None:
     swarm.mark_failed("peer-1", "No bootstrap peer could be reached.")
     for label in list(swarm.peers)[1:]:
         swarm.handle_event(label, RoundStarted(3, "ee" * 32, 5))
-    assert swarm.round == 3
+    assert swarm.current_round == 3
     text = "\n".join(drawn(live_frame(swarm, 80, 24), 80))
     assert "failed" in text
     assert "peer-1 failed: No bootstrap peer could be reached." in text
@@ -114,10 +111,11 @@ def test_a_peer_with_all_published_updates_is_shown_as_waiting() -> None:
     swarm = a_swarm()
     shown = snapshot(0)
     three = tuple(replace(update, chunks="#" * 8) for update in shown.progress[:3])
-    swarm.update_statistics("peer-1", replace(shown, progress=three, completeness=1.0))
+    swarm.update_statistics("peer-1", replace(shown, progress=three, waiting_for=(IDS[5],)))
     lines = drawn(live_frame(swarm, 80, 24), 80)
     assert "5 exchanging, 1 waiting" in lines[0]
-    assert lines[4].startswith("peer-1 waiting       2 █████████████ 100%")
+    assert lines[4].startswith("peer-1 waiting ")
+    assert "%" not in lines[4]
 
 
 def test_a_download_of_the_model_is_not_shown_as_averaging() -> None:
@@ -138,7 +136,7 @@ def test_events_change_a_peers_state() -> None:
     swarm.handle_event("peer-1", RoundClosed(2, "deadline", 0.9))
     assert peer.phase == "aggregating"
     swarm.handle_event("peer-1", RoundFinished(report(2, accuracy_after=0.99)))
-    assert peer.accuracies == [0.935, 0.99]
+    assert [each.accuracy_after for each in peer.reports.values()] == [0.935, 0.99]
     swarm.handle_event("peer-1", Left("finished"))
     swarm.update_statistics("peer-1", snapshot(0))
     assert peer.phase == "left"
@@ -155,7 +153,7 @@ def test_the_bar_of_a_finished_peer_is_full(phase: str) -> None:
 
 
 def test_control_characters_in_names_are_escaped() -> None:
-    swarm = SwarmState("[red]\x1b[2J", "", 2, ["\x1b]0;x\x07", "b"])
+    swarm = LiveRun("[red]\x1b[2J", "", 2, ["\x1b]0;x\x07", "b"])
     swarm.handle_event("b", Joined("f" * 64, IDS[0], 1, 2))
     text = "\n".join(drawn(live_frame(swarm, 80, 24), 80))
     assert "[red]\\x1b[2J" in text
@@ -179,7 +177,7 @@ def test_the_last_frame_says_how_each_peer_has_ended() -> None:
 
 @pytest.mark.parametrize("width", [80, 100, 120, 200])
 def test_the_columns_keep_their_places(width: int) -> None:
-    swarm = SwarmState("s", "", 8, ["peer-1", "peer-2"])
+    swarm = LiveRun("s", "", 8, ["peer-1", "peer-2"])
     layered = tuple(replace(own, depth=0.1) for own in owners("complete", "complete"))
     events = [
         Joined("f" * 64, IDS[0], 0, 2, "reduce", choice="with chunk.compression: progressive."),
@@ -211,3 +209,31 @@ def test_a_time_out_that_stands_for_never_is_not_shown() -> None:
         assert not swarm.handle_event(label, DeadlineSet(2, 604_800.0, "quorum", True))
         swarm.update_statistics(label, replace(snapshot(place), deadline_in=604_799.0))
     assert "closes within" not in "".join(drawn(live_frame(swarm, 80, 24), 80))
+
+
+def test_a_site_that_reports_no_progress_has_no_percentage() -> None:
+    swarm = a_swarm()
+    swarm.handle_event("peer-1", RoundStarted(3, "ab", 6))
+    row = drawn(live_frame(swarm, 80, 24), 80)[4]
+    assert row.startswith("peer-1 training")
+    assert "%" not in row
+
+
+def test_after_a_round_the_chunks_are_those_that_were_merged() -> None:
+    swarm = a_swarm()
+    merged = report(2, owners=owners(*["complete"] * 5, "missing", round=2))
+    for label in swarm.peers:
+        swarm.handle_event(label, RoundFinished(merged))
+    rows = [line for line in drawn(live_frame(swarm, 80, 30), 80) if line.startswith("peer-")]
+    assert ["100%" in row for row in rows[6:12]] == [True] * 5 + [False]
+
+
+def test_the_score_of_a_restarted_site_is_in_no_figure() -> None:
+    swarm = a_swarm(2)
+    swarm.mark_failed("peer-2", "killed")
+    swarm.handle_event("peer-1", RoundFinished(report(2, accuracy_after=0.99)))
+    swarm.handle_event("peer-2", Joined("f" * 64, IDS[1], 3, 2))
+    swarm.peers["peer-1"].seat = replace(swarm.peers["peer-1"].seat, device="server")  # a fleet
+    lines = drawn(live_frame(swarm, 100, 24), 100)
+    assert lines[0].endswith("accuracy 0.990")
+    assert "0.935" not in "".join(lines[:6])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from p2pfl_torrent.core.peer_statistics import UpdateProgress
-from p2pfl_torrent.runlog.view.glyphs import ASCII, UNICODE
+from p2pfl_torrent.runlog.view.drawing import ASCII, UNICODE
 from tests.runlog.view.swarms import IDS
 
 
@@ -44,8 +44,3 @@ def test_bars(done: int, total: int, expected: str) -> None:
 def test_the_first_shade_is_only_for_nothing_and_the_last_only_for_everything() -> None:
     shares = (0.0, 0.01, 0.34, 0.67, 0.99, 1.0)
     assert "".join(map(UNICODE.shade, shares)) == "·░▒▓▓█"
-
-
-def test_sparklines_show_the_latest_values() -> None:
-    assert UNICODE.sparkline([0.0, 0.1, 0.5, 1.0], 0.0, 1.0, 3) == "▂▅█"
-    assert UNICODE.sparkline([0.5], 0.5, 0.5, 3) == "█"

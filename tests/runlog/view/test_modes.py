@@ -3,14 +3,15 @@
 from dataclasses import replace
 
 from p2pfl_torrent.runlog.view.frame import live_frame
-from p2pfl_torrent.runlog.view.result_tables import rounds_table
+from p2pfl_torrent.runlog.view.terminal_tables import rounds_table
 from p2pfl_torrent.statistics import Joined, RoundFinished
 from tests.runlog.view.swarms import IDS, a_swarm, drawn, owners, report, run_of, snapshot
+
+UNSCORED = dict.fromkeys(("loss_before", "loss_after", "accuracy_before", "accuracy_after"))
 
 
 def swarm_in(mode, chunks="..++####", **values):
     swarm = a_swarm()
-    swarm.replication = type(swarm.replication)()
     for index, label in enumerate(swarm.peers):
         swarm.handle_event(label, Joined("f" * 64, IDS[index], 1, 6, mode))
         usual = snapshot(index)
@@ -28,7 +29,7 @@ def test_in_reduce_the_bar_shows_the_averages():
     assert "mode reduce" in lines[0]
     assert lines[1].startswith("Leads average")
     assert "·············   0%" in lines[4]
-    assert not any("chunks by owner" in line for line in lines)
+    assert not any("chunks of round" in line for line in lines)
 
 
 def test_a_finished_peer_is_at_100_percent():
@@ -36,12 +37,12 @@ def test_a_finished_peer_is_at_100_percent():
 
 
 def test_chunks_that_nobody_wants_are_not_missing():
-    assert "100%" in view(swarm_in("fragment", "--##--##"))[12]
+    assert "█" * 10 in view(swarm_in("fragment", "--##--##"))[4]
 
 
 def test_a_peer_waits_only_for_the_members_that_it_needs():
     swarm = swarm_in("neighbour", "########", waiting_for=(IDS[5],))
-    assert view(swarm)[1].startswith("Some peers are still training")
+    assert view(swarm)[1].startswith("The round waits for")
     swarm.update_statistics("peer-1", replace(snapshot(0), mode="neighbour"))
     assert view(swarm)[1].startswith("Each peer fetches its neighbours' updates")
 
@@ -51,16 +52,15 @@ def test_a_narrow_view_has_the_learning_curve():
     swarm.handle_event("peer-1", RoundFinished(report(2)))
     assert "merged" not in view(swarm)[11]  # the others have not finished the second round
     for label in swarm.peers:
-        swarm.handle_event(label, RoundFinished(report(2)))
+        swarm.handle_event(label, RoundFinished(report(2, owners=owners("complete", round=2))))
     assert "accuracy: merged, own (dotted)" in view(swarm)[11]
 
 
 def test_without_evaluate_the_curve_shows_the_training_loss():
-    swarm = swarm_in("reduce")
-    unscored = dict.fromkeys(("loss_before", "loss_after", "accuracy_before", "accuracy_after"))
+    swarm = run_of([report(1, **UNSCORED)] * 6)
     for label in swarm.peers:
         for round in (1, 2):
-            finished = report(round, metrics={"loss": 4 / round}, **unscored)
+            finished = report(round, metrics={"loss": 4 / round}, **UNSCORED)
             swarm.handle_event(label, RoundFinished(finished))
     lines = view(swarm)
     assert lines[11].startswith("loss in rounds 1-2: own")
@@ -70,6 +70,8 @@ def test_without_evaluate_the_curve_shows_the_training_loss():
 def test_the_view_shows_how_deep_each_progressive_update_has_counted():
     swarm = swarm_in("reduce")
     assert "depth" not in view(swarm)[3]
+    for peer in swarm.peers.values():
+        peer.joined = replace(peer.joined, settings={"chunk.compression": "progressive"})
     depths = zip(owners(*["complete"] * 6), (0.002, 0.091, 1.0, 0.091, 0.091, 0.25), strict=True)
     finished = report(2, owners=tuple(replace(own, depth=depth) for own, depth in depths))
 
@@ -114,7 +116,7 @@ def test_every_score_and_shared_metric_is_shown():
     facts = "auc 0.500 -> 0.750, shared dice 0.250, best round 1"
     assert facts in said[-1]
     assert "auc 0.750  shared dice 0.250  best round 1" in str(finished)
-    lines = drawn(live_frame(swarm, 100, 24), 100)
+    lines = drawn(live_frame(swarm, 160, 24), 160)
     assert lines[2] == "Round 2: shared dice 0.250, best round 1."
     assert (lines[4].split()[-1], lines[5].split()[-1]) == ("auc", "0.750")
 
@@ -147,5 +149,8 @@ def test_the_header_says_what_protects_the_updates():
     swarm = swarm_in("reduce")
     assert "secure sums" not in view(swarm)[0]
     for peer in swarm.peers.values():
-        peer.settings = {"federate.secure_sums": "True", "privacy.noise_multiplier": "1.0"}
+        peer.joined = replace(
+            peer.joined,
+            settings={"federate.secure_sums": "True", "privacy.noise_multiplier": "1.0"},
+        )
     assert drawn(live_frame(swarm, 60, 24), 60)[0].endswith("secure sums with noise")

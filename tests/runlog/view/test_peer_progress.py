@@ -1,7 +1,6 @@
 """``show_progress``: what a peer shows in the terminal, notebook or log of the user's program."""
 
 import io
-import subprocess
 import sys
 from dataclasses import replace
 
@@ -12,9 +11,8 @@ from tqdm import tqdm
 
 from p2pfl_torrent import AsyncPeer, Peer
 from p2pfl_torrent.core.round_report import OwnerReport
-from p2pfl_torrent.runlog.lines.peer_progress import PeerProgress
-from p2pfl_torrent.runlog.lines.round_lines import RoundLines
-from p2pfl_torrent.runlog.lines.status_line import StatusLine, open_status_line
+from p2pfl_torrent.runlog.history.own_site import OwnSite
+from p2pfl_torrent.runlog.view.status_line import StatusLine, open_status_line
 from p2pfl_torrent.statistics import (
     MemberChanged,
     Participation,
@@ -47,8 +45,21 @@ def screen(stream):
     return lines
 
 
-def shown_on(stream):
-    return PeerProgress(StatusLine(stream), "idle", RoundLines())
+class Call:
+    """Shows a site during a call of its program, as ``ProgressOutput`` does."""
+
+    def __init__(self, stream, site):
+        self._line = StatusLine(stream)
+        self._site = site
+        self.show_status = self._line.begin_call("idle", site).show
+
+    def handle_event(self, event, seconds):
+        for text in self._site.handle_event(event, seconds):
+            self._line.print(text)
+
+
+def shown_on(stream, names=None):
+    return Call(stream, OwnSite(names.get) if names else OwnSite())
 
 
 def exchanging(done, **values):
@@ -70,16 +81,16 @@ def test_the_wait_for_members_counts_down_in_one_line(kind):
 
 
 def test_a_return_is_printed_only_after_an_absence_was():
-    stream, absent = io.StringIO(), set()
+    stream, site = io.StringIO(), OwnSite({"id": "east"}.get)
     for change in ("suspected", "returned", "dead", "returned", "suspected", "returned"):
-        call = PeerProgress(StatusLine(stream), "", RoundLines(), {"id": "east"}, absent)
+        call = Call(stream, site)
         call.handle_event(MemberChanged("id", change), 0.0)
     assert screen(stream) == ["east is considered dead: it answers no member", "east is back", ""]
 
 
 def test_the_last_line_says_what_the_count_of_rounds_hides():
     names = {"n": "north", "s": "south", "e": "east"}
-    progress = PeerProgress(StatusLine(stream := io.StringIO()), "", RoundLines(), names)
+    progress = shown_on(stream := io.StringIO(), names)
     counts = dict.fromkeys(names, 9)
     progress.handle_event(Participation(9, counts, {"s": 1, "e": 7}, {"e": 2}, {}, "Do so."), 0.0)
     assert screen(stream)[0] == (
@@ -97,7 +108,7 @@ def test_a_rounds_line_names_a_site_that_trained_from_another_model():
 
 
 def test_a_missing_site_is_named_while_others_still_download_the_model():
-    progress = PeerProgress(StatusLine(stream := Terminal()), "", RoundLines(), {"id-4": "south"})
+    progress = shown_on(stream := Terminal(), {"id-4": "south"})
     progress.handle_event(WaitingForMembers(1, 4, 60.0, missing=("id-4",)), 0.0)
     progress.show_status(None, 0.0)
     assert screen(stream) == [
@@ -209,8 +220,3 @@ def test_a_peer_prints_each_round_once_and_only_on_request(run, capsys):
     assert err.splitlines()[1].endswith(" left")
     assert max(map(len, err.splitlines())) <= 80
     assert not out
-
-
-def test_it_does_not_import_rich():
-    code = "import sys, p2pfl_torrent.runlog.lines.peer_progress; sys.exit('rich' in sys.modules)"
-    subprocess.run([sys.executable, "-c", code], check=True)

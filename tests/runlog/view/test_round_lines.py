@@ -1,10 +1,13 @@
 """The line that a user's program prints for each round."""
 
+from dataclasses import replace
+
 import pytest
 
 from p2pfl_torrent.core.round_report import PrivacyLoss, with_context
 from p2pfl_torrent.core.site_table import work_left
-from p2pfl_torrent.runlog.lines.round_lines import RoundLines
+from p2pfl_torrent.core.user_events import RoundFinished, TrainingProgress
+from p2pfl_torrent.runlog.history.own_site import OwnSite
 from tests.runlog.view.swarms import IDS, owners, report
 
 HALF = {"last": "partial", "completeness": 0.5}
@@ -24,27 +27,31 @@ def finished(round, last="complete", **values):
 
 
 def run_of(seconds):
-    return RoundLines(lambda rounds_left: work_left([seconds], rounds_left, 0, 0))
+    return OwnSite(seconds_for=lambda rounds_left: work_left([seconds], rounds_left, 0, 0))
+
+
+def line_of(site, report):
+    return "".join(site.handle_event(RoundFinished(report)))
 
 
 def test_an_ordinary_round_gets_one_line_once():
     lines = run_of(200)
     first = finished(1, total_rounds=40)
     assert str(first) == "round 1/40  loss 0.412  auc 0.810  3 of 3 sites  exchange 1.2 s"
-    assert lines.describe(first) == f"{first}  2 h 10 min left"
-    assert lines.describe(first) == ""
+    assert line_of(lines, first) == f"{first}  2 h 10 min left"
+    assert line_of(lines, first) == ""
 
 
 def test_the_time_left_falls_and_the_last_round_names_the_model():
     lines = run_of(600)
-    ends = [lines.describe(finished(n, total_rounds=4)).split("  ")[-1] for n in (1, 2, 3, 4)]
+    ends = [line_of(lines, finished(n, total_rounds=4)).split("  ")[-1] for n in (1, 2, 3, 4)]
     assert ends == ["30 min left", "20 min left", "10 min left", "model abababab"]
 
 
 def test_scores_give_way_to_the_loss_of_precision_and_of_privacy():
     scores = {f"f{n}": 0.5 for n in range(1, 20)}
     full = finished(1, scores_after=scores, is_exact=False, privacy=PrivacyLoss(2.001, 4, 1e-5, 1))
-    assert run_of(60).describe(full) == (
+    assert line_of(run_of(60), full) == (
         "round 1/9  loss 0.412  f1 0.500  3 of 3 sites  lossy  epsilon 2.01  8 min left"
     )
 
@@ -105,14 +112,14 @@ def test_problems_of_a_round_are_described(values, expected):
 
 def test_the_loss_of_progress_is_shown_if_the_report_has_none():
     lines = run_of(60)
-    lines.note_loss(1, 0.00002)
-    assert "  loss 2e-05  " in lines.describe(finished(1, metrics={}))
-    assert "loss" not in lines.describe(finished(2, metrics={}))
+    lines.handle_event(TrainingProgress(1, 1, 1, 0.00002))
+    assert "  loss 2e-05  " in line_of(lines, finished(1, metrics={}))
+    assert "loss" not in line_of(lines, finished(2, metrics={}))
 
 
 def test_a_long_line_keeps_the_accuracy_rather_than_a_second_loss():
     scores = {"eval_loss": 0.5, "eval_accuracy": 0.9}
-    assert run_of(200).describe(finished(1, scores_after=scores, total_rounds=40)) == (
+    assert line_of(run_of(200), finished(1, scores_after=scores, total_rounds=40)) == (
         "round 1/40  loss 0.412  eval_accuracy 0.900  3 of 3 sites  2 h 10 min left"
     )
 
@@ -127,3 +134,16 @@ def test_a_site_that_is_meant_to_train_alone_reports_no_failure():
     solo = {"closed_by": "solo", "owners": (), "expected": 0, "completeness": 0.0}
     assert "nothing was merged" in str(finished(1, next_round=1, **solo))
     assert str(finished(1, **solo)) == "round 1/9  loss 0.412  auc 0.810  alone"
+
+
+def test_a_long_line_keeps_the_time_of_a_round_that_has_waited():
+    waited = finished(1, "missing", closed_by="deadline", seconds=10.0, total_rounds=12)
+    assert "accuracy 0.150  2 of 3 sites (without ..CCCCCC)  exchange 10.0 s" in str(
+        replace(waited, scores_after={"accuracy": 0.15})
+    )
+
+
+def test_the_fields_name_the_sites_that_the_line_counts():
+    unused = finished(1, untouched=4)
+    assert "0 of 3 sites" in str(unused)
+    assert (unused.counted, unused.lacking) == ((), tuple(IDS[:3]))

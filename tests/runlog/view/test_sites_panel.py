@@ -6,8 +6,8 @@ import time
 import pytest
 from rich.console import Console
 
+from p2pfl_torrent.runlog.history.live_run import LiveRun
 from p2pfl_torrent.runlog.view.frame import live_frame
-from p2pfl_torrent.runlog.view.swarm_state import SwarmState
 from p2pfl_torrent.statistics import Left, RoundStarted, SiteRow, SitesChanged, SiteTable
 
 NOW = time.mktime((2026, 3, 2, 18, 20, 50, 0, 0, -1))
@@ -20,7 +20,7 @@ WARD = (
 
 
 def view(rows, *events, width=80, height=24):
-    swarm = SwarmState("run-north", "", 12, ["north"])
+    swarm = LiveRun("run-north", "", 12, ["north"])
     table = SiteTable("ward", "n", NOW, 4, 900.0, tuple(rows))
     for event in (SitesChanged(table), RoundStarted(4, "ab", 3), *events):
         swarm.handle_event("north", event)

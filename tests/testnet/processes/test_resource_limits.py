@@ -10,8 +10,8 @@ import pytest
 from rich.console import Console
 
 from p2pfl_torrent.core.user_events import RoundFinished
-from p2pfl_torrent.runlog.fleet_files import FleetPeer
-from p2pfl_torrent.runlog.view.fleet_state import FleetState
+from p2pfl_torrent.runlog.history.fleet import FleetPeer
+from p2pfl_torrent.runlog.history.live_run import LiveRun
 from testnet.backends import ProcessStatus
 from testnet.faults.fleet_faults import FaultApplier
 from testnet.faults.timeline import Action
@@ -169,7 +169,7 @@ def figures(node: str, *wrong: str, unheld: str = "") -> LimitCheck:
 def concluded(outcome: RunOutcome) -> tuple[str | None, str]:
     """Return why the run has failed, and what is printed about it."""
     seats = [FleetPeer(f"peer-{number}", "phone", f"peers/peer-{number}/run") for number in (1, 2)]
-    state = FleetState("run", "full", 1, seats)
+    state = LiveRun("run", "full", 1, seats)
     for seat in seats:
         state.handle_event(seat.label, RoundFinished(report(1, next_round=2)))
     outcome.exit_codes = {seat.label: 0 for seat in seats}

@@ -12,7 +12,7 @@ import pytest
 from safetensors.torch import load_file
 
 from p2pfl_torrent import cli
-from p2pfl_torrent.runlog.page.load_run import load_run
+from p2pfl_torrent.runlog.run_reader import load_run
 from testnet.arguments import parse
 from testnet.entry import main
 from testnet.launcher import describe_remains
@@ -70,7 +70,7 @@ def test_the_ring_of_the_tutorial_averages_a_part_of_the_slow_update():
     [arguments] = [words[words.index("up") + 1 :] for words in typed if "up" in words]
     assert main(["up", "--rounds", "1", "--skip-link-check", *arguments]) == 0
     run = load_run(run_directory.find("ring").path)
-    reports = run.reports_of(1)
+    reports = list(run.round(1).reports.values())
     slow = run.peers["peer-4"].peer
     assert "partial" in {own.status for each in reports for own in each.owners if own.owner == slow}
     assert len({each.model_hash for each in reports}) == 1

@@ -11,8 +11,8 @@ import pytest
 from p2pfl_torrent.core.user_events import ChunkReceived, RoundClosed, RoundFinished
 from p2pfl_torrent.runlog import read_events
 from p2pfl_torrent.runlog.fleet_files import RUNS_VARIABLE
-from p2pfl_torrent.runlog.page.html_page import html_page
-from p2pfl_torrent.runlog.page.load_run import load_run
+from p2pfl_torrent.runlog.page.run_page import html_page
+from p2pfl_torrent.runlog.run_reader import load_run
 
 
 @pytest.mark.slow

@@ -16,12 +16,12 @@ import pytest
 from p2pfl_torrent import cli
 from p2pfl_torrent.overlay.identity import VIRTUAL_KEYS, Identity, virtual_seed
 from p2pfl_torrent.runlog import read_statistics
+from p2pfl_torrent.runlog.comparison.variants import compare_runs
 from p2pfl_torrent.runlog.fleet_files import RUNS_VARIABLE, find_sweep
-from p2pfl_torrent.runlog.page.comparison import compare_runs
-from p2pfl_torrent.runlog.page.highlights import highlights
-from p2pfl_torrent.runlog.page.load_run import load_run
-from p2pfl_torrent.runlog.page.run_figures import round_costs
+from p2pfl_torrent.runlog.history.findings import Findings
+from p2pfl_torrent.runlog.history.round_costs import round_costs
 from p2pfl_torrent.runlog.run_origin import CHANGING, ORIGIN
+from p2pfl_torrent.runlog.run_reader import load_run
 from testnet.arguments import parse
 from testnet.entry import main
 from testnet.plans.description import MAX_PEERS
@@ -218,7 +218,7 @@ def test_cubic_slows_the_swarm_and_the_server_on_a_lossy_link_and_the_pages_name
     swarm, server = (run.rounds[2]["seconds"] for run in comparison.runs)
     assert min(swarm, server) > 5, "with bbr, both take about 3 s"
     assert any(note.startswith("Times are medians") for note in comparison.notes)
-    for sentences in (comparison.notes, highlights(load_run(runs[0]))):
+    for sentences in (comparison.notes, Findings(load_run(runs[0])).sentences):
         assert "TCP had the congestion control cubic." in sentences
 
 

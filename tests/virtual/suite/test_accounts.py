@@ -9,8 +9,8 @@ import pytest
 from p2pfl_torrent import RoundReport
 from p2pfl_torrent.core import round_report
 from p2pfl_torrent.core.round_account import Outcome, RoundAccount
+from p2pfl_torrent.runlog.history import findings
 from p2pfl_torrent.runlog.history.run_history import RunHistory
-from p2pfl_torrent.runlog.page import highlights
 from tests.virtual.accounts import MODES, draw_account_case, open_recorder
 from tests.virtual.cases import Case, Fault
 
@@ -65,7 +65,7 @@ def _without_late_updates(report, account, name_of, describe=round_report._short
 
 FAULTS = {
     "the view shows s3 as training": (RunHistory, "is_lost", lambda run, peer: False),
-    "has waited: s2 was not waited for": (highlights, "LEAST_WAIT", 1000),
+    "has waited: s2 was not waited for": (findings, "LEAST_WAIT", 1000),
     "the page calls the average of round": (RoundAccount, "is_partial", False),
     "the gauge is 1.00": (RoundReport, "arrived", property(lambda report: report.completeness)),
     "the late updates are wrong": (round_report, "_shortcomings", _without_late_updates),

@@ -1,0 +1,1 @@
+"""Compares several runs: their variants, as tables, CSV files and a page."""

@@ -1,1 +1,0 @@
-"""The lines that a site prints in its own program, for ``show_progress``."""
