@@ -128,7 +128,7 @@ def _write_peer(log: RunLogWriter, run: Written, number: int, rng: random.Random
         for t, chunk in _chunks(run, round, sending, called, closed, rng, starved=is_starved):
             down += chunk.size
             log.write(chunk, t)
-        for second in range(int(closed - called)):
+        for second in range(int(closed - called) + 1):
             share = second / (closed - called)
             _sample(log, run, round, called + second, before + int(share * (down - before)), up)
         up += CHUNK * CHUNKS * len(others)
