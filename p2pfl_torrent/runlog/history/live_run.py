@@ -50,7 +50,7 @@ class LiveRun(RunHistory):
         self.last_over = 0
         self.score: tuple[str, float] | None = None
         self._described: set[object] = set()
-        self._joined: set[str] = set()
+        self._joined: set[PeerHistory] = set()
         self._has_begun = False
         self._has_waited = False  # for absent members
         self._dead: set[str] = set()
@@ -114,7 +114,7 @@ class LiveRun(RunHistory):
             case _ if isinstance(event, ABOUT_ITS_PEER):
                 return [f"{label} {text}"]
             case events.Joined():
-                return self._join(label)
+                return self._join(peer)
             case events.RoundFinished():
                 return [*self._finish_of(peer, event.report), *self._end_rounds()]
             case events.Left():
@@ -179,10 +179,11 @@ class LiveRun(RunHistory):
         shown.add(text)
         return True
 
-    def _join(self, label: str) -> list[str]:
-        if label in self._joined:
+    def _join(self, peer: PeerHistory) -> list[str]:
+        label = peer.label
+        if peer in self._joined:
             return [f"{label} is back in the swarm"]
-        self._joined.add(label)
+        self._joined.add(peer)
         count = len(self._joined)
         expected = int(self.setting("federate.client_num") or 0)  # some logs may appear later
         total = max(len(self.peers), expected)

@@ -88,7 +88,6 @@ class RunHistory:
         peer = self.peers[label]
         if isinstance(event, events.RoundStarted) and 0 < self.total_rounds < event.round:
             return []  # a peer logs the start of another round after the last one
-        is_new = not peer.ids
         peer.handle_event(event, t)
         if label in self.down:  # its log may be read later than the kill
             peer.phase = "killed"
@@ -97,9 +96,11 @@ class RunHistory:
                 return []
             case events.Joined():
                 self._names.update(event.names)
+                self._rename(peer)
             case events.SitesChanged():
                 for row in event.table.rows:
                     self._names[row.peer] = row.name or self._names.get(row.peer, "")
+                self._rename(peer)
             case events.RoundStarted():
                 self._most_members = max(self._most_members, event.members)
             case events.RoundFinished():
@@ -108,8 +109,6 @@ class RunHistory:
                 self.declared_dead[event.member] = max(t, self.declared_dead.get(event.member, t))
             case events.ScoresShown():
                 self.shown_scores[event.round, event.member].update(event.scores)
-        if is_new and peer.ids and self.renames_peers:
-            self._rename(peer, self._names.get(next(iter(peer.ids)), ""))
         return self._describe(peer, event)
 
     def handle_fleet_event(self, event: FleetEvent) -> list[str]:
@@ -163,10 +162,12 @@ class RunHistory:
         self.score_names = sorted(names, key=lambda name: name != "accuracy")
         self.shared_names = list(dict.fromkeys([*self.shared_names, *report.shared_metrics]))
 
-    def _rename(self, peer: PeerHistory, name: str) -> None:
-        """Name a peer after its site, unless another has that label. It keeps its place."""
-        if name and name not in self.peers:
+    def _rename(self, peer: PeerHistory) -> None:
+        """Name a peer with a single key after its site, unless another has that label."""
+        name = self._names.get(next(iter(peer.ids)), "") if len(peer.ids) == 1 else ""
+        if self.renames_peers and name and name not in self.peers:
             peer.label = name
+            self._rounds.clear()
             self.peers = {each.label: each for each in self.peers.values()}
 
     # --- the peers ---------------------------------------------------------------------------
