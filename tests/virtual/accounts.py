@@ -70,6 +70,7 @@ def main() -> int:
         else:
             cases[str(seed)] = draw_account_case(seed)
     seen: Counter[str] = Counter()
+    checked: Counter[str] = Counter()
     has_failed = False
     with tempfile.TemporaryDirectory() as folder, open_recorder(Path(folder, "logs")) as record:
         for name, case in cases.items():
@@ -78,10 +79,12 @@ def main() -> int:
                 shutil.copytree(Path(folder, "logs"), options.keep / name, dirs_exist_ok=True)
             problems = run.problems()
             seen.update({outcome.value: count for outcome, count in run.seen.items()})
+            checked += run.checked
             verdict = "FAILED" if problems else "passed"
             print(f"seed {name}: {verdict}", *problems, sep="\n  ", flush=True)
             has_failed |= bool(problems)
     print("Outcomes:", ", ".join(f"{count} {name}" for name, count in seen.most_common()))
+    print("Compared:", ", ".join(f"{count} {name}" for name, count in checked.items()))
     return int(has_failed)
 
 

@@ -11,10 +11,12 @@ from itertools import pairwise
 from pathlib import Path
 from statistics import median
 
-from rich.console import Console
+import msgspec
+from rich.console import Console, Group
 
 from p2pfl_torrent import metrics
 from p2pfl_torrent.cli.commands import watch_command
+from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.round_account import Outcome, RoundAccount
 from p2pfl_torrent.core.round_report import RoundReport, account_of
 from p2pfl_torrent.core.user_events import (
@@ -27,17 +29,23 @@ from p2pfl_torrent.core.user_events import (
 from p2pfl_torrent.runlog import read_events
 from p2pfl_torrent.runlog.history.event_text import describe_event
 from p2pfl_torrent.runlog.history.findings import Findings
+from p2pfl_torrent.runlog.history.live_run import LiveRun
+from p2pfl_torrent.runlog.history.slow_links import SENT, slow_links
 from p2pfl_torrent.runlog.history.tables import rounds_by_member
 from p2pfl_torrent.runlog.page.run_page import html_page
-from p2pfl_torrent.runlog.run_reader import load_run
+from p2pfl_torrent.runlog.run_reader import load_run, new_history
+from p2pfl_torrent.runlog.view.drawing import UNICODE
 from p2pfl_torrent.runlog.view.frame import final_frame
+from p2pfl_torrent.runlog.view.header import header
+from p2pfl_torrent.runlog.view.panels import chunks_panel
 from p2pfl_torrent.runlog.view.terminal_tables import rounds_table
 from p2pfl_torrent.wording import MAX_NAMED, with_names
 from testnet.runs import summary
-from tests.virtual.truth import Kill, Model, Update, read_facts
+from tests.virtual.truth import SNAPSHOTS, FullLink, Kill, Model, Update, read_facts
 
 NAME = r"s\d+(?:#\d+)?"
 WIDTH = 200
+ROUNDING = 0.001  # of a score in the view
 OUTCOMES = {
     "Nothing from": Outcome.TOO_LATE,
     "not waited for": Outcome.TOO_LATE,
@@ -78,16 +86,20 @@ class RecordedRun:
 
     Attributes:
         seen: how often each outcome has occurred in the sites' accounts.
+        checked: how many rows of chunks, scores and blamed links were compared.
     """
 
     def __init__(self, folder: Path) -> None:
         self.seen: Counter[Outcome] = Counter()
+        self.checked: Counter[str] = Counter()
         self._folder = folder
         self._run = load_run(folder)
         self._logs = {site: list(read_events(folder / site)) for site in self._run.peers}
         facts = read_facts(folder)
         self._models = {(e.round, e.hash): e for e in facts if isinstance(e, Model)}
         self._updates = {(e.peer, e.round): e.site for e in facts if isinstance(e, Update)}
+        self._held = [each for each in facts if isinstance(each, Model)]
+        self._full_links = [each for each in facts if isinstance(each, FullLink)]
         killed_at = {each.site: each.time for each in facts if isinstance(each, Kill)}
         self._dead = {
             site
@@ -101,6 +113,7 @@ class RecordedRun:
     def problems(self) -> list[str]:
         """Describe each statement that contradicts the facts, or the account of its round."""
         found = [*self._check_combined(), *self._check_view(), *self._check_page()]
+        found += dict.fromkeys([*self._check_frames(), *self._check_links()])
         for site in self._logs:
             found += (f"{site}: {problem}" for problem in self._check_site(site))
             if self._run.peers[site].reports:
@@ -329,6 +342,69 @@ class RecordedRun:
             arrived = [each.arrived for each in by_peer.values() if each.arrived is not None]
             if summary._round(each_round)["least_completeness"] != min(arrived or [0]):
                 yield f"the testnet's summary has another share for round {round}"
+
+    def _check_frames(self) -> Iterator[str]:
+        """Replay events and statistics, and check the view after each report and each snapshot."""
+        run = new_history(self._folder, LiveRun)
+        steps = [(each.t, site, each.event) for site, log in self._logs.items() for each in log]
+        decoder = msgspec.json.Decoder(tuple[float, PeerStatistics])
+        for path in sorted(self._folder.glob(f"*/{SNAPSHOTS}")):
+            steps += ((t, path.parent.name, s) for t, s in decoder.decode_lines(path.read_bytes()))
+        for t, site, step in sorted(steps, key=lambda step: step[0]):
+            if isinstance(step, PeerStatistics):
+                run.update_statistics(site, step)
+            else:
+                run.handle_event(site, step, t)
+            if isinstance(step, RoundFinished):
+                yield from self._check_score(run, t)
+            if isinstance(step, PeerStatistics | RoundFinished):
+                yield from self._check_chunks(run)
+
+    def _check_score(self, run: LiveRun, t: float) -> Iterator[str]:
+        """The score must lie among those of the models of the last round that is over, or later."""
+        if shown := _after(r"accuracy (\S+)", _drawn(header(run, WIDTH)[0])):
+            self.checked["scores"] += 1
+            scored = (n for n in range(run.last_over, 0, -1) if run.round(n).reports)
+            round = next(scored)
+            held = [each.score for each in self._held if each.round >= round and each.time <= t]
+            if not min(held) - ROUNDING <= float(shown) <= max(held) + ROUNDING:
+                yield f"the header has the score {shown} after round {round}, but no model has"
+
+    def _check_chunks(self, run: LiveRun) -> Iterator[str]:
+        """Once all have merged a round, a row is full just if their models have all of it."""
+        panel = _drawn(Group(*chunks_panel(run, WIDTH, len(run.peers) + 9, UNICODE)))
+        round = int(_after(r"chunks of round (\d+)", panel) or 0)
+        reports = [peer.reports.get(round) for peer in run.peers.values() if not peer.is_unfinished]
+        if not all(report and report.owners and not report.attested for report in reports):
+            return
+        for name, percent in re.findall(rf"(?m)^({NAME}) .* (\d+)%", panel):
+            self.checked["rows of chunks"] += 1
+            shares = [
+                {run.name_of(key): share for key, share in model.items()}.get(name, 0.0)
+                for report in reports
+                if run.name_of(report.peer) != name
+                for model in [self._in_model(round, report.model_hash)]
+            ]
+            if (percent == "100") != (min(shares) == 1):
+                yield f"the panel has {percent}% of {name} in round {round}, and models {shares}"
+
+    def _check_links(self) -> Iterator[str]:
+        """A blamed link must have been full for two seconds of an exchange, in that direction."""
+        for link in (link for link in slow_links(self._run) if link.peer):
+            self.checked["blamed links"] += 1
+            seconds = 0
+            for number, direction in link.rounds.items():
+                peers = self._run.peers.values()
+                rounds = [peer.rounds[number] for peer in peers if number in peer.rounds]
+                start = min(each.exchange_started for each in rounds)
+                end = max(each.averaging_started for each in rounds) + 1
+                seconds += sum(
+                    (full.site, full.is_uplink) == (link.peer.label, direction == SENT)
+                    for full in self._full_links
+                    if start < full.time < end
+                )
+            if seconds < 2:
+                yield f"the link of {link.peer.label} is blamed, but it was not full"
 
     def _check_page(self) -> Iterator[str]:
         for part in Findings(self._run).headline.partition(": ")[2].split("; "):

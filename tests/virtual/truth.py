@@ -2,14 +2,17 @@
 
 ``python -m tests.virtual.truth FOLDER`` serves cases as ``runner.py`` does. Each run writes a run
 directory for each site into the folder, and its facts into ``facts.jsonl``. The facts about a model
-come from the ledger's marks in its weights, and not from any report.
+come from the ledger's marks in its weights, and those about a link from the simulated network.
 """
 
 from __future__ import annotations
 
 import sys
 import time
+from collections import Counter
 from collections.abc import Callable
+from contextlib import asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 
 import msgspec
@@ -20,6 +23,8 @@ from tests.virtual.runner import serve
 from tests.virtual.timeline import PROCESS
 
 FACTS = "facts.jsonl"
+SNAPSHOTS = "snapshots.jsonl"  # all statistics of a site, of which a real log keeps only the last
+FULL_SHARE = 0.8  # of a second, for which a full link is busy
 LEAST_SHARE = 0.003  # of a training; secure sums round by less, and no site has less weight
 
 
@@ -36,12 +41,23 @@ class Model(msgspec.Struct, tag=True):
 
     Attributes:
         shares: for each round and PeerId, the share of the values that have that update's training.
+        score: what the site reports as its accuracy. It grows with every training.
     """
 
     site: str
     round: int
     hash: str
     shares: dict[int, dict[str, float]]
+    score: float
+    time: float
+
+
+class FullLink(msgspec.Struct, tag=True):
+    """A site's link was full during the second before a time."""
+
+    site: str
+    is_uplink: bool
+    time: float
 
 
 class Kill(msgspec.Struct, tag=True):
@@ -51,7 +67,7 @@ class Kill(msgspec.Struct, tag=True):
     time: float
 
 
-Fact = Update | Model | Kill
+Fact = Update | Model | FullLink | Kill
 
 
 def read_facts(folder: Path) -> list[Fact]:
@@ -70,11 +86,17 @@ class Witness:
         self._start: Weights = {}
         self._trainings: dict[int, Callable[[Weights], np.ndarray]] = {}  # each site's last one
         self._updates: dict[tuple[int, str], Callable[[Weights], np.ndarray]] = {}
+        self._scores: dict[str, float] = {}  # by the model's hash
+        self._busy: Counter[int] = Counter()  # seconds since the last sample, by the id of a lane
 
     def install(self) -> None:
         """Begin to watch. The virtual world must be installed before these imports."""
         from p2pfl_torrent.core.round.round_runner import RoundRunner
+        from p2pfl_torrent.core.round_report import with_scores_after
+        from p2pfl_torrent.peer import peer_runner
+        from p2pfl_torrent.peer.array_peer import ArrayPeer
         from p2pfl_torrent.peer.event_feed import EventFeed
+        from testnet.virtual.links import Lane
         from tests.virtual.scene_task import MarkedTask
         from tests.virtual.world import network
 
@@ -82,6 +104,9 @@ class Witness:
         _after(MarkedTask, "train", self._note_training)
         _after(EventFeed, "__init__", self._write_events)
         _after(network, "kill", self._note_kill)
+        _after(Lane, "occupy", self._note_segment)
+        peer_runner.record_run = self._take_samples
+        finished = ArrayPeer.finished
         make_update = RoundRunner.make_update
         close = RoundRunner.close
 
@@ -94,6 +119,12 @@ class Witness:
             self._note_model(rounds)
             return result
 
+        def finish_with_score(peer, report):
+            if report.model_hash in self._scores:
+                report = with_scores_after(report, {"accuracy": self._scores[report.model_hash]})
+            finished(peer, report)
+
+        ArrayPeer.finished = finish_with_score
         RoundRunner.make_update = make_and_note
         RoundRunner.close = close_and_note
 
@@ -104,6 +135,42 @@ class Witness:
             self._append(f"s{_number()}/{EVENTS}", encode_event(t, event))
 
         feed.subscribe().put = write
+
+    @asynccontextmanager
+    async def _take_samples(self, run_dir, feed, snapshot):
+        """Sample a site and its link each second. Timers, unlike tasks, leave the order alone."""
+        from p2pfl_torrent.runlog.log_format import SAMPLES
+        from p2pfl_torrent.runlog.resource_samples import Sampler
+        from tests.virtual.world import network
+
+        site = f"s{_number()}"
+        process = PROCESS.get()
+        host = network.machines[process.ip].host
+        sampler = Sampler()
+        is_running = True
+
+        def sample() -> None:
+            if not is_running:
+                return
+            network.timeline.call_at(network.timeline.now + 1, sample)
+            if process.is_frozen or (seen := snapshot()) is None:
+                return
+            for lane in (host.up, host.down):
+                if self._busy.pop(id(lane), 0.0) >= FULL_SHARE:
+                    self._note(FullLink(site, lane is host.up, time.time()))
+            taken = replace(sampler.take(seen, 0, last=True), cpu_seconds=0.0)
+            self._append(f"{site}/{SAMPLES}", msgspec.json.encode(taken))
+            if seen.progress:
+                self._append(f"{site}/{SNAPSHOTS}", msgspec.json.encode((time.time(), seen)))
+
+        sample()
+        try:
+            yield
+        finally:
+            is_running = False
+
+    def _note_segment(self, lane, now, size) -> None:
+        self._busy[id(lane)] += size / lane.rate
 
     def _note_training(self, task, weights, site, round, *others) -> None:
         self._trainings[site] = lambda model: task.marks(model, site, round)
@@ -121,7 +188,9 @@ class Witness:
         for (round, peer), marks in self._updates.items():
             has_training = marks(model) - marks(self._start) > LEAST_SHARE * STEP
             shares.setdefault(round, {})[peer] = float(has_training.mean())
-        self._note(Model(f"s{_number()}", rounds.round - 1, rounds.base_hash.hex(), shares))
+        name = rounds.base_hash.hex()
+        score = self._scores[name] = sum(float(each.mean()) for each in model.values()) / STEP
+        self._note(Model(f"s{_number()}", rounds.round - 1, name, shares, score, time.time()))
 
     def _note_kill(self, process, **options) -> None:
         self._note(Kill(f"s{process.ip.split('.')[2]}", time.time()))

@@ -9,8 +9,11 @@ import pytest
 from p2pfl_torrent import RoundReport
 from p2pfl_torrent.core import round_report
 from p2pfl_torrent.core.round_account import Outcome, RoundAccount
-from p2pfl_torrent.runlog.history import findings
+from p2pfl_torrent.runlog.history import findings, live_run
+from p2pfl_torrent.runlog.history.round_history import RoundHistory
 from p2pfl_torrent.runlog.history.run_history import RunHistory
+from p2pfl_torrent.runlog.history.slow_links import SENT, SlowLink
+from tests.virtual import displays
 from tests.virtual.accounts import MODES, draw_account_case, open_recorder
 from tests.virtual.cases import Case, Fault
 
@@ -63,12 +66,29 @@ def _without_late_updates(report, account, name_of, describe=round_report._short
     return describe(report, replace(account, late=()), name_of)
 
 
+def _nothing_held(peer, round, held=live_run._held_chunks):
+    found = held(peer, round)
+    return found and (found[0], dict.fromkeys(found[1], range(0)))
+
+
+def _mean_with_a_stale_score(round, name, when, mean=RoundHistory.mean):
+    value = mean(round, name, when)
+    return value and value - 0.01
+
+
+def _blame_a_healthy_link(run):
+    return [SlowLink(run.peers["s1"], {2: SENT})]
+
+
 FAULTS = {
     "the view shows s3 as training": (RunHistory, "is_lost", lambda run, peer: False),
     "has waited: s2 was not waited for": (findings, "LEAST_WAIT", 1000),
     "the page calls the average of round": (RoundAccount, "is_partial", False),
     "the gauge is 1.00": (RoundReport, "arrived", property(lambda report: report.completeness)),
     "the late updates are wrong": (round_report, "_shortcomings", _without_late_updates),
+    "the panel has 0% of s0": (live_run, "_held_chunks", _nothing_held),
+    "the header has the score": (RoundHistory, "mean", _mean_with_a_stale_score),
+    "s1 is blamed, but it was not full": (displays, "slow_links", _blame_a_healthy_link),
 }
 
 
