@@ -73,6 +73,7 @@ async def test_one_sites_log_has_the_names_of_all_as_text(tmp_path):
     for number in range(4):
         run = load_run(tmp_path / f"run-{number}")
         assert {each.member for each in rounds_by_member(run)} == shown
+        assert not {row.state for row in run.site_table().rows} & {"left", "silent"}
     assert "&lt;b&gt;[red]/tcp/1 &amp; {{x}}" in html_page(run, [])
     console = Console(file=io.StringIO(), width=150)
     display, reader = create_view(tmp_path / "run-0", console)

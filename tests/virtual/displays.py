@@ -112,6 +112,7 @@ class RecordedRun:
 
     def problems(self) -> list[str]:
         """Describe each statement that contradicts the facts, or the account of its round."""
+        self._run = load_run(self._folder)  # a history keeps its figures, also over a planted fault
         found = [*self._check_combined(), *self._check_view(), *self._check_page()]
         found += dict.fromkeys([*self._check_frames(), *self._check_links()])
         for site in self._logs:

@@ -328,6 +328,7 @@ class Membership:
         if self._own_record.status != LEFT:
             self._activity = None
             self._downlink = 0
+            self._name = ""  # readers expect the result or the farewell in the first place
             if self._duplicate_record is not None:
                 self._addrs = (duplicate_entry(self._duplicate_record), *self._addrs)
             if self.result is not None:

@@ -89,7 +89,9 @@ class LiveRun(RunHistory):
             case events.MemberChanged(change="dead" | "returned"):
                 was_dead = event.member in self._dead
                 (self._dead.add if event.change == "dead" else self._dead.discard)(event.member)
-                return self._add_lines([text] if was_dead != (event.member in self._dead) else [])
+                lines = [text] if was_dead != (event.member in self._dead) else []
+                results = self._end_rounds() if len(self.peers) > 1 else []  # it may have been last
+                return self._add_lines([*lines, *results])
             case events.MemberChanged(change="suspected"):
                 return []
             case events.WaitingForAbsent():

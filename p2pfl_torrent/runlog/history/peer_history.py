@@ -112,9 +112,17 @@ class PeerHistory:
 
     @property
     def bytes_sent(self) -> int:
-        """Its bytes of chunks. Samples also have those between rounds, but may end earlier."""
+        """Its bytes of chunks. Samples and statistics also have those between rounds."""
         listed = sum(report.bytes_uploaded for report in self.reports.values())
-        return max(listed, self.traffic.total.bytes_up)
+        seen = self.snapshot.bytes_up if self.snapshot else 0
+        return max(listed, seen, self.traffic.total.bytes_up)
+
+    @property
+    def bytes_received(self) -> int:
+        """Likewise, those that it has received."""
+        listed = sum(each.bytes_payload + each.bytes_duplicate for each in self.reports.values())
+        seen = self.snapshot.bytes_down if self.snapshot else 0
+        return max(listed, seen, self.traffic.total.bytes_down)
 
     @property
     def bytes_unused(self) -> int:

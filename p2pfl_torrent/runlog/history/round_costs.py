@@ -47,7 +47,7 @@ def round_costs(run: RunHistory) -> dict[int, RoundCosts]:
     began = median(p.rounds[numbers[0]].training_started for p in peers if numbers[0] in p.rounds)
     if run.simulated_time:  # only the clock of a simulation can tell which peer was first
         began = min(filter(None, (peer.first_training for peer in run.timed_peers)), default=began)
-    until = {peer: bytes_received(peer) for peer in peers}
+    until = {peer: bytes_by_round(peer) for peer in peers}
     last_rounds = {peer: max(peer.rounds, default=0) for peer in peers}
     has_all_bytes = any(each[None][1] for each in until.values())
     has_ended = all(peer.has_ended for peer in peers)
@@ -64,7 +64,7 @@ def round_costs(run: RunHistory) -> dict[int, RoundCosts]:
     return costs
 
 
-def bytes_received(peer: PeerHistory) -> dict[int | None, tuple[int, int]]:
+def bytes_by_round(peer: PeerHistory) -> dict[int | None, tuple[int, int]]:
     """Return a peer's bytes of chunks and its other bytes, after each round and (None) in all.
 
     Reports have the exact round of the chunks that they list, but leave out those of updates that
@@ -73,7 +73,7 @@ def bytes_received(peer: PeerHistory) -> dict[int | None, tuple[int, int]]:
     traffic = peer.traffic
     rounds = [done for _, done in sorted(peer.rounds.items())]
     listed = [*accumulate(d.report.bytes_payload + d.report.bytes_duplicate for d in rounds)]
-    total = max(traffic.total.bytes_down, *listed[-1:], 0)
+    total = peer.bytes_received
     other = max(0, traffic.total.traffic_down.total - traffic.total.bytes_down)
     found: dict[int | None, tuple[int, int]] = {None: (total, other)}
     extra = 0  # never falls, or a round would seem to have received less than its report lists

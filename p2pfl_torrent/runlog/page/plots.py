@@ -9,7 +9,7 @@ from statistics import fmean
 from typing import TYPE_CHECKING
 
 from p2pfl_torrent.runlog.graph_layout import Edge, lay_out
-from p2pfl_torrent.runlog.history.round_costs import bytes_received, phase_seconds
+from p2pfl_torrent.runlog.history.round_costs import phase_seconds
 from p2pfl_torrent.runlog.history.run_history import RunHistory
 from p2pfl_torrent.runlog.page import plotting
 from p2pfl_torrent.runlog.page.plotting import (
@@ -163,7 +163,7 @@ def plot_round_times(run: RunHistory) -> Plot | None:
 
 def plot_traffic(run: RunHistory) -> Plot | None:
     """Plot the bytes of chunks that each peer sent and received."""
-    received = [bytes_received(peer)[None][0] for peer in run.peers.values()]
+    received = [peer.bytes_received for peer in run.peers.values()]
     unused = [peer.bytes_unused for peer in run.peers.values()]
     sent = [peer.bytes_sent for peer in run.peers.values()]
     if not any(received) and not any(sent):

@@ -13,7 +13,7 @@ from p2pfl_torrent.core.peer_statistics import BytesByPurpose
 from p2pfl_torrent.runlog.history import tables
 from p2pfl_torrent.runlog.history.findings import Findings
 from p2pfl_torrent.runlog.history.peer_history import PeerHistory
-from p2pfl_torrent.runlog.history.round_costs import RoundCosts, bytes_received, round_costs
+from p2pfl_torrent.runlog.history.round_costs import RoundCosts, round_costs
 from p2pfl_torrent.runlog.history.round_history import score
 from p2pfl_torrent.runlog.history.run_history import RunHistory
 from p2pfl_torrent.runlog.history.tables import Table
@@ -170,7 +170,7 @@ def _peers(run: RunHistory) -> Table:
         return [
             f"{peer.label} ({peer.seat.device})" if peer.seat.device else peer.label,
             str(len(peer.rounds)),
-            format_bytes(bytes_received(peer)[None][0]),
+            format_bytes(peer.bytes_received),
             format_bytes(peer.bytes_sent),
             wording.percent(peer.arrived),
             *(wording.number(score(final, name, "after") if final else None) for name in names),

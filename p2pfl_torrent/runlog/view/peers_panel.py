@@ -130,7 +130,6 @@ def _cells(run: LiveRun, row: Row, columns: Mapping[str, int], glyphs: GlyphSet)
     """Return a row's cells by their heads. Means leave out the peers that have dropped out."""
     device, name, peers = row
     current = [peer for peer in peers if not peer.is_unfinished] or peers
-    snapshots = [peer.snapshot for peer in peers if peer.snapshot]
     running = (peer.snapshot for peer in peers if peer.snapshot and not peer.has_ended)
     neighbours = [each for snapshot in running for each in snapshot.neighbours]
     reports = [peer.last_report for peer in current if peer.last_report]
@@ -145,8 +144,8 @@ def _cells(run: LiveRun, row: Row, columns: Mapping[str, int], glyphs: GlyphSet)
         "": "" if share is None else f"{share:.0%}",
         "down": rate(sum(each.rate_down for each in neighbours)),
         "up": rate(sum(each.rate_up for each in neighbours)),
-        "received": size(sum(each.bytes_down for each in snapshots)),
-        "sent": size(sum(each.bytes_up for each in snapshots)),
+        "received": size(sum(peer.bytes_received for peer in peers)),
+        "sent": size(sum(peer.bytes_sent for peer in peers)),
         "depth": "" if depth is None else byte_share(depth),
         "loss": number(mean(peer.loss for peer in current)),
     }

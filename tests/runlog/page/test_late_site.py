@@ -10,7 +10,7 @@ from p2pfl_torrent.core.round_report import TAKEN
 from p2pfl_torrent.core.user_events import Joined, RoundFinished, RoundStarted
 from p2pfl_torrent.runlog import RunLogWriter
 from p2pfl_torrent.runlog.history.findings import Findings
-from p2pfl_torrent.runlog.history.round_costs import bytes_received
+from p2pfl_torrent.runlog.history.round_costs import bytes_by_round
 from p2pfl_torrent.runlog.history.run_history import RunHistory
 from p2pfl_torrent.runlog.history.traffic import Sample
 from p2pfl_torrent.runlog.history.transfers import PeerRound
@@ -93,7 +93,7 @@ def test_a_round_has_received_at_least_what_it_has_used():
     counts = {0: 0, 1: 200, 2: 200, 3: 500}
     for t, count in counts.items():
         peer.traffic.add(Sample(t, t, count, 0, 0, 0, 0.0))
-    first, second, third = (bytes_received(peer)[round][0] for round in (1, 2, 3))
+    first, second, third = (bytes_by_round(peer)[round][0] for round in (1, 2, 3))
     assert min(first, second - first, third - second) >= 100
     assert third == 500
 

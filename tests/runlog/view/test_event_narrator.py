@@ -170,6 +170,13 @@ def test_a_dead_peer_does_not_hold_back_the_lines_of_later_rounds() -> None:
     assert swarm.handle_event("peer-1", RoundFinished(report(1)))[-1].startswith("round 1 is over")
 
 
+def test_a_round_is_over_when_its_last_peer_dies() -> None:
+    swarm, _ = joined(2)
+    swarm.handle_event("peer-1", RoundFinished(report(1)))
+    lines = swarm.handle_event("peer-1", MemberChanged(PeerId("id-1"), "dead"))
+    assert lines[-1].startswith("round 1 is over")
+
+
 def test_shown_scores_are_described_once() -> None:
     swarm, _ = joined(3)
     event = ScoresShown(PeerId("id-1"), 2, {"dice": 0.91234, "n": 120.0})
