@@ -274,7 +274,7 @@ def test_with_reduce_the_chunks_suit_the_members_and_the_model(members, rows, va
 def test_genesis_keys_change_the_terms_and_local_keys_do_not() -> None:
     """The scope of each key in the reference is correct."""
     other: dict[str, object] = {
-        "swarm.name": "other", "swarm.seed": 7, "swarm.run_id": "x",
+        "swarm.name": "other", "swarm.seed": 7, "swarm.run_id": "x", "swarm.site_name": "north",
         "federate.client_num": 5, "federate.total_round_num": 3, "federate.min_members": 3,
         "federate.join_timeout": 5.0, "federate.train_timeout": 5.0, "federate.quorum": 0.75,
         "federate.max_staleness": 1, "federate.max_num_samples": 5, "federate.on_merge": "reset",
