@@ -194,7 +194,7 @@ def _suggestion(name: str, function: str, arguments: Iterable[str]) -> str:
     if name.endswith("epochs"):
         length = "its length as total_steps=, and " if function == "attach" else ""
         return f"your loop does the training: pass {length}the number of exchanges as rounds=."
-    if name == "name":
+    if name == "name" and function != "agree":  # which has names=
         return "did you mean site=, the name of this site, or swarm__name=, that of the swarm?"
     others = {*PLAIN_NAMES, *arguments} - {name, "options"}
     close = difflib.get_close_matches(name, others, 1, 0.8)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass
 from typing import Any, get_args
 
 import msgspec
@@ -49,16 +48,14 @@ class NewerLogError(RunLogError):
     """A log has a newer format, which this version cannot read."""
 
 
-@dataclass(frozen=True, slots=True)
-class LoggedEvent:
+class LoggedEvent(msgspec.Struct, frozen=True):
     """An event and its time, in seconds since 1970 by the clock of the peer's machine."""
 
     t: float
     event: PeerEvent
 
 
-@dataclass(frozen=True, slots=True)
-class _Head:
+class _Head(msgspec.Struct):
     t: float
     event: str
     schema: int = SCHEMA

@@ -15,6 +15,7 @@ from p2pfl_torrent.runlog.history.fleet import ENDED_EVENT, Fault, FleetEvent, F
 from p2pfl_torrent.runlog.history.peer_history import PeerHistory
 from p2pfl_torrent.runlog.history.round_history import RoundHistory
 
+TRANSFERS = (events.ChunkReceived, events.ManifestSeen)
 SILENCE = 60.0  # seconds; a running peer writes its statistics at least every five
 PARTIAL_MODES = ("neighbour", "fragment")
 """The modes in which a peer fetches only from its neighbours, and so has a model of its own."""
@@ -86,14 +87,15 @@ class RunHistory:
     def handle_event(self, label: str, event: events.PeerEvent, t: float = 0.0) -> list[str]:
         """Process an event that a peer has logged at the time ``t``."""
         peer = self.peers[label]
+        if isinstance(event, TRANSFERS):  # most events are these
+            peer.handle_event(event, t)
+            return []
         if isinstance(event, events.RoundStarted) and 0 < self.total_rounds < event.round:
             return []  # a peer logs the start of another round after the last one
         peer.handle_event(event, t)
         if label in self.down:  # its log may be read later than the kill
             peer.phase = "killed"
         match event:
-            case events.ChunkReceived() | events.ManifestSeen():
-                return []
             case events.Joined():
                 self._names.update(event.names)
                 self._rename(peer)

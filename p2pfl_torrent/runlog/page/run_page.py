@@ -177,7 +177,7 @@ def _peers(run: RunHistory) -> Table:
             peer.stopped or (end if peer.peer else "never joined"),
         ]
 
-    heads = ("peer", "rounds", "received", "sent", "complete", *names, "end")
+    heads = ("peer", "rounds", "received", "sent", "of the others' updates", *names, "end")
     title = "Peers with a log" if run.lacks_logs else "Peers"
     return Table(title, heads, list(map(cells, run.peers.values())))
 

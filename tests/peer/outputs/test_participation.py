@@ -12,7 +12,7 @@ from p2pfl_torrent.runlog.sources.participation import RoundCounts, participatio
 COMMON, OWN, TAKEN = "common", "own", "taken"
 
 
-def count(rounds, dead=(), expected=3, *, has_groups=False):
+def count(rounds, dead=(), expected=3, *, has_groups=False, last_members="abc"):
     """Each round has entries of (signers, model, counted); the sites are a, b and c."""
     record = Record(b"swarm")
     for round, entries in enumerate(rounds, 1):
@@ -23,7 +23,7 @@ def count(rounds, dead=(), expected=3, *, has_groups=False):
             record.add(SignedEntry(entry, tuple(Signature(each, "", b"") for each in signers)))
     life = SimpleNamespace(
         round=len(rounds) + 1,
-        last_members="abc",
+        last_members=last_members,
         machine=SimpleNamespace(route=SimpleNamespace(has_common_model=True)),
         membership=SimpleNamespace(
             member_table=[SimpleNamespace(peer=each, joined_round=1) for each in "abc"],
@@ -66,6 +66,11 @@ def test_a_lost_site_is_silent_from_the_round_after_its_last():
 def test_a_site_that_never_joined_is_in_the_last_line():
     event = count([[("abc", COMMON, "abc")]] * 2, expected=4)
     assert describe_event(event, str) == "of 2 rounds, a, b and c counted in 2; 1 site never joined"
+
+
+def test_a_site_that_failed_in_its_first_training_is_in_the_last_line():
+    event = count([[("ab", COMMON, "ab")]] * 2, last_members="ab")
+    assert describe_event(event, str) == "of 2 rounds, a and b counted in 2; c counted in 0"
 
 
 def test_rounds_that_the_record_has_lost_are_not_shown_as_missed():
