@@ -365,8 +365,8 @@ class RecordedRun:
         """The score must lie among those of the models of the last round that is over, or later."""
         if shown := _after(r"accuracy (\S+)", _drawn(header(run, WIDTH)[0])):
             self.checked["scores"] += 1
-            scored = (n for n in range(run.last_over, 0, -1) if run.round(n).reports)
-            round = next(scored)
+            round = next(n for n in range(run.last_over, 0, -1) if run.round(n).reports)
+            t += 0.001  # logs round their times
             held = [each.score for each in self._held if each.round >= round and each.time <= t]
             if not min(held) - ROUNDING <= float(shown) <= max(held) + ROUNDING:
                 yield f"the header has the score {shown} after round {round}, but no model has"
