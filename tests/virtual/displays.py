@@ -45,6 +45,7 @@ from tests.virtual.truth import SNAPSHOTS, FullLink, Kill, Model, Update, read_f
 
 NAME = r"s\d+(?:#\d+)?"
 WIDTH = 200
+SCORE = "accuracy", "after"
 ROUNDING = 0.001  # of a score in the view
 OUTCOMES = {
     "Nothing from": Outcome.TOO_LATE,
@@ -362,10 +363,11 @@ class RecordedRun:
                 yield from self._check_chunks(run)
 
     def _check_score(self, run: LiveRun, t: float) -> Iterator[str]:
-        """The score must lie among those of the models of the last round that is over, or later."""
+        """The score must lie among those of the models of the last scored round, or later."""
         if shown := _after(r"accuracy (\S+)", _drawn(header(run, WIDTH)[0])):
             self.checked["scores"] += 1
-            round = next(n for n in range(run.last_over, 0, -1) if run.round(n).reports)
+            scored = (n for n in range(run.last_over, 0, -1) if run.round(n).scores(*SCORE))
+            round = next(scored)
             t += 0.001  # logs round their times
             held = [each.score for each in self._held if each.round >= round and each.time <= t]
             if not min(held) - ROUNDING <= float(shown) <= max(held) + ROUNDING:

@@ -238,7 +238,7 @@ class LiveRun(RunHistory):
         """Whether all running peers have finished a round, or the rest cannot change its result."""
         number = round.number
         members = (p for p in active if not (p.is_joining and p.round > number))  # not later ones
-        behind = {peer.peer for peer in members if peer.model_round < number}
+        behind = {peer.peer for peer in members if not peer.has_closed(number)}
         if not behind:
             return any(p.model_round >= number for p in self.peers.values() if not p.is_lost)
         merged = [report for report in round.reports.values() if report.owners]

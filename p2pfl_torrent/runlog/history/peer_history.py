@@ -171,6 +171,10 @@ class PeerHistory:
         updates = self.snapshot.progress if self.snapshot else ()
         return [update for update in updates if update.owner != self.peer]
 
+    def has_closed(self, round: int) -> bool:
+        """Whether it has gone beyond a round. A round without partners may stay open."""
+        return self.last_report is not None and self.last_report.next_round > round
+
     def handle_event(self, event: events.PeerEvent, t: float) -> None:
         """Process an event that it has logged at the time ``t``."""
         self.first_event = self.first_event or t

@@ -227,7 +227,7 @@ class RunHistory:
     def dead_in(self, round: int) -> set[str]:
         """Return the PeerIds of the lost peers that have not finished a round."""
         lost = filter(self.is_lost, self.peers.values())
-        return {p.peer for p in lost if not p.last_report or p.last_report.next_round <= round}
+        return {p.peer for p in lost if not p.has_closed(round)}
 
     @property
     def killed(self) -> set[str]:

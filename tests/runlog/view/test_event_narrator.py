@@ -177,6 +177,12 @@ def test_a_round_is_over_when_its_last_peer_dies() -> None:
     assert lines[-1].startswith("round 1 is over")
 
 
+def test_a_round_that_stays_open_is_not_over() -> None:
+    swarm, _ = joined(2)
+    apply_to_all(swarm, RoundFinished(replace(report(1, closed_by="solo"), next_round=1)))
+    assert apply_to_all(swarm, RoundFinished(report(1)))[-1].startswith("round 1 is over")
+
+
 def test_shown_scores_are_described_once() -> None:
     swarm, _ = joined(3)
     event = ScoresShown(PeerId("id-1"), 2, {"dice": 0.91234, "n": 120.0})
