@@ -271,7 +271,7 @@ def test_the_edges_of_a_slow_peer_are_thinner(page_of):
 
 
 def test_the_slow_link_is_named(page_of):
-    assert page_of("slow link").says("s3's link was slow when it received")
+    assert page_of("slow link").says("s3's link was slow in rounds 1-2")  # in both directions
     assert page_of("slow uplink").says("s2's link was slow")
 
 
