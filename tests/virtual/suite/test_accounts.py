@@ -86,7 +86,6 @@ FAULTS = {
     "the page calls the average of round": (RoundAccount, "is_partial", False),
     "the gauge is 1.00": (RoundReport, "arrived", property(lambda report: report.completeness)),
     "the late updates are wrong": (round_report, "_shortcomings", _without_late_updates),
-    "the panel has 0% of s0": (live_run, "_held_chunks", _nothing_held),
     "the header has the score": (RoundHistory, "mean", _mean_with_a_stale_score),
     "s1 is blamed, but it was not full": (displays, "slow_links", _blame_a_healthy_link),
 }
@@ -94,8 +93,17 @@ FAULTS = {
 
 @pytest.mark.first_level
 def test_the_comparison_finds_wrong_displays(record):
-    run = record(late_and_killed(MODES[0]))
-    for words, fault in FAULTS.items():
+    find(FAULTS, record(late_and_killed(MODES[0])))
+
+
+def test_the_comparison_finds_a_wrong_panel_of_chunks(record):
+    calm = Case((4, 4, 4), uses_init=False, settings=MODES[0])
+    find({"the panel has 0% of s0": (live_run, "_held_chunks", _nothing_held)}, record(calm))
+
+
+def find(faults, run):
+    assert run.problems() == []
+    for words, fault in faults.items():
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(*fault)
             problems = run.problems()
