@@ -38,7 +38,7 @@ class Observations:
 
     Attributes:
         uplinks: the rates that count in this round, of the members that have reported one.
-        bursts: since the uplink was last estimated, by receiver.
+        bursts: since the uplink was last estimated, by receiver; empty if it has timed none.
         uplink: that estimate; 0 if there is none.
         lowered_in: the last round in which this peer has lowered its reported uplink.
         exchange_seconds: of the last round, from its latest update to its last average.

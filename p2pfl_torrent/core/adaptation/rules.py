@@ -165,7 +165,7 @@ def choose_uplink(
     """Return the rate to report; None to keep the reported one.
 
     A link that was idle for most of the exchange may be faster than it looks, and has held up
-    nobody, so its rate is not lowered.
+    nobody, so its rate is not lowered. Nor is that of a link whose receivers were the limit.
     """
     if not seen.uplink:
         return None
@@ -178,13 +178,32 @@ def choose_uplink(
     is_credible = timed >= LEAST_TIMED_BYTES or seen.exchange_seconds <= LATENCY
     is_trusted = is_credible and round > seen.lowered_in + DISTRUST_ROUNDS
     may_rise = seconds >= MIN_SPARE_SECONDS or is_trusted
-    may_fall = seconds >= max(MIN_SPARE_SECONDS, seen.exchange_seconds / 2)
+    was_busy = seconds >= max(MIN_SPARE_SECONDS, seen.exchange_seconds / 2)
+    may_fall = was_busy and not _were_receivers_the_limit(seen, reported, seconds)
     if (may_rise and rate > LEAST_CHANGE * reported) or (
         may_fall and LEAST_CHANGE * rate < reported
     ):
         reason = f"its transfers arrived at {describe_rate(seen.uplink)}"
         return Choice(rate, choose_uplink, f"{reason}, not {describe_rate(reported)}")
     return None
+
+
+def _were_receivers_the_limit(seen: Observations, reported: int, busy_seconds: float) -> bool:
+    """Whether slow receivers explain the time for which this peer's link has looked busy.
+
+    A link that is the limit delays all its receivers, also those whose uplinks are as fast as it is
+    reported to be. And a receiver gets little more than the rate of its own uplink from any sender:
+    its requests wait behind its own update, and its downlink may be as slow.
+    """
+    uplinks = {member: seen.uplinks.get(member, math.inf) for member in seen.bursts}
+    waited = {member: sum(each.seconds for each in seen.bursts[member]) for member in uplinks}
+    fast = [waited[member] for member, rate in uplinks.items() if FAR_SLOWER * rate >= reported]
+    if fast and sum(fast) < OUTLIER_SHARE * busy_seconds:
+        return True
+    explained = sum(
+        each.size / uplinks[member] for member in uplinks for each in seen.bursts[member]
+    )
+    return sum(waited.values()) < FAR_SLOWER * explained
 
 
 # --- who leads -----------------------------------------------------------------------------------

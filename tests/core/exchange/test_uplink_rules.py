@@ -60,3 +60,21 @@ def test_one_estimate_does_not_give_a_member_all_of_few_chunks(others, expected)
     choice = choose_uplink(observed, replace(LAYOUT, coarse_cut=3), reported=1000, round=5)
 
     assert choice.value == expected
+
+
+@pytest.mark.parametrize(
+    ("bursts", "expected"),
+    [
+        ({"slow": [Burst(1000, 10, 10)], "slow too": [Burst(1000, 10, 10)]}, None),
+        ({"slow": [Burst(1000, 20, 20)], "slow too": [Burst(1000, 20, 20)]}, 100),
+        ({"slow": [Burst(1000, 20, 20)], "fast": []}, None),
+        ({"slow": [Burst(1000, 20, 20)], "fast": [Burst(1000, 20, 20)]}, 100),
+    ],
+    ids=["at their own rates", "far below those", "a fast one has not waited", "it has"],
+)
+def test_slow_receivers_do_not_lower_the_rate_of_a_fast_member(bursts, expected):
+    observed = Observations(bursts=bursts, uplinks={"slow": 100, "slow too": 100, "fast": 1000})
+    observed.uplink = estimate_uplink(observed, uploaded=2000)
+    choice = choose_uplink(observed, LAYOUT, reported=1000, round=5)
+
+    assert (choice and choice.value) == expected

@@ -118,6 +118,13 @@ def test_a_small_model_adapts_to_a_slow_uplink(run):
     assert run(case).figures["exchange seconds"] < 2
 
 
+def test_the_only_fast_site_keeps_leading_although_all_its_receivers_are_slow(run):
+    dsl = Link(4000 * KBIT, downlink_factor=8)
+    outcome = run(case_with(dsl, dsl, dsl, route="reduce", deadline=None, width=350, rounds=5))
+    leads = re.findall(r"s0 chose in round [2-5]: leads, (\d) of", "\n".join(outcome.log))
+    assert leads == ["4"] * 4
+
+
 @pytest.mark.first_level
 @pytest.mark.parametrize("route", ["ring", "reduce"])
 def test_fast_links_get_exact_averages_although_a_member_claims_a_hopeless_downlink(route, run):
