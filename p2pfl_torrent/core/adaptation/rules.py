@@ -177,15 +177,23 @@ def choose_uplink(
     seconds = timed / seen.uplink
     is_credible = timed >= LEAST_TIMED_BYTES or seen.exchange_seconds <= LATENCY
     is_trusted = is_credible and round > seen.lowered_in + DISTRUST_ROUNDS
-    may_rise = seconds >= MIN_SPARE_SECONDS or is_trusted
+    if seconds < MIN_SPARE_SECONDS and not is_trusted:
+        rate = min(rate, _least_uplink(timed))
     was_busy = seconds >= max(MIN_SPARE_SECONDS, seen.exchange_seconds / 2)
     may_fall = was_busy and not _were_receivers_the_limit(seen, reported, seconds)
-    if (may_rise and rate > LEAST_CHANGE * reported) or (
-        may_fall and LEAST_CHANGE * rate < reported
-    ):
+    if rate > LEAST_CHANGE * reported or (may_fall and LEAST_CHANGE * rate < reported):
         reason = f"its transfers arrived at {describe_rate(seen.uplink)}"
         return Choice(rate, choose_uplink, f"{reason}, not {describe_rate(reported)}")
     return None
+
+
+def _least_uplink(timed: int) -> int:
+    """Return the rate that a link has at least if its bursts were too short to be measured.
+
+    After a jam, a member offers few layers and leads nothing. Its bursts stay short, so without
+    this bound it would keep the jam's rate, and its updates would stay shallow for good.
+    """
+    return int(min(timed, LEAST_TIMED_BYTES) / MIN_SPARE_SECONDS)
 
 
 def _were_receivers_the_limit(seen: Observations, reported: int, busy_seconds: float) -> bool:

@@ -43,7 +43,7 @@ def test_timings_of_a_minority_of_the_bytes_show_nothing():
         ({"uplink": 900}, None),
         ({"uplink": 400, "exchange_seconds": 99}, None),
         ({"uplink": 9000}, 5000),
-        ({"uplink": 9000, "lowered_in": 3}, None),
+        ({"uplink": 9000, "lowered_in": 3}, 4000),
         ({"uplink": 2000, "lowered_in": 3}, 2000),
     ],
     ids=["faster", "slower", "noise", "mostly idle", "very fast", "a short burst", "recovered"],
@@ -76,5 +76,19 @@ def test_slow_receivers_do_not_lower_the_rate_of_a_fast_member(bursts, expected)
     observed = Observations(bursts=bursts, uplinks={"slow": 100, "slow too": 100, "fast": 1000})
     observed.uplink = estimate_uplink(observed, uploaded=2000)
     choice = choose_uplink(observed, LAYOUT, reported=1000, round=5)
+
+    assert (choice and choice.value) == expected
+
+
+@pytest.mark.parametrize(
+    ("size", "reported", "expected"),
+    [(7000, 1500, 7000), (7000, 20_000, None), (500_000, 100_000, None)],
+    ids=["after a jam", "no more than its bytes", "fast only for its first megabyte"],
+)
+def test_a_short_burst_raises_a_lowered_rate_only_to_what_it_proves(size, reported, expected):
+    model = ModelSpec((TensorSpec("w", "F32", (1000, 1000)),))
+    layout = cut_evenly(model, num_chunks=1, block_size=1024)
+    observed = seen([Burst(size, 0.1, 1)], uplink=10 * size, lowered_in=3, exchange_seconds=5)
+    choice = choose_uplink(observed, layout, reported, round=5)
 
     assert (choice and choice.value) == expected
