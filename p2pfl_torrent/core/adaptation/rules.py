@@ -221,6 +221,8 @@ MAX_UPLINK_RATIO = 8.0  # times the median; a member that claims a faster uplink
 SLOW_UPLINK_RATIO = 0.5  # times the mean; a slower member needs all its time for its own update
 DELEGATE_WEIGHT = 0.8  # times its weight; it sends about a fifth of a model as a delegate
 PUNCTUAL_DEPTH = 4  # layers; a member that delivers fewer has too slow a link to lead
+LEAST_SPREAD = 1 / 3  # of the configured time after collecting
+SPREAD_MARGIN = 5.0  # times the leads' sending; the averages then take one grace period
 
 REGULAR, SLOW, BEHIND, SUSPENDED, NOT_STARTED = range(5)
 """Tiers of candidates. Those of a later tier only fill up a committee that is not full."""
@@ -301,6 +303,25 @@ def explain_leads(
                 f"{own.weight / sum(leading):.0%} among the {len(leading)} members that may lead"
             )
     return Choice(num_led, rate_candidates, reason)
+
+
+def seconds_to_spread(configured: float, uplinks: Collection[int], layout: Layout) -> float:
+    """Return the part of a deadline that is left after collecting.
+
+    If many members are slow, the model cannot do without their updates, and the fast members lead
+    all chunks. These need little time for the averages, so they wait longer for the updates.
+
+    Args:
+        configured: that part according to ``federate.collect_share``.
+        uplinks: of all live members.
+    """
+    fast = [rate for rate in uplinks if rate >= SLOW_UPLINK_RATIO * fmean(uplinks)]
+    num_slow = len(uplinks) - len(fast)
+    if num_slow <= max(1, OUTLIER_SHARE * len(uplinks)) or not layout.num_layers:
+        return configured
+    averages = layout.compression.layers.shares[layout.num_layers] * exact_bytes(layout)
+    sending = averages * (len(uplinks) - 1) / sum(fast)
+    return min(configured, max(LEAST_SPREAD * configured, SPREAD_MARGIN * sending))
 
 
 def deep_enough(depths: Mapping[T, int]) -> Collection[T]:

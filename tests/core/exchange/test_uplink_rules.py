@@ -5,8 +5,9 @@ from dataclasses import replace
 import pytest
 
 from p2pfl_torrent.core.adaptation.observations import Burst, Observations
-from p2pfl_torrent.core.adaptation.rules import choose_uplink, estimate_uplink
+from p2pfl_torrent.core.adaptation.rules import choose_uplink, estimate_uplink, seconds_to_spread
 from p2pfl_torrent.core.model.chunking import cut_evenly
+from p2pfl_torrent.core.model.compression import Compression
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 
 LAYOUT = cut_evenly(ModelSpec((TensorSpec("w", "F32", (50, 50)),)), num_chunks=1, block_size=1024)
@@ -92,3 +93,21 @@ def test_a_short_burst_raises_a_lowered_rate_only_to_what_it_proves(size, report
     choice = choose_uplink(observed, layout, reported, round=5)
 
     assert (choice and choice.value) == expected
+
+
+@pytest.mark.parametrize(
+    ("uplinks", "expected"),
+    [
+        ([10**6, 10**6, 10, 10], 3),
+        ([10**6, 10**6, 10**6, 10], 9),
+        ([10**6] * 4 + [10, 10], 9),
+        ([10**6, 10], 9),
+        ([100, 100, 1, 1], 9),
+        ([], 9),
+    ],
+    ids=["half are slow", "one is", "a third", "two members", "slow leads", "none is known"],
+)
+def test_fast_leads_collect_longer_if_many_members_are_slow(uplinks, expected):
+    layered = replace(LAYOUT, compression=Compression("progressive"), num_layers=7)
+    assert seconds_to_spread(9, uplinks, layered) == pytest.approx(expected)
+    assert seconds_to_spread(9, uplinks, LAYOUT) == 9
