@@ -162,7 +162,7 @@ class RecordedRun:
             if outcome is Outcome.COUNTED:
                 is_true = share == 1
             elif outcome is Outcome.IN_PART:
-                is_true = 0 < share < 1
+                is_true = 0 < share < 1 or (share == 1 and self._has_other_key(peer, report.round))
             else:  # two keys of one site have the same marks
                 is_true = share == 0 or self._has_other_key(peer, report.round)
             if not is_true or outcome is Outcome.UNKNOWN:
