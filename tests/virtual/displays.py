@@ -364,7 +364,7 @@ class RecordedRun:
 
     def _check_score(self, run: LiveRun, t: float) -> Iterator[str]:
         """The score must lie among those of the models of the last scored round, or later."""
-        if shown := _after(r"accuracy (\S+)", _drawn(header(run, WIDTH)[0])):
+        if shown := _after(r"accuracy ([\d.]+)", _drawn(header(run, WIDTH)[0])):
             self.checked["scores"] += 1
             scored = (n for n in range(run.last_over, 0, -1) if run.round(n).scores(*SCORE))
             round = next(scored)
