@@ -201,7 +201,7 @@ def test_a_server_waits_for_the_weak_uplink_and_the_plan_names_the_centre(capsys
     assert int(last["bytes"]) == pytest.approx(2 * 6 * 80_000, rel=0.05)
     assert "with the link of usual" in Path("comparison/report.html").read_text()
     peers = load_run(find_sweep("two-sweep")[0]).peers.values()
-    centre = max(peers, key=lambda peer: len(peer.bytes_by_sender))
+    centre = max(peers, key=lambda peer: len(peer.transfers.bytes_by_sender))
     assert main(["plan", "two.toml", "mine.py", "--seed", "1"]) == 0
     assert f"the centre of the star is {centre.label} (" in capsys.readouterr().out
 
