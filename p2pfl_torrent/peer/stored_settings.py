@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.config.stored_runs import with_defaults_of_run
 from p2pfl_torrent.core.genesis import Terms
-from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.user_input import normalize_name
-from p2pfl_torrent.store import StoreError, has_database, load_genesis
+from p2pfl_torrent.store import StoreError, load_genesis
 from p2pfl_torrent.store.stored_defaults import load_defaults
 
 
@@ -35,12 +33,3 @@ def has_unrecorded_defaults(config: PeerConfig) -> bool:
     """Whether the state directory has a run from before 0.4."""
     is_stored = stored_terms(config) is not None
     return is_stored and load_defaults(Path(config.storage.state_dir)) is None
-
-
-def as_stored(layout: Layout, state_dir: Path) -> Layout:
-    """Return the layout without line scales if the directory has a run from before 0.4.
-
-    A lead may compute an average of an open round again, and must get the bytes that were signed.
-    """
-    is_earlier = has_database(state_dir) and load_defaults(state_dir) is None
-    return replace(layout, has_line_scales=False) if is_earlier else layout

@@ -99,6 +99,7 @@ def delete_swarm(state_dir: Path) -> None:
         "model.json",
         "genesis.json",
         "defaults.json",
+        "unscaled.json",
     )
     for pattern in names:
         for path in state_dir.glob(pattern):

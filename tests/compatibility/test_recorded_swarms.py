@@ -10,6 +10,7 @@ from safetensors import deserialize
 from safetensors.numpy import load_file
 
 from p2pfl_torrent import P2PFLError, RoundFinished
+from p2pfl_torrent.core.model.layered_files import LayeredFiles
 from p2pfl_torrent.peer.export.model_export import export_model
 from p2pfl_torrent.peer.export.model_record import verify_files
 from p2pfl_torrent.runlog import read_events
@@ -80,6 +81,23 @@ async def test_a_recorded_swarm_continues_to_its_last_round(archive: Path, tmp_p
     signed = list(range(1, TOTAL_ROUNDS + 1)) if has_record else rounds
     assert [each.round for each in verified.rounds if each.counted] == signed
     assert len(verified.confirmed_by) == len(reports)
+
+
+@each_recorded("killed-large-reduce.tar.xz")
+async def test_a_recorded_swarm_gets_line_scales_after_its_open_round(path, tmp_path, monkeypatch):
+    rounds = {True: set(), False: set()}
+    encode = LayeredFiles.encode_average
+
+    def note_scales(files, slices, bases, depth):
+        rounds[files._round > files.layout.unscaled_rounds].add(files._round)
+        return encode(files, slices, bases, depth)
+
+    monkeypatch.setattr(LayeredFiles, "encode_average", note_scales)
+    unpack(path, tmp_path)
+    await run_swarm(tmp_path, TOTAL_ROUNDS - 1)
+    await run_swarm(tmp_path, TOTAL_ROUNDS)
+    assert rounds[True] == {TOTAL_ROUNDS - 1, TOTAL_ROUNDS}
+    assert rounds[False] <= {RECORDED_ROUNDS + 1}
 
 
 @each_recorded("killed-compared.tar.xz")

@@ -118,7 +118,7 @@ class Layout:
             because a server optimizer takes its step from them, or the state has rounding errors.
         threshold_seed: from which the ``thresholds`` of these parameters are derived. None if there
             are no such parameters, or if the swarm was started without thresholds.
-        has_line_scales: whether this peer enlarges the small lines of its averages.
+        unscaled_rounds: the first rounds, whose averages this peer codes without line scales.
         has_groups: whether the averages of groups are combined to totals.
         is_even: whether the chunks are those of ``cut_evenly``.
         coarse_cut: the version of the rule by which it has fewer chunks than it would have without
@@ -138,7 +138,7 @@ class Layout:
     coarse_cut: int = 0
     threshold_seed: int | None = None
     has_groups: bool = False
-    has_line_scales: bool = True
+    unscaled_rounds: int = 0
 
     @property
     def has_thresholds(self) -> bool:
@@ -186,7 +186,7 @@ class Layout:
         )
         compression = self.compression.for_averages()
         return Layout(
-            spec, chunks, self.block_size, compression, has_line_scales=self.has_line_scales
+            spec, chunks, self.block_size, compression, unscaled_rounds=self.unscaled_rounds
         )
 
     def _widened(self, tensor: TensorSpec) -> TensorSpec:

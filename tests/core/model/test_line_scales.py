@@ -128,7 +128,8 @@ def test_a_checker_confirms_a_stored_average_without_scales_but_no_other():
         return jobs._average(task, combiner, layout, 1, start).file
 
     scaled = encode_average(layout, 0, [change], start, 7)
-    stored = encode_average(replace(layout, has_line_scales=False), 0, [change], start, 7)
+    stored = encode_average(replace(layout, unscaled_rounds=1), 0, [change], start, 7, 1)
 
     assert stored != scaled
+    assert encode_average(replace(layout, unscaled_rounds=1), 0, [change], start, 7, 2) == scaled
     assert [checked(file) for file in (stored, scaled, b"wrong")] == [stored, scaled, scaled]
