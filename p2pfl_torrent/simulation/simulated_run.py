@@ -19,6 +19,7 @@ from p2pfl_torrent.core.exchange.waiting import (
     LONG_ROUND,
     MAX_PATIENT_MEMBERS,
     MIN_SILENCE,
+    SHORT_PATIENCE,
     TRAININGS,
 )
 from p2pfl_torrent.core.genesis import Genesis
@@ -344,9 +345,11 @@ class SimulatedRun:
         most = max(MIN_SILENCE, TRAININGS * scenario.round_seconds)
         if away is not None:
             return away, max(away, most)
+        if self.case.peers > MAX_PATIENT_MEMBERS:
+            return 0.0, most
         # The slowest peer may be lost before it has shown that rounds are long.
         is_long = scenario.training[0] / scenario.spread > LONG_ROUND + 10
-        return MIN_SILENCE if is_long and self.case.peers <= MAX_PATIENT_MEMBERS else 0.0, most
+        return MIN_SILENCE if is_long else SHORT_PATIENCE, most
 
     def _has_late_peers(self) -> bool:
         return self._scenario.window is not None and self._scenario.spread > 1

@@ -178,6 +178,28 @@ def test_a_site_that_stays_away_costs_the_patience_once(mode, given, patience):
     assert closed_at[3] - closed_at[2] < TRAINING
 
 
+@pytest.mark.parametrize("mode", [mode for mode in MODES if mode != "sampling"])
+def test_short_rounds_wait_for_a_site_that_is_back_within_a_minute(mode):
+    sites = Consortium(training=20, **MODES[mode])
+    sites.reach(2, 5)
+    sites.lose(LARGE)
+    sites.wait(45)
+    sites.bring_back(LARGE)
+    assert sites.finish() == Consortium(training=20, **MODES[mode]).finish()
+
+
+@pytest.mark.parametrize("mode", ["auto", "swarm"])
+def test_short_rounds_go_on_after_a_minute(mode):
+    sites = Consortium(mode=mode, training=20)
+    sites.reach(2, 5)
+    lost_at = sites.network.now
+    sites.lose(LARGE)
+    sites.finish()
+    closed_at = sites.closed_at[SMALL]
+    assert MINUTE <= closed_at[2] - lost_at < MINUTE + 30
+    assert closed_at[3] - closed_at[2] < 30
+
+
 @pytest.mark.parametrize("restarted", [[THIRD], [SMALL, THIRD]])
 def test_restarts_of_others_do_not_renew_the_patience(restarted):
     sites = Consortium(absence_timeout=2000, changes={"federate.join_timeout": 24 * HOUR})
@@ -247,14 +269,6 @@ def test_a_site_that_leaves_on_purpose_costs_nothing(how):
     sites.lose(LARGE, how)
     sites.wait(5)
     assert sites[SMALL].round == 3
-
-
-def test_short_rounds_do_not_wait():
-    sites = Consortium(training=20)
-    sites.reach(2, 10)
-    sites.lose(LARGE)
-    sites.wait(10)
-    assert sites[SMALL].round >= 3
 
 
 @pytest.mark.parametrize("down", [1, 200])

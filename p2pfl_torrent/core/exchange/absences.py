@@ -16,6 +16,7 @@ from p2pfl_torrent.core.exchange.exchange_events import RosterUpdated
 from p2pfl_torrent.core.exchange.waiting import (
     LONG_ROUND,
     REUNION_SECONDS,
+    SHORT_PATIENCE,
     Absence,
     Facts,
     patience_seconds,
@@ -194,7 +195,8 @@ class Absences:
         elif other != facts.local and stance not in (Stance.DISMISSED, Stance.REPEATED):
             is_awaited = stance.is_waiting
             self._absences.setdefault(member, Absence(now, now, 1, is_given_up=not is_awaited))
-            if is_awaited:  # the other member has seen that rounds are long
+            if is_awaited and not facts.activities[other].waits_briefly:
+                # It has seen that rounds are long. All must wait alike, or their models differ.
                 facts.work_seconds = max(facts.work_seconds, LONG_ROUND)
 
     def follow_later_round(self, now: float) -> bool:
@@ -357,6 +359,10 @@ class Absences:
         if any(stance.is_waiting for each in others for _, stance in each.stances):
             return True
         return any(stance is not Stance.GIVEN_UP for _, stance in self.stances(now))
+
+    def waits_briefly(self, now: float) -> bool:
+        """Whether this peer awaits a member, and no longer than is usual in short rounds."""
+        return bool(self.awaited(now)) and patience_seconds(self._facts) <= SHORT_PATIENCE
 
     def stances(self, now: float) -> tuple[tuple[str, Stance], ...]:
         """Return what this peer announces; the most important stances, if there are many."""

@@ -23,6 +23,9 @@ LONG_ROUND = 60.0  # seconds, a tenth of the default time-out; shorter rounds ne
 MAX_WAIT = 86_400.0  # seconds for which announced work is trusted
 TRAININGS = 3  # how many usual trainings a silent program, or a lost member, is given
 MIN_SILENCE = 600.0  # seconds; enough to save or to plot, and to restart a machine
+SHORT_PATIENCE = (
+    60.0  # seconds, in short rounds; enough to restart a program, or for a short outage
+)
 MAX_PATIENT_MEMBERS = 20  # in a larger swarm some member is always away, and each matters less
 RECENT_TRAININGS = 10  # the longest of these is usual, since every tenth round may validate
 MAX_BLOCK_SECONDS = 120.0  # a transfer keeps its pace if a block arrives at least this often
@@ -339,8 +342,9 @@ def patience_seconds(facts: Facts) -> float:
     if facts.patience.away is not None:
         return facts.patience.away
     members = len(facts.live) + sum(not facts.absences[each].is_given_up for each in facts.away)
-    is_crowd = max(members, facts.terms.client_num) > MAX_PATIENT_MEMBERS
-    return 0.0 if is_crowd or facts.work_seconds < LONG_ROUND else _trainings(facts.work_seconds)
+    if max(members, facts.terms.client_num) > MAX_PATIENT_MEMBERS:
+        return 0.0
+    return SHORT_PATIENCE if facts.work_seconds < LONG_ROUND else _trainings(facts.work_seconds)
 
 
 def strands_at(facts: Facts, until: float, *, has_final_leaver: bool) -> float:

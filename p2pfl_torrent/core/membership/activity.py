@@ -82,6 +82,7 @@ class Activity:
         is_transferring: whether it is downloading or averaging chunks, and makes progress.
         has_late_weights: whether it hands in weights that it trained for an earlier round.
         stances: on other members, each with its ``short_id``.
+        waits_briefly: whether its absence time-out for those members is at most a minute.
         is_disk_full: whether it waits for space in its state directory.
         lost: what it cannot send any more of that round and the one before, as after a power cut.
     """
@@ -93,6 +94,7 @@ class Activity:
     is_transferring: bool = False
     has_late_weights: bool = False
     stances: tuple[tuple[str, Stance], ...] = ()
+    waits_briefly: bool = False
     is_disk_full: bool = False
     lost: frozenset[LostFiles] = frozenset()
 
@@ -129,6 +131,7 @@ class Activity:
             "p": self.has_published,
             "t": self.is_transferring,
             "e": self.has_late_weights,
+            "s": self.waits_briefly,
             "f": self.is_disk_full,
             **{flag: loss in self.lost for flag, loss in _loss_flags(self.round).items()},
         }
@@ -152,6 +155,7 @@ def read_activity(addrs: Sequence[str]) -> Activity | None:
         is_transferring="t" in flags,
         has_late_weights="e" in flags,
         stances=stances,
+        waits_briefly="s" in flags,
         is_disk_full="f" in flags,
         lost=frozenset(loss for flag, loss in _loss_flags(int(round)).items() if flag in flags),
     )

@@ -52,9 +52,24 @@ def limit(pace, now=0):
     )
 
 
-@pytest.mark.parametrize(("usual", "seconds"), [(59, 0), (60, 600), (3600, 10_800), (DAY, DAY)])
+@pytest.mark.parametrize(
+    ("usual", "seconds"), [(1, 60), (59, 60), (60, 600), (3600, 10_800), (DAY, DAY)]
+)
 def test_the_patience_follows_the_trainings(usual, seconds):
     assert limit(after_loss(usual)) == seconds
+
+
+@pytest.mark.parametrize(("usual_there", "seconds"), [(1, 60), (3600, 600)])
+def test_a_peer_waits_longer_only_if_another_has_seen_that_rounds_are_long(usual_there, seconds):
+    other = after_loss(usual_there).absences
+    activity = Activity(
+        2, Task.WAITING, stances=other.stances(0), waits_briefly=other.waits_briefly(0)
+    )
+    pace = after_loss(1)
+
+    pace.set_activity("b", read_activity(activity.entries), 1)
+
+    assert limit(pace, 1) == seconds
 
 
 def test_the_manual_has_a_row_for_each_reason_with_the_key_that_limits_it():
