@@ -197,6 +197,10 @@ class MembershipDriver:
         """See ``Membership.set_classes``."""
         self._apply(self.machine.set_classes(entry))
 
+    def set_spread(self, seconds: float) -> None:
+        """See ``Membership.set_spread``."""
+        self._apply(self.machine.set_spread(seconds))
+
     def set_ready(self, joined_round: int) -> None:
         """See ``Membership.set_ready``."""
         self._apply(self.machine.set_ready(joined_round))

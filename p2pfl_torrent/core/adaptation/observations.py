@@ -52,6 +52,7 @@ class Observations:
         was_exact_slow: whether exact averages have taken too long since the last quick round.
         own_spread: in the mode ``swarm``, of this peer's recent updates, the latest last.
         others_spread: there, the seconds in which each member's exact update would arrive here.
+        probed_spread: there, the seconds of an exact round by the members' first probes.
     """
 
     uplinks: Mapping[PeerId, int] = field(default_factory=dict)
@@ -68,6 +69,7 @@ class Observations:
     was_exact_slow: bool = False
     own_spread: list[SpreadSeconds] = field(default_factory=list)
     others_spread: dict[PeerId, float] = field(default_factory=dict)
+    probed_spread: float = math.inf
 
 
 @dataclass(slots=True)

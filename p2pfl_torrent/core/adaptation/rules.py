@@ -728,6 +728,7 @@ def choose_fixed_depth(
     is_jump: bool,
     is_last_round: bool,
     has_deadline: bool = False,
+    training_seconds: float = 0.0,
 ) -> Choice[int] | None:
     """Return the depth of a whole update if it does not follow from the links; else None.
 
@@ -741,6 +742,8 @@ def choose_fixed_depth(
     if layout.compression.asked_depth is not None:
         return Choice(layout.compression.asked_depth, choose_fixed_depth, ASKED)
     if not seen.own_spread:
+        if seen.probed_spread <= min(spare_seconds(training_seconds), SPREAD_SHARE * seconds_left):
+            return Choice(EXACT, choose_fixed_depth, "probes have shown that the links are fast")
         # What a shallow update leaves out follows later. But peers that a deadline gives different
         # models keep them, if their links cannot carry a model.
         depth = MIN_AVERAGE_DEPTH if has_deadline else USUAL_DEPTH

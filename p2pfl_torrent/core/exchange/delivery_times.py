@@ -238,6 +238,7 @@ class DeliveryTimes:
             is_jump=is_jump,
             is_last_round=is_last,
             has_deadline=exchange.round_terms.is_set("exchange_timeout"),
+            training_seconds=training,
         )
         if depth is None:
             usual = self._num_updates() * self._exact_bytes / self._usual_downlink()

@@ -70,6 +70,7 @@ from p2pfl_torrent.core.membership.statements import (
     result_entry,
     sign_record,
     sign_statement,
+    spread_entry,
 )
 from p2pfl_torrent.core.membership.sync_scheduler import PeerAddress, SyncScheduler
 from p2pfl_torrent.core.peers import PeerId, Sign, Verify
@@ -136,6 +137,7 @@ class Membership:
         self._activities: dict[PeerId, Activity | None] = {}  # as they were last reported
         self._classes = ""
         self._name = name
+        self._spread = ""
         self._downlink = 0
         self._downlinks: dict[PeerId, int] = {}  # likewise
         self._admission = admission
@@ -309,6 +311,13 @@ class Membership:
             self._publish_record()
         return self._take_effects()
 
+    def set_spread(self, seconds: float) -> list[MembershipEffect]:
+        """Announce a ``spread_entry``."""
+        if self._own_record.status != LEFT:
+            self._spread = spread_entry(seconds)
+            self._publish_record()
+        return self._take_effects()
+
     def moved(self, addrs: Sequence[str]) -> list[MembershipEffect]:
         """Announce this peer's addresses if they have changed, also to the entry points."""
         if tuple(addrs) != self._addrs and self._own_record.status != LEFT:
@@ -461,7 +470,7 @@ class Membership:
             incarnation,
             own.status if status is None else status,
             own.joined_round if joined_round is None else joined_round,
-            (*entries, *self._addrs, *filter(None, [self._classes])),
+            (*entries, *self._addrs, *filter(None, [self._spread, self._classes])),
             self._sign,
             None if self._admission is None else self._admission.credential(self.local),
         )

@@ -38,6 +38,9 @@ RESULT = "/result/"  # begins an entry among a record's addresses that is none; 
 DOWNLINK = f"{RESULT}downlink/"  # begins such an entry, which ends with bytes per second
 CLASSES = f"{RESULT}classes/"  # begins such an entry, which ends with a hash of the classes
 NAME = f"{RESULT}name/"  # begins such an entry, which ends with the name of the site
+SPREAD = f"{RESULT}spread/"  # begins such an entry, which ends with milliseconds
+MAX_SPREAD_SECONDS = 86_400
+_SPREAD_ENTRY = re.compile(rf"{SPREAD}([0-9]{{1,8}})")
 _DOWNLINK_ENTRY = re.compile(rf"{DOWNLINK}([0-9]{{1,13}})")
 
 Incarnation = Annotated[int, msgspec.Meta(ge=1, le=MAX_INCARNATION)]
@@ -190,6 +193,17 @@ def read_downlink(addrs: Sequence[str]) -> int:
 def read_name(addrs: Sequence[str]) -> str:
     """Return the name that a member gives its site, unchecked; empty if it gives none."""
     return next((each.removeprefix(NAME) for each in addrs if each.startswith(NAME)), "")
+
+
+def spread_entry(seconds: float) -> str:
+    """Return the entry for the time in which a member would pass on all exact updates."""
+    return f"{SPREAD}{round(1000 * min(seconds, MAX_SPREAD_SECONDS))}"
+
+
+def read_spread(addrs: Sequence[str]) -> float | None:
+    """Return the seconds in a member's ``spread_entry``; None if it has none."""
+    found = filter(None, map(_SPREAD_ENTRY.fullmatch, addrs))
+    return next((int(entry[1]) / 1000 for entry in found), None)
 
 
 def duplicate_entry(record: bytes) -> str:

@@ -74,6 +74,7 @@ class EverybodyRoute(Route):
         self._deliveries: DeliveryTimes | None = None
         if exchange.layout.compression.is_layered:
             self._deliveries = DeliveryTimes(exchange, is_for_all=self.has_common_model)
+        self.handlers[ev.SpreadMeasured] = self._spread_measured
         self._agreement: MergeAgreement | None = None  # of the current round, if there can be one
         self._slow_uplinks: SlowUplinks | None = None
         has_deadline = self.has_common_model and exchange.policy.picker.deadline_seconds
@@ -117,6 +118,10 @@ class EverybodyRoute(Route):
         # A full link is silent too, and gossip would add to its queue.
         since = -math.inf if self.exchange.has_tight_links else since
         return self.exchange.announcer.all_active_since(since, self.exchange.live.keys())
+
+    def _spread_measured(self, event: ev.SpreadMeasured, now: float) -> list[TransferEffect]:
+        self.exchange.seen.probed_spread = event.seconds
+        return []
 
     def choose_offer(self, now: float, is_jump: bool) -> OfferedFiles:
         assert self._deliveries is not None
