@@ -176,7 +176,7 @@ def _init(commands: Any) -> None:
         help="admit only peers invited with the key in DIR; it is created if needed")  # fmt: skip
     _add_consortium_options(command)
     add("--rounds", type=_whole_number(1), metavar="R",
-        help="number of rounds (20)")  # fmt: skip
+        help="number of rounds (as many as suit the program's steps)")  # fmt: skip
     add("--drift-correction", action="store_true",
         help="for sites with very different classes, as federate.drift_correction")  # fmt: skip
     add("--uplink", type=_megabits, metavar="MBIT",
@@ -453,10 +453,10 @@ def _simulate(commands: Any, scenarios: Mapping[str, str]) -> None:
     add("--peers", type=_whole_number(2, MAX_SIMULATED), default=12, metavar="N",
         help="number of peers at the start (12)")  # fmt: skip
     add("--rounds", type=_whole_number(1), default=4, metavar="R", help="number of rounds (4)")
-    add("--mode", choices=_exchange_modes() if scenarios else None, default="swarm",
-        metavar="MODE", help="exchange mode, as federate.mode (swarm)")  # fmt: skip
+    add("--mode", choices=_exchange_modes() if scenarios else None,
+        metavar="MODE", help="exchange mode, as federate.mode (auto)")  # fmt: skip
     add("--compression", choices=_codecs() if scenarios else None, metavar="CODEC",
-        help="codec, as chunk.compression (none; --mode auto chooses one)")  # fmt: skip
+        help="codec, as chunk.compression (as the mode has by default)")  # fmt: skip
     add("--group-size", type=_whole_number(2), default=0, metavar="N",
         help="with --mode auto or reduce: average in groups, as topology.group_size")  # fmt: skip
     add("--secure-sums", action="store_true",

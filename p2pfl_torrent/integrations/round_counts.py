@@ -20,12 +20,12 @@ LEAST_STEPS = 2  # of a round; BatchNorm is corrected only from the second on
 def advised_rounds(total_steps: int, *, has_noise: bool) -> int:
     """Return the number of rounds that docs/how-to/good-model.md advises for a program's steps.
 
-    With noise, each round spends privacy. A program with very few steps probably counts epochs, so
-    it gets ``FEW_ROUNDS`` even if those have single steps.
+    With noise, it is ``FEW_ROUNDS``, since each round spends privacy.
     """
-    few = min(total_steps, FEW_ROUNDS)
-    many = min(max(USUAL_ROUNDS, math.ceil(total_steps / MOST_STEPS)), total_steps // LEAST_STEPS)
-    return few if has_noise else max(few, many)
+    if has_noise:
+        return min(total_steps, FEW_ROUNDS)
+    usual = max(USUAL_ROUNDS, math.ceil(total_steps / MOST_STEPS))
+    return max(1, min(usual, total_steps // LEAST_STEPS))
 
 
 def with_default_rounds(plan: PeerPlan, total_steps: int, steps_per_round: int | None) -> PeerPlan:

@@ -41,7 +41,8 @@ def in_threads(*programs):
 
 
 @pytest.mark.parametrize(
-    ("steps", "rounds"), [(3, 3), (15, 10), (61, 30), (1000, 100), (10_001, 101), (30_000, 300)]
+    ("steps", "rounds"),
+    [(1, 1), (3, 1), (15, 7), (61, 30), (1000, 100), (10_001, 101), (30_000, 300)],
 )
 def test_the_rounds_are_those_that_the_manual_advises(steps, rounds):
     assert advised_rounds(steps, has_noise=False) == rounds
@@ -117,15 +118,16 @@ def test_every_form_of_the_settings_gives_the_same_run(mode):
     assert (expected.chunk.frozen, expected.chunk.norm_policy) == ("compare", "auto")
 
 
-def test_the_file_of_init_gives_the_run_of_a_program_without_files():
-    assert main(["init", "--rounds", "7", "--yes"]) == 0
+@pytest.mark.parametrize(("given", "rounds"), [({}, 12), ({"rounds": 10}, 10)])
+def test_the_file_of_init_gives_the_run_of_a_program_without_files(given, rounds):
+    assert main(["init", *(f"--{key}={value}" for key, value in given.items()), "--yes"]) == 0
 
     written = PeerConfig.load("swarm.yaml").with_values(security__secret="")
-    assert written == join(Counter(), rounds=7, **QUIET).config
-    assert yaml.safe_load(Path("swarm.yaml").read_text())["federate"].keys() == {
-        "client_num",
-        "total_round_num",
-    }
+    assert written == join(Counter(), **given, **QUIET).config
+    alone = {"peers": 1, "bittorrent.enable": False}
+    for config in (["swarm.yaml", alone], [given, alone]):
+        with attach(Counter(), config=config, num_samples=1, total_steps=24, **QUIET) as site:
+            assert len(round_ends(site)) == rounds
 
 
 STEPS = 30

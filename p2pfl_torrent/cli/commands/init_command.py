@@ -19,6 +19,7 @@ from p2pfl_torrent.cli.training_task import configured_recipe
 from p2pfl_torrent.config import PeerConfig, annotated_yaml, combine_sources, list_keys
 from p2pfl_torrent.config.auto_mode import MOST_PEERS_WITHOUT_GROUPS, describe_choice
 from p2pfl_torrent.config.key_texts import commented_keys, written_keys
+from p2pfl_torrent.config.open_keys import ROUNDS, is_given
 from p2pfl_torrent.config.stages import ADAM_KEY, DRIFT_KEY, conflicting_setting
 from p2pfl_torrent.config.swarm_secret import new_secret, without_secret
 from p2pfl_torrent.core.errors import ConfigError, P2PFLError
@@ -43,7 +44,7 @@ class Question:
 QUESTIONS = (
     Question("swarm.name", "name", "What is the swarm called?"),
     Question("federate.client_num", "peers", "How many peers are there?"),
-    Question("federate.total_round_num", "rounds", "How many rounds do they train?"),
+    Question(ROUNDS, "rounds", "How many rounds do they train?"),
     Question("topology.type", "topology", "How are they connected: mesh, ring, star, tree, full?"),
     Question("task.recipe", "recipe", f"What does the command `join` train: {', '.join(RECIPES)}?"),
     Question(
@@ -78,12 +79,10 @@ DRIFT_IS_ON = (
     "Check yours against docs/how-to/good-model.md."
 )
 
-ROUNDS = 20  # loops of twenty epochs rely on it; the fewest that good-model.md recommends
-
 COMMENTED_KEYS = (
     "federate.min_members", "federate.aggregator", "bittorrent.timeout", "chunk.compression",
     "network.bootstrap", "storage.state_dir", "storage.run_dir", "task.partition", "task.device",
-    "federate.mode", "federate.min_work", DRIFT_KEY, ADAM_KEY,
+    "federate.mode", "federate.min_work", ROUNDS, DRIFT_KEY, ADAM_KEY,
 )  # fmt: skip
 """Keys that users often need next: written as comments. ``--all`` writes all others, too."""
 
@@ -128,6 +127,8 @@ def run(arguments: Namespace) -> int:
         config = _with_drift_correction(config)
     offered = [row.path for row in list_keys()] if arguments.all else COMMENTED_KEYS
     keys = [question.key for question in QUESTIONS]
+    if not is_given(config, ROUNDS):  # then they follow from the program's steps
+        keys.remove(ROUNDS)
     keys += ["network.uplink"] if arguments.mode == "reduce" else []
     if sites:
         return _write_for_named_sites(arguments, config, keys, offered, sites)
@@ -206,7 +207,7 @@ def _write_for_named_sites(
 
 def _initial_config(arguments: Namespace) -> PeerConfig:
     """Return the configuration before the questions."""
-    values: dict[str, object] = {"federate.total_round_num": ROUNDS}
+    values: dict[str, object] = {}
     if arguments.sites:
         values |= SITE_TIMEOUTS
         values["federate.client_num"] = arguments.sites
@@ -311,6 +312,8 @@ def _ask(config: PeerConfig, question: Question) -> PeerConfig:
     """Ask until the answer is valid; an empty answer, or the end of input, keeps the default."""
     default = attrgetter(question.key)(config)
     shown = ", ".join(default) if isinstance(default, list) else default
+    if question.key == ROUNDS:
+        shown = "as many as suit the program"
     while True:
         print(f"{question.text} [{shown}] ", end="", file=sys.stderr, flush=True)
         answer = sys.stdin.readline().strip()

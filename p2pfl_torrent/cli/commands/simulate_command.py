@@ -6,6 +6,7 @@ import shlex
 from argparse import Namespace
 
 from p2pfl_torrent.cli.command_output import check_writable, progress_stream, write_json
+from p2pfl_torrent.config.open_keys import AUTO
 from p2pfl_torrent.simulation.fault_injector import parse_fault
 from p2pfl_torrent.simulation.seed_runner import run_seeds, smallest
 from p2pfl_torrent.simulation.simulated_run import CHUNKS, DEFAULT_MODE, Case, Result
@@ -26,7 +27,8 @@ def run(arguments: Namespace) -> int:
     first = arguments.seed or 0
     seeds = arguments.seeds or (DEFAULT_SEEDS if arguments.seed is None else 1)
     sizes = arguments.scenario, arguments.peers, arguments.rounds
-    options = arguments.mode, arguments.secure_sums, arguments.group_size, arguments.draw_settings
+    mode = arguments.mode or (DEFAULT_MODE if arguments.draw_settings else AUTO)
+    options = mode, arguments.secure_sums, arguments.group_size, arguments.draw_settings
     further = {
         "compression": arguments.compression,
         "deadline": None if arguments.deadline is None else arguments.deadline == "yes",
@@ -75,7 +77,7 @@ def repeat_command(case: Case) -> str:
     """Return the command line that repeats a case."""
     words = ["p2pfl-torrent", "simulate", case.scenario, "--peers", str(case.peers)]
     words += ["--rounds", str(case.rounds), "--seed", str(case.seed)]
-    if case.mode != DEFAULT_MODE:
+    if case.mode != AUTO and not case.draws_settings:
         words += ["--mode", case.mode]
     if case.compression:
         words += ["--compression", case.compression]
