@@ -29,7 +29,7 @@ one site, where r is almost 0, would be ruined for all others."""
 
 UNDONE = 0.4
 """A round that leaves less than this share of the restatement has undone it. Ordinary training
-leaves nearly all of it, and long rounds with strong weight decay about half."""
+leaves nearly all of it. If the weights have shrunk, only what is left in its direction counts."""
 SHRUNK = 0.5
 """The same share, if what is left has the restatement's direction. Clipping a change shrinks the
 restatement in that way. Weight decay does not, because it also shrinks the swarm's weights."""
@@ -113,8 +113,8 @@ class Restatement:
 def is_undone(trained: Mapping[Restatement, NormValues]) -> bool:
     """Whether training has pulled the restated weights and biases back to the swarm's.
 
-    A proximal term does that, and so does a program that clips its round's change. Converting back
-    would then subtract a restatement that is no longer there.
+    A proximal term does that, as do a clipped change and weight decay in a long round. Converting
+    back would then subtract a restatement that is no longer there.
     """
     if not trained:
         return False
@@ -123,6 +123,9 @@ def is_undone(trained: Mapping[Restatement, NormValues]) -> bool:
     left = np.hstack([each[:2] for each in trained.values()]) - common
     if norm(applied) <= NEGLIGIBLE * norm(common):
         return False
+    has_decayed = norm(common + left) < norm(common + applied)
+    if has_decayed and np.vdot(left, applied) < UNDONE * np.vdot(applied, applied):
+        return True  # what is left is mostly the decay of the swarm's weights
     has_same_direction = np.vdot(left, applied) > SAME_DIRECTION * norm(left) * norm(applied)
     return bool(norm(left) < (SHRUNK if has_same_direction else UNDONE) * norm(applied))
 

@@ -23,9 +23,9 @@ from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.wording import some_of
 
 UNDONE = (
-    "This site's training pulls BatchNorm's weights back to those of the round's start, as a "
-    "proximal term or a clipped change does. That undoes their correction for unlike data, so this "
-    "site now trains without it. To keep it, leave BatchNorm out of the term or the clipping. "
+    "This site's training pulls BatchNorm's weights back, as a proximal term, a clipped change or "
+    "weight decay in a long round does. That undoes their correction for unlike data, so this "
+    "site now trains without it. To keep it, leave BatchNorm out of the term, clipping or decay. "
     f"Otherwise set {NORM_KEY}: average at all sites."
 )
 _PLAIN = {DRIFT_KEY: "off", NORM_KEY: "average"}

@@ -325,8 +325,8 @@ def test_weights_that_are_written_before_the_first_step_are_sent_as_written():
 
 @pytest.mark.parametrize(
     ("share", "other_change", "is_expected"),
-    [(0.3, 0.2, True), (0.45, 0.1, True), (0.2, 0.4, False), (0.55, 0, False)],
-    ids=["little is left", "clipped", "long rounds with weight decay", "most is left"],
+    [(0.3, 0.2, True), (0.45, 0.1, True), (0.2, 0.4, True), (0.2, -0.7, False), (0.55, 0, False)],
+    ids=["little is left", "clipped", "weight decay", "training elsewhere", "most is left"],
 )
 def test_what_training_has_left_of_a_restatement_decides_whether_it_is_undone(
     share, other_change, is_expected
