@@ -25,6 +25,7 @@ def sections(count: int, rounds: int, **topology: object) -> dict[str, Any]:
             "client_num": count,
             "total_round_num": rounds,
             "join_timeout": 100.0,
+            "absence_timeout": 0,
         },
         "topology": topology,
     }
