@@ -20,7 +20,7 @@ from p2pfl_torrent import PeerConfig
 from p2pfl_torrent.cli import main
 from p2pfl_torrent.cli.training_task import choose_part
 from p2pfl_torrent.config import annotated_yaml, combine_sources, config_warnings, list_keys
-from p2pfl_torrent.config.open_keys import NORM_KEY, is_auto
+from p2pfl_torrent.config.open_keys import NORM_KEY, ROUNDS, is_auto, is_given
 from p2pfl_torrent.config.stages import DRIFT_KEY, is_in_force, unread_keys, yielded_corrections
 from p2pfl_torrent.core.model.aggregators import FEDAVG
 from p2pfl_torrent.integrations.exchange_schedule import _close_abandoned
@@ -103,7 +103,7 @@ def test_the_mode_is_chosen_for_the_peers_and_their_links(options, mode, topolog
 def test_new_files_have_the_recommended_settings(options) -> None:
     assert main(["init", *options.split()]) == 0
     config = PeerConfig.load("swarm.yaml")
-    assert (config.federate.total_round_num, config.federate.aggregator) == (20, "fedavg")
+    assert (is_given(config, ROUNDS), config.federate.aggregator) == (False, "fedavg")
     assert (config.federate.drift_correction, config.chunk.norm_policy) == ("off", "auto")
     assert not list(yielded_corrections(config))
     assert not list(unread_keys(config, FEDAVG))
@@ -328,7 +328,7 @@ def test_sites_start_with_the_same_weights_and_train_with_other_random_numbers(
         train_epoch(model, *others)
 
     program["train"] = train
-    program["POOLED_SAMPLES"] = 0  # so that the round is one epoch
+    program.update(POOLED_SAMPLES=0, EPOCHS=1)  # so that the round is one epoch
     program["main"]()
     program["main"]()
     assert torch.equal(*weights)

@@ -32,7 +32,7 @@ def test_the_program_of_init_trains_only_if_it_is_drawn(monkeypatch) -> None:
     train = program.__globals__["train"]
     program.__globals__["train"] = lambda *given: calls.append(train(*given))
     program.__globals__["signal"] = Mock()  # keeps the handlers of this process
-    program.__globals__["POOLED_SAMPLES"] = 0  # so that a round is one epoch
+    program.__globals__.update(POOLED_SAMPLES=0, EPOCHS=2)  # so that a round is one epoch
     program()
     assert len(calls) == 1
 

@@ -146,7 +146,7 @@ def test_the_manuals_lines_can_be_appended_to_the_files_of_init(options, tmp_pat
         file.write("federate: {quorum: 1}\nchunk: {norm_policy: auto}\nstorage: {keep_rounds: 3}")
     config = PeerConfig.load(*files)
     assert (config.listen, config.address) == (["/ip4/0.0.0.0/tcp/0"], [ADDRESS])
-    assert (config.federate.quorum, config.storage.keep_rounds, config.rounds) == (1, 3, 20)
+    assert (config.federate.quorum, config.storage.keep_rounds, config.rounds) == (1, 3, 10)
 
 
 @pytest.mark.parametrize(

@@ -83,7 +83,7 @@ def test_a_site_with_too_few_steps_sits_rounds_out(order):
 
 def test_a_restarted_site_keeps_the_rounds_that_it_has_adopted():
     def programs(**options):
-        return loop(1000, 2, state_dir="a", **options), loop(4, 2, state_dir="b", **options)
+        return loop(1000, 2, state_dir="a", **options), loop(8, 2, state_dir="b", **options)
 
     first, _ = in_threads(*programs())
     with pytest.warns(p2pfl_torrent.P2PFLWarning, match="All 4 rounds of this run are done"):

@@ -122,7 +122,10 @@ def test_between_rounds_all_sites_have_one_model(overlap, steps):
 
 @pytest.mark.parametrize(
     ("first", "second", "ends"),
-    [({}, {"rounds": 5}, [16, 20]), ({"steps_per_round": 10}, {"steps_per_round": 10}, [20])],
+    [
+        ({"rounds": 3}, {"rounds": 5}, [16, 20]),
+        ({"steps_per_round": 10}, {"steps_per_round": 10}, [20]),
+    ],
 )
 def test_a_finished_loop_that_is_made_longer_skips_no_step(tmp_path, first, second, ends):
     state = {"model": Counter(), "storage__state_dir": str(tmp_path)}

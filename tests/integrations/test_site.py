@@ -69,7 +69,7 @@ def together(program, count=2, **options):
     [
         ({"rounds": 2}, [1, 2]),
         ({"rounds": 2, "steps_per_round": 3}, [3, 6]),
-        ({"total_steps": 3}, [1, 2, 3]),
+        ({"total_steps": 5}, [2, 5]),
         ({"total_steps": 20}, list(range(2, 21, 2))),
         ({"total_steps": 11, "rounds": 3}, [3, 7, 11]),
         ({"total_steps": 5, "config": {"federate.total_round_num": 2}}, [2, 5]),
@@ -242,13 +242,13 @@ def test_a_loop_that_restarts_after_the_last_round_still_comes_to_its_last_step(
 
 def test_a_loop_that_is_ahead_of_the_swarm_finishes_all_rounds_in_its_last_step():
     with pytest.warns(P2PFLWarning, match="the swarm is only in round 1"):
-        site = alone(total_steps=4, steps_done=2)
+        site = alone(total_steps=4, rounds=4, steps_done=2)
     assert round_ends(site) == [3, 4, 4, 4]
 
 
 def test_a_loop_does_not_hang_in_its_last_step_if_a_round_keeps_repeating(monkeypatch):
     monkeypatch.setattr(Peer, "rounds", lambda peer: iter(lambda: 1, None))
-    site = alone(total_steps=2)
+    site = alone(total_steps=2, rounds=2)
     site.step()
     with pytest.raises(PeerStoppedError, match="after step 2 of 2"):
         site.step()
@@ -312,7 +312,7 @@ def test_sampled_sites_end_with_one_model_whether_or_not_they_use_the_count():
 @pytest.mark.thorough
 def test_the_count_jumps_to_the_end_when_the_swarm_stops_early():
     def program(number, model, options):
-        site, counts = attach(model, num_samples=1, total_steps=9, **options), []
+        site, counts = attach(model, num_samples=1, total_steps=9, rounds=9, **options), []
         while site.steps_done < 9:
             model.learn()
             counts.append(site.step())
@@ -366,7 +366,7 @@ def test_a_loop_whose_new_length_is_ambiguous_is_warned(interrupted):
     ],
 )
 def test_after_an_error_in_its_block_a_site_resumes_in_another_thread(error, farewell, tmp_path):
-    options = {"total_steps": 3, "storage__state_dir": str(tmp_path)}
+    options = {"total_steps": 3, "rounds": 3, "storage__state_dir": str(tmp_path)}
     site = alone(**options)
     membership = site.peer._inner.member.life.membership
     site.step()

@@ -136,11 +136,14 @@ class SpreadMeter:
 
     async def _probe_one(self, neighbour: PeerId, size: int) -> float:
         began = trio.current_time()
+        round_trip = self._round_trips.get(neighbour, math.inf)
+        # A single opening may have waited in a slow link's queue, so the first probe gets no grace.
+        grace = 0.0 if round_trip == math.inf else round_trip * ROUND_TRIPS
         answers: list[float] = []
         with suppress(EdgeClosedError), trio.move_on_after(MOST_SECONDS) as scope:
             stream = await self._open_stream(neighbour, probe_protocol.PROTOCOL_ID)
-            earlier = self._round_trips.get(neighbour, math.inf)
-            self._round_trips[neighbour] = min(earlier, trio.current_time() - began)
-            scope.deadline = trio.current_time() + MOST_SECONDS
+            round_trip = min(round_trip, trio.current_time() - began)
+            self._round_trips[neighbour] = round_trip
+            scope.deadline = trio.current_time() + MOST_SECONDS + grace
             await probe_protocol.measure_uplink([stream], size, answers.append)
-        return answers[0] - ROUND_TRIPS * self._round_trips[neighbour] if answers else math.inf
+        return answers[0] - ROUND_TRIPS * round_trip if answers else math.inf

@@ -117,7 +117,7 @@ x = torch.tensor([[float(word)] for word in pathlib.Path("data/value").read_text
 model = torch.nn.Linear(1, 1, bias=False)
 model.weight.data.zero_()
 site = p2pfl_torrent.attach(
-    model, num_samples=len(x), total_steps=2, federate__aggregator="nesterov",
+    model, num_samples=len(x), total_steps=2, rounds=2, federate__aggregator="nesterov",
     evaluate=lambda model: {"error": model(x).mean().item()},
 )
 for step in range(2):
