@@ -337,6 +337,7 @@ class Membership:
         if self._own_record.status != LEFT:
             self._activity = None
             self._downlink = 0
+            self._spread = ""
             self._name = ""  # readers expect the result or the farewell in the first place
             if self._duplicate_record is not None:
                 self._addrs = (duplicate_entry(self._duplicate_record), *self._addrs)
@@ -464,13 +465,15 @@ class Membership:
             entries.append(f"{DOWNLINK}{self._downlink}")
         if self._name:
             entries.append(f"{NAME}{self._name}")
+        if self._spread:  # before the addresses, of which there may be too many
+            entries.append(self._spread)
         signed = sign_record(
             self.local,
             self.member_table.swarm,
             incarnation,
             own.status if status is None else status,
             own.joined_round if joined_round is None else joined_round,
-            (*entries, *self._addrs, *filter(None, [self._spread, self._classes])),
+            (*entries, *self._addrs, *filter(None, [self._classes])),
             self._sign,
             None if self._admission is None else self._admission.credential(self.local),
         )
