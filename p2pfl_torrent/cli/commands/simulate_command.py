@@ -27,17 +27,17 @@ def run(arguments: Namespace) -> int:
     first = arguments.seed or 0
     seeds = arguments.seeds or (DEFAULT_SEEDS if arguments.seed is None else 1)
     sizes = arguments.scenario, arguments.peers, arguments.rounds
-    mode = arguments.mode or (DEFAULT_MODE if arguments.draw_settings else AUTO)
-    options = mode, arguments.secure_sums, arguments.group_size, arguments.draw_settings
-    further = {
+    options = {
+        "mode": arguments.mode or (DEFAULT_MODE if arguments.draw_settings else AUTO),
+        "secure_sums": arguments.secure_sums,
+        "group_size": arguments.group_size,
+        "draws_settings": arguments.draw_settings,
         "compression": arguments.compression,
         "deadline": None if arguments.deadline is None else arguments.deadline == "yes",
         "absence_timeout": arguments.absence_timeout,
         "chunks": arguments.chunks,
     }
-    cases = [
-        Case(*sizes, seed, faults, *options, **further) for seed in range(first, first + seeds)
-    ]
+    cases = [Case(*sizes, seed, faults, **options) for seed in range(first, first + seeds)]
     output, failed_cases = progress_stream(arguments.json), []
 
     def on_failure(result: Result) -> None:
