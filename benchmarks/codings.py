@@ -28,8 +28,8 @@ from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.tensors import Arrays, ModelSpec, TensorSpec, model_hash
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.reports import owner_reports
-from p2pfl_torrent.simulation import MeasureChanges, SimulatedNetwork
-from p2pfl_torrent.simulation.run_settings import configure
+from simulation import MeasureChanges, SimulatedNetwork
+from simulation.run_settings import configure
 
 COLUMNS = 256  # of the model's only tensor; int8 has a scale for each row
 

@@ -54,7 +54,7 @@ _EXPLAINED_BY = {
 def markdown() -> str:
     """Return the page: a section for each program, with a section for each of its commands."""
     parts = [INTRODUCTION]
-    for parser in (product._parser(simulates=True), testnet._parser()):
+    for parser in (product._parser(), testnet._parser()):
         parts += [f"\n## {parser.prog}\n", _prose(parser.description), ""]
         commands = {command.prog: command for command in _commands(parser)}
         for name, command in commands.items():

@@ -112,10 +112,9 @@ RULES = {
     ),
     "version": may_import(),
     "wording": may_import(pure=True),
-    "simulation": may_import("core config statistics system", "numpy networkx msgspec"),
     "cli": may_import(
         "config core kernels learning peer runlog runlog.history runlog.page runlog.view "
-        "runlog.comparison simulation statistics system wording __init__",
+        "runlog.comparison statistics system wording __init__",
         f"{TRIO} argcomplete matplotlib rich msgspec numpy yaml",
     ),  # imports many, as any program that uses the library
     "__init__": may_import("config core integrations peer statistics system version"),

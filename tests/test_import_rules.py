@@ -10,7 +10,7 @@ import pytest
 from tests.import_rules import RULES, everywhere_violations, import_circle, package_violations
 
 ROOT = Path(__file__).parent.parent
-FOLDERS = ("p2pfl_torrent", "testnet", "benchmarks", "scripts", "tests")
+FOLDERS = ("p2pfl_torrent", "testnet", "simulation", "benchmarks", "scripts", "tests")
 
 
 def plant(root: Path, path: str, source: str) -> None:

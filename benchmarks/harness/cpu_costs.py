@@ -17,7 +17,7 @@ from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec, model_hash
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.routes.reduce.jobs import average_chunks
 from p2pfl_torrent.core.transfer.manifest import UpdateId
-from p2pfl_torrent.simulation.run_settings import configure
+from simulation.run_settings import configure
 
 CHUNK = ModelSpec((TensorSpec("w", "F32", (512, 1024)),))
 SOURCES = 9

@@ -26,10 +26,10 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.context import MeasureChanges
 from p2pfl_torrent.core.round.round_merger import MergedRound
 from p2pfl_torrent.core.round_report import RoundReport
-from p2pfl_torrent.simulation.coroutines import run_task
-from p2pfl_torrent.simulation.simulated_network import SimulatedNetwork, sign_as, verify
-from p2pfl_torrent.simulation.simulated_node import SimulatedNode
-from p2pfl_torrent.simulation.training_peer import TrainingPeer
+from simulation.coroutines import run_task
+from simulation.simulated_network import SimulatedNetwork, sign_as, verify
+from simulation.simulated_node import SimulatedNode
+from simulation.training_peer import TrainingPeer
 
 DETECTION_DELAY = 5.0  # seconds until all peers know that one has died
 

@@ -6,7 +6,7 @@ import bisect
 from collections.abc import Mapping
 
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.simulation import Link, SharedLinks
+from simulation import Link, SharedLinks
 
 
 class UnevenLinks(SharedLinks):

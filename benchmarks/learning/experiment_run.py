@@ -29,7 +29,7 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.reports import owner_reports
 from p2pfl_torrent.core.transfer.picker import PickerPolicy
 from p2pfl_torrent.learning.demo.sgd import SGD
-from p2pfl_torrent.simulation import Link, SharedLinks, SimulatedNetwork, SimulatedNode
+from simulation import Link, SharedLinks, SimulatedNetwork, SimulatedNode
 
 WINDOW = 60.0  # virtual seconds that an exchange may take
 TRAINING = 10.0

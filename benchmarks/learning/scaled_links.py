@@ -10,7 +10,7 @@ from benchmarks.harness.link_namespaces import LinkRates
 from benchmarks.harness.uneven_links import UnevenLinks
 from benchmarks.speed.links import MBIT, devices_of
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.simulation import Link
+from simulation import Link
 
 MODEL_BYTES = 23.5e6  # as in ``benchmarks.speed.links``
 UNEQUAL_MBIT = 10.0

@@ -31,8 +31,8 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.manifest import ChunkEntry, UpdateId, block_hashes, make_manifest
 from p2pfl_torrent.core.transfer.messages import Message, encode_message
 from p2pfl_torrent.core.transfer.update_aliases import UpdateAliases
-from p2pfl_torrent.simulation import Link, SharedLinks, SimulatedNetwork, SimulatedNode
-from p2pfl_torrent.simulation.simulated_network import sign_as
+from simulation import Link, SharedLinks, SimulatedNetwork, SimulatedNode
+from simulation.simulated_network import sign_as
 
 EQUAL: Device = ("equal", LinkRates(20e6, 20e6))
 TIMEOUT = 3600.0  # seconds; no round needs its deadline

@@ -40,9 +40,9 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.reports import owner_reports
 from p2pfl_torrent.core.transfer.manifest import Level
 from p2pfl_torrent.core.transfer.messages import Message, Piece, encode_message
-from p2pfl_torrent.simulation import Link, SimulatedNetwork, SimulatedNode
-from p2pfl_torrent.simulation.run_settings import configure, resolve_auto
-from p2pfl_torrent.simulation.simulated_network import SimulatedStream
+from simulation import Link, SimulatedNetwork, SimulatedNode
+from simulation.run_settings import configure, resolve_auto
+from simulation.simulated_network import SimulatedStream
 
 TRAINING = 30.0  # seconds
 ROUNDS = 2  # the last one is timed

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import argparse
-import os
 import re
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from p2pfl_torrent import __version__
@@ -19,8 +18,7 @@ from p2pfl_torrent.learning.demo.recipes import RECIPES
 
 MODES = ("auto", "swarm", "reduce", "neighbour", "fragment")
 MAX_MEMBERS = 1024  # of a swarm; as in core.membership, whose imports would slow down --help
-MAX_SIMULATED = 1000
-MAX_DEMO_PEERS = 500  # processes of a demo; `simulate` handles more
+MAX_DEMO_PEERS = 500  # processes of a demo
 WEEK_SECONDS, CENTURY_DAYS = 604_800, 36_500  # in seconds, in days
 MAX_MODEL_MB, MAX_MBITS = 1e7, 1e6  # in MB, in Mbit/s: above any real model and link
 MIN_SLOW_LINK = 0.032  # Mbit/s; with less, the messages beside the chunks fill the link
@@ -28,7 +26,7 @@ UNITS = {"seconds": (TIME, "s"), "days": (TIME, "d"), "MB": (SIZE, "MB"), "Mbit/
 SHELLS = ("bash", "zsh", "fish")
 
 TASKS = {
-    "try it on this machine": ("demo", "run", "simulate"),
+    "try it on this machine": ("demo", "run"),
     "set up a swarm": ("init", "id", "invite", "topology", "next"),
     "take part": ("join", "bootstrap", "watch"),
     "get the results": ("report", "export", "verify"),
@@ -53,12 +51,10 @@ exit codes:
 
 def parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     """Parse the arguments of one command; SystemExit after help, or with 2 for a mistake."""
-    words = list(map(restore_address, sys.argv[1:] if argv is None else argv))
-    typed = os.environ.get("COMP_LINE", "")  # what the user typed, if a shell asks for completions
-    return _parser(simulates="simulate" in (*words, *typed.split())).parse(words)
+    return _parser().parse(list(map(restore_address, sys.argv[1:] if argv is None else argv)))
 
 
-def _parser(*, simulates: bool) -> CommandParser:
+def _parser() -> CommandParser:
     parser = CommandParser(
         prog="p2pfl-torrent",
         description="Federated learning without a server: peers exchange model updates the way "
@@ -84,7 +80,6 @@ def _parser(*, simulates: bool) -> CommandParser:
     _verify(commands)
     _doctor(commands)
     _completion(commands)
-    _simulate(commands, _scenarios() if simulates else {})
     parser.epilog = "\n".join([*_list_by_task(commands.choices), EPILOG])
     return parser
 
@@ -165,7 +160,7 @@ def _init(commands: Any) -> None:
     add("file", nargs="?", default="swarm.yaml", metavar="FILE",
         help="file to create; - is standard output (swarm.yaml)")  # fmt: skip
     add("--name", metavar="NAME", help="name of the swarm; give each study its own")
-    add("--peers", type=_whole_number(1, MAX_MEMBERS), metavar="N",
+    add("--peers", type=whole_number(1, MAX_MEMBERS), metavar="N",
         help="number of members that round 1 waits for")  # fmt: skip
     add("--site", action="append", metavar="SITE",
         help="a member of a closed swarm, repeatable: NAME=PEERID@HOST:PORT; NAME=PEERID if "
@@ -175,7 +170,7 @@ def _init(commands: Any) -> None:
     add("--authority", metavar="DIR",
         help="admit only peers invited with the key in DIR; it is created if needed")  # fmt: skip
     _add_consortium_options(command)
-    add("--rounds", type=_whole_number(1), metavar="R",
+    add("--rounds", type=whole_number(1), metavar="R",
         help="number of rounds (as many as suit the program's steps)")  # fmt: skip
     add("--drift-correction", action="store_true",
         help="for sites with very different classes, as federate.drift_correction")  # fmt: skip
@@ -213,8 +208,8 @@ def _next(commands: Any) -> None:
     add("--add", action="append", metavar="SITE",
         help="a new site, or a site's new address, as in `init --site`; repeatable")  # fmt: skip
     add("--drop", action="append", metavar="NAME", help="a site that leaves, repeatable")
-    add("--rounds", type=_whole_number(1), metavar="R", help="number of rounds (as in this run)")
-    add("--before-round", type=_whole_number(1), metavar="N",
+    add("--rounds", type=whole_number(1), metavar="R", help="number of rounds (as in this run)")
+    add("--before-round", type=whole_number(1), metavar="N",
         help="start from the model before round N, which was far out of line")  # fmt: skip
     add("--fresh", action="store_true",
         help="start again from the program's weights, with a new agreement")  # fmt: skip
@@ -232,9 +227,9 @@ def _topology(commands: Any) -> None:
     _add_config_argument(command)
     add("--show", action="store_true", help="draw the overlay in the terminal")
     add("--png", metavar="FILE", help="draw the overlay as a PNG picture (needs the extra plots)")
-    add("--peers", type=_whole_number(1, MAX_MEMBERS), metavar="N",
+    add("--peers", type=whole_number(1, MAX_MEMBERS), metavar="N",
         help="number of peers (the configuration's)")  # fmt: skip
-    add("--round", type=_whole_number(1), default=1, metavar="R",
+    add("--round", type=whole_number(1), default=1, metavar="R",
         help="round to show, if topology.redraw is on (1)")  # fmt: skip
     _add_link_options(command)
     _add_import_option(command)
@@ -263,9 +258,9 @@ def _demo(commands: Any) -> None:
         "p2pfl-torrent demo --peers 6 --rounds 8 --json demo.json",
     )  # fmt: skip
     add = command.add_argument
-    add("--peers", type=_whole_number(2, MAX_DEMO_PEERS), metavar="N",
+    add("--peers", type=whole_number(2, MAX_DEMO_PEERS), metavar="N",
         help="number of peers, one process each (6)")  # fmt: skip
-    add("--rounds", type=_whole_number(1), metavar="R",
+    add("--rounds", type=whole_number(1), metavar="R",
         help="number of rounds (the recipe's; 8 for digits)")  # fmt: skip
     add("--mode", choices=MODES, help="who receives what, as federate.mode (auto)")
     add("--topology", choices=BUILT_IN, help="how the peers are connected (as the mode needs)")
@@ -274,7 +269,7 @@ def _demo(commands: Any) -> None:
         "sets --topology custom and the number of peers")  # fmt: skip
     add(
         "--connections",
-        type=_whole_number(1),
+        type=whole_number(1),
         metavar="K",
         help="neighbours to aim for in a mesh (3)",
     )
@@ -290,10 +285,8 @@ def _demo(commands: Any) -> None:
     add("--slow-link", type=_slow_link, metavar="MBIT",
         help="Mbit/s that the last peer can send, or a rate such as 160kbit")  # fmt: skip
     _add_data_options(command, "digits")
-    add(
-        "--epochs", type=_whole_number(1), metavar="E", help="local epochs per round (the recipe's)"
-    )
-    add("--seed", type=_whole_number(0), default=0, metavar="S",
+    add("--epochs", type=whole_number(1), metavar="E", help="local epochs per round (the recipe's)")
+    add("--seed", type=whole_number(0), default=0, metavar="S",
         help="seed for data, weights and overlay (0)")  # fmt: skip
     add("--timeout", type=_positive_number("seconds", WEEK_SECONDS), metavar="SECONDS",
         help="stop with an error if the whole run takes longer")  # fmt: skip
@@ -311,7 +304,7 @@ def _run(commands: Any) -> None:
     add("program", metavar="FILE", help="Python program that calls join or creates a Peer")
     add("arguments", nargs=argparse.REMAINDER, metavar="...",
         help="arguments for the program: everything after FILE")  # fmt: skip
-    add("--peers", type=_whole_number(1, MAX_DEMO_PEERS), default=2, metavar="N",
+    add("--peers", type=whole_number(1, MAX_DEMO_PEERS), default=2, metavar="N",
         help="number of copies; each finds its number in config.task.part (2)")  # fmt: skip
     add("--run-dir", metavar="DIR", help="keep the logs, output and state of all copies here")
     add("--plain", action="store_true", help="print lines instead of redrawing a view")
@@ -357,7 +350,7 @@ def _join(commands: Any) -> None:
     add("--lan", action="store_true", help="find the other peers on the local network")
     add("--part", type=_data_part, metavar="K/N", help="train on part K of the data, split into N")
     _add_data_options(command, "the configuration's")
-    add("--rounds", type=_whole_number(1), metavar="N",
+    add("--rounds", type=whole_number(1), metavar="N",
         help="number of rounds, the same at every peer")  # fmt: skip
     add("--state", metavar="DIR",
         help="state directory: key, updates and checkpoints; a run in it is resumed")  # fmt: skip
@@ -419,67 +412,6 @@ def _completion(commands: Any) -> None:
     command.add_argument("shell", choices=SHELLS, metavar="SHELL", help=", ".join(SHELLS))
 
 
-def _scenarios() -> dict[str, str]:
-    """Return each scenario's name and summary; importing them takes a moment."""
-    from p2pfl_torrent.simulation.scenarios import SCENARIOS
-
-    return {name: about.summary for name, about in SCENARIOS.items()}
-
-
-def _exchange_modes() -> list[str]:
-    """The names of all exchange modes; importing them takes a moment."""
-    from p2pfl_torrent.core.routes import MODES
-
-    return ["auto", *MODES]
-
-
-def _codecs() -> list[str]:
-    """The names of all codecs; importing them takes a moment."""
-    from p2pfl_torrent.core.model.codecs import CODECS
-
-    return list(CODECS)
-
-
-def _simulate(commands: Any, scenarios: Mapping[str, str]) -> None:
-    command = _add_command(
-        commands, "simulate", "run many peers on a simulated network and clock, with faults",
-        "p2pfl-torrent simulate churn --peers 12 --rounds 4 --seeds 100",
-    )  # fmt: skip
-    listed = "".join(f"  {name:<10} {summary}\n" for name, summary in scenarios.items())
-    command.epilog = f"scenarios:\n{listed}\n{command.epilog}"
-    add = command.add_argument
-    add("scenario", metavar="SCENARIO", choices=scenarios or None,
-        help="which faults happen; listed below")  # fmt: skip
-    add("--peers", type=_whole_number(2, MAX_SIMULATED), default=12, metavar="N",
-        help="number of peers at the start (12)")  # fmt: skip
-    add("--rounds", type=_whole_number(1), default=4, metavar="R", help="number of rounds (4)")
-    add("--mode", choices=_exchange_modes() if scenarios else None,
-        metavar="MODE", help="exchange mode, as federate.mode (auto)")  # fmt: skip
-    add("--compression", choices=_codecs() if scenarios else None, metavar="CODEC",
-        help="codec, as chunk.compression (as the mode has by default)")  # fmt: skip
-    add("--group-size", type=_whole_number(2), default=0, metavar="N",
-        help="with --mode auto or reduce: average in groups, as topology.group_size")  # fmt: skip
-    add("--secure-sums", action="store_true",
-        help="with --mode auto or reduce: mask updates, as federate.secure_sums")  # fmt: skip
-    add("--deadline", choices=("yes", "no"),
-        help="whether rounds have a deadline (as the scenario says)")  # fmt: skip
-    add("--absence-timeout", type=_whole_number(0), metavar="SECONDS",
-        help="how long rounds wait for a lost peer, as federate.absence_timeout")  # fmt: skip
-    add("--chunks", type=int, choices=range(1, 9), default=8, metavar="N",
-        help="chunks of the model, 1 to 8 (8); fewer are quicker")  # fmt: skip
-    add("--draw-settings", action="store_true",
-        help="let each seed also choose mode, codec, aggregator and the rest")  # fmt: skip
-    add("--seed", type=_whole_number(0), metavar="S",
-        help="first seed (0); a seed always gives the same run")  # fmt: skip
-    add("--seeds", type=_whole_number(1), metavar="N",
-        help="number of seeds to run (10, or 1 with --seed)")  # fmt: skip
-    add("--jobs", type=_whole_number(1), metavar="N", help="number of processes (one per core)")
-    add("--mishap", action="append", metavar="TEXT",
-        help="fault to inject instead of the seed's, as this command prints it after a failure; "
-        "repeatable")  # fmt: skip
-    _add_json_option(command, "seeds, failed seeds, events, seconds and the hash of all traces")
-
-
 def _report(commands: Any) -> None:
     command = _add_command(
         commands, "report", "write a page with plots on a run, or compare several runs",
@@ -527,7 +459,9 @@ def _verify(commands: Any) -> None:
     add("--json", action="store_true", help="print the settings, sites and all rounds as JSON")
 
 
-def _whole_number(least: int, most: int = 1 << 31) -> Any:
+def whole_number(least: int, most: int = 1 << 31) -> Callable[[str], int]:
+    """Return the type of an argument that is a whole number within these bounds."""
+
     def count(text: str) -> int:
         value = parse_int(text)
         if value is None:
@@ -542,7 +476,7 @@ def _whole_number(least: int, most: int = 1 << 31) -> Any:
 def _number_of_sites(text: str) -> int:
     if parse_int(text) is None and "," in text:
         raise argparse.ArgumentTypeError("give a number here, or --site NAME once for each site")
-    return int(_whole_number(2, MAX_MEMBERS)(text))
+    return whole_number(2, MAX_MEMBERS)(text)
 
 
 def model_size(text: str) -> float:

@@ -25,8 +25,6 @@ def _load_command(name: str) -> Callable[[Namespace], int]:
         from p2pfl_torrent.cli.commands.join_command import run
     elif name == "run":
         from p2pfl_torrent.cli.commands.run_command import run
-    elif name == "simulate":
-        from p2pfl_torrent.cli.commands.simulate_command import run
     elif name == "watch":
         from p2pfl_torrent.cli.commands.watch_command import run
     elif name in ("id", "keys"):

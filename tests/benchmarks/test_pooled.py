@@ -20,7 +20,7 @@ from benchmarks.learning.pooled.swarm_rounds import Fault, compute, simulate
 from benchmarks.learning.pooled.task_definition import SiteTask, adamw
 from benchmarks.learning.tasks import Samples
 from p2pfl_torrent.learning.state import snapshot
-from p2pfl_torrent.simulation import Link
+from simulation import Link
 
 RESULTS = Path(__file__).parents[2] / "docs" / "results"
 LINKS = [Link(1e6, 1e6)] * 3

@@ -21,7 +21,7 @@ COMMANDS = ["demo", "bootstrap", "join"]
 def test_help_names_every_command(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--help"]) == 0
     out = capsys.readouterr().out
-    [action] = _parser(simulates=False)._subparsers._group_actions
+    [action] = _parser()._subparsers._group_actions
     for command in action.choices.values():
         assert out.count(command.description) == 1
     assert "get the results:\n  report " in out

@@ -27,7 +27,7 @@ from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.membership.overlay_topology import neighbours
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import MemberChanged
-from p2pfl_torrent.simulation.simulated_network import sign_as, verify
+from simulation.simulated_network import sign_as, verify
 
 SWARM = bytes(range(32))
 PING = 1.0

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 import msgspec
 import numpy as np
 
-from p2pfl_torrent import simulation
+import simulation
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.chunk_sources import chunk_sources
 from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
@@ -23,7 +23,7 @@ from p2pfl_torrent.core.model.chunking import Layout, cut_model, encode_plain_ch
 from p2pfl_torrent.core.model.tensors import Array, ModelHasher, ModelSpec, TensorSpec
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId, block_hashes, make_manifest
-from p2pfl_torrent.simulation.simulated_network import sign_as
+from simulation.simulated_network import sign_as
 
 MODEL = ModelSpec((TensorSpec("a", "F32", (64, 8)), TensorSpec("b", "F32", (8,))))
 TERMS = RoundTerms(

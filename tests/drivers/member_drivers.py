@@ -25,7 +25,7 @@ from p2pfl_torrent.core.user_events import MemberChanged
 from p2pfl_torrent.drivers.interfaces import EdgeClosedError
 from p2pfl_torrent.drivers.membership_driver import MembershipDriver
 from p2pfl_torrent.overlay.swarm_registry import SwarmRegistry
-from p2pfl_torrent.simulation.simulated_network import sign_as, verify
+from simulation.simulated_network import sign_as, verify
 
 BOOTSTRAP = PeerId("bootstrap")
 TRIP = 0.01

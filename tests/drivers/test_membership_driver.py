@@ -16,7 +16,7 @@ from p2pfl_torrent.core.membership.member_messages import Probe as Question
 from p2pfl_torrent.core.membership.statements import encode_batch, sign_record
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.overlay.swarm_registry import SwarmRegistry
-from p2pfl_torrent.simulation.simulated_network import sign_as, verify
+from simulation.simulated_network import sign_as, verify
 from tests.drivers.member_drivers import World, genesis, terms
 
 

@@ -29,7 +29,7 @@ from p2pfl_torrent.core.membership.member_messages import (
 from p2pfl_torrent.core.membership.statements import ACTIVE, LEFT, encode_batch, sign_record
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.overlay.swarm_registry import CONTACT_TIMEOUT, SwarmRegistry
-from p2pfl_torrent.simulation.simulated_network import sign_as, verify
+from simulation.simulated_network import sign_as, verify
 from tests.drivers.member_drivers import genesis
 
 A, B = PeerId("a"), PeerId("b")

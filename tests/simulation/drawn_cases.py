@@ -10,11 +10,11 @@ import random
 import sys
 from dataclasses import replace
 
-from p2pfl_torrent.simulation.fault_injector import FOR_GOOD, Fault
-from p2pfl_torrent.simulation.scenarios import SCENARIOS
-from p2pfl_torrent.simulation.seed_runner import run_seeds
-from p2pfl_torrent.simulation.simulated_run import Case
-from p2pfl_torrent.simulation.waiting_invariants import NAMES
+from simulation.fault_injector import FOR_GOOD, Fault
+from simulation.scenarios import SCENARIOS
+from simulation.seed_runner import run_seeds
+from simulation.simulated_run import Case
+from simulation.waiting_invariants import NAMES
 from tests.simulation.exemptions import describe_exemptions
 
 LONG = ("hour", "pace")  # their seeds cost ten times as much

@@ -41,8 +41,8 @@ from p2pfl_torrent.core.transfer.downloader import Downloader
 from p2pfl_torrent.core.transfer.messages import Cancel
 from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry
 from p2pfl_torrent.core.transfer.uploader import Uploader
-from p2pfl_torrent.simulation.seed_runner import run
-from p2pfl_torrent.simulation.simulated_run import Case, Result
+from simulation.seed_runner import run
+from simulation.simulated_run import Case, Result
 
 PEERS, ROUNDS = 5, 3
 REDUCE = {"federate.mode": "reduce"}

@@ -12,9 +12,9 @@ from p2pfl_torrent.core.exchange.exchange_events import Tick
 from p2pfl_torrent.core.membership.statements import Farewell
 from p2pfl_torrent.core.user_events import WaitingForAbsent
 from p2pfl_torrent.runlog.history.event_text import describe_event
-from p2pfl_torrent.simulation.fault_injector import Fault
-from p2pfl_torrent.simulation.scenarios import Scenario
-from p2pfl_torrent.simulation.simulated_run import Case, SimulatedRun
+from simulation.fault_injector import Fault
+from simulation.scenarios import Scenario
+from simulation.simulated_run import Case, SimulatedRun
 
 MINUTE, HOUR = 60, 3600
 TRAINING = 5 * MINUTE  # of the largest site

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from p2pfl_torrent.simulation.fault_injector import parse_fault
-from p2pfl_torrent.simulation.scenarios import SCENARIOS
-from p2pfl_torrent.simulation.seed_runner import run
-from p2pfl_torrent.simulation.simulated_run import Case
+from simulation.fault_injector import parse_fault
+from simulation.scenarios import SCENARIOS
+from simulation.seed_runner import run
+from simulation.simulated_run import Case
 
 NO_DEADLINE = {"deadline": False, "chunks": 2}
 AUTO, DRAWN = {**NO_DEADLINE, "mode": "auto"}, {**NO_DEADLINE, "draws_settings": True}

@@ -18,9 +18,9 @@ from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.core.value_sums.exact import unpack
 from p2pfl_torrent.core.value_sums.origins import Origin, TrainerPhase
 from p2pfl_torrent.core.value_sums.places import Stage
-from p2pfl_torrent.simulation.fault_injector import Fault
-from p2pfl_torrent.simulation.simulated_run import Case, SimulatedRun
-from p2pfl_torrent.simulation.simulated_study import SimulatedStudy
+from simulation.fault_injector import Fault
+from simulation.simulated_run import Case, SimulatedRun
+from simulation.simulated_study import SimulatedStudy
 
 SITES, ROUNDS, CALLS = 4, 3, 3
 CONDITIONS = ("always", "always", "if drawn", "at some sites", "first start", "after a restart")

@@ -3,7 +3,7 @@
 import pytest
 
 from p2pfl_torrent.core.routes.everybody import EverybodyRoute
-from p2pfl_torrent.simulation import Link
+from simulation import Link
 from tests.simulation.test_progressive_rounds import FAST, PROGRESSIVE, Learner, unstarted
 
 pytestmark = [pytest.mark.thorough, pytest.mark.first_level]

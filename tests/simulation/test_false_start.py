@@ -10,9 +10,9 @@ from p2pfl_torrent.config import config_warnings
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec, model_hash
 from p2pfl_torrent.core.round.round_merger import RoundMerger
 from p2pfl_torrent.core.round.update_maker import UpdateMaker
-from p2pfl_torrent.simulation import Link
-from p2pfl_torrent.simulation.run_settings import configure
-from p2pfl_torrent.simulation.simulated_storage import StoredWeights
+from simulation import Link
+from simulation.run_settings import configure
+from simulation.simulated_storage import StoredWeights
 from tests.simulation.test_progressive_rounds import FAST, REDUCE, Learner, unstarted
 
 

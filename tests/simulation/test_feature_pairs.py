@@ -9,8 +9,8 @@ import itertools
 import pytest
 
 from p2pfl_torrent.core.errors import ConfigError
-from p2pfl_torrent.simulation.seed_runner import run
-from p2pfl_torrent.simulation.simulated_run import Case
+from simulation.seed_runner import run
+from simulation.simulated_run import Case
 
 REDUCE = {"federate.mode": "reduce"}
 FEATURES = {

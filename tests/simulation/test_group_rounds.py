@@ -13,7 +13,7 @@ from p2pfl_torrent.core.routes.reduce.group_result import GroupResult
 from p2pfl_torrent.core.routes.reduce.totals import SectionCommittees
 from p2pfl_torrent.core.transfer.manifest import Level
 from p2pfl_torrent.core.transfer.messages import ManifestData
-from p2pfl_torrent.simulation import Link, simulated_network
+from simulation import Link, simulated_network
 from tests.simulation.test_learning_run import Adder
 from tests.simulation.test_progressive_rounds import FAST, Learner, unstarted
 from tests.simulation.test_reduce_rounds import WINDOW, ended_at, reducing, rejections, values_of

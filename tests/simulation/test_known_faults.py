@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import pytest
 
-from p2pfl_torrent.simulation.fault_injector import parse_fault
-from p2pfl_torrent.simulation.seed_runner import run
-from p2pfl_torrent.simulation.simulated_run import Case, SimulatedRun
+from simulation.fault_injector import parse_fault
+from simulation.seed_runner import run
+from simulation.simulated_run import Case, SimulatedRun
 
 SECURE = {"mode": "reduce", "secure_sums": True}
 RECYCLED = {"bittorrent.fill": "recycle"}

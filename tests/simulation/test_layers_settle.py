@@ -11,8 +11,8 @@ from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec, model_hash
 from p2pfl_torrent.core.routes.everybody import EverybodyRoute
 from p2pfl_torrent.core.routes.reduce.committee_route import CommitteeRoute
-from p2pfl_torrent.simulation import Link, SharedLinks, SimulatedNetwork
-from p2pfl_torrent.simulation.run_settings import configure
+from simulation import Link, SharedLinks, SimulatedNetwork
+from simulation.run_settings import configure
 
 SHAPE = (100, 120)
 MODEL = ModelSpec((TensorSpec("w", "F32", SHAPE),))

@@ -20,7 +20,7 @@ from p2pfl_torrent.core.model.compression import PLAIN, Compression
 from p2pfl_torrent.core.model.importance import change_scores
 from p2pfl_torrent.core.model.tensors import Arrays, ModelSpec, TensorSpec, model_hash
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.simulation import (
+from simulation import (
     Link,
     MeasureChanges,
     SharedLinks,

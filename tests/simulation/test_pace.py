@@ -14,11 +14,11 @@ from p2pfl_torrent.core.model.chunking import cut_evenly
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec, model_hash
 from p2pfl_torrent.core.user_events import WaitingForWork
 from p2pfl_torrent.runlog.history.event_text import describe_event
-from p2pfl_torrent.simulation import Link, SharedLinks, SimulatedNetwork
-from p2pfl_torrent.simulation.fault_injector import Fault
-from p2pfl_torrent.simulation.run_settings import configure
-from p2pfl_torrent.simulation.scenarios import SCENARIOS
-from p2pfl_torrent.simulation.simulated_run import Case, SimulatedRun
+from simulation import Link, SharedLinks, SimulatedNetwork
+from simulation.fault_injector import Fault
+from simulation.run_settings import configure
+from simulation.scenarios import SCENARIOS
+from simulation.simulated_run import Case, SimulatedRun
 
 MINUTE, HOUR = 60.0, 3600.0
 SPEC = ModelSpec((TensorSpec("w", "F32", (512, 8)),))

@@ -5,8 +5,8 @@ from __future__ import annotations
 import inspect
 from pathlib import Path
 
-from p2pfl_torrent.simulation.invariants import Invariants
-from p2pfl_torrent.simulation.waiting_invariants import WaitingInvariants
+from simulation.invariants import Invariants
+from simulation.waiting_invariants import WaitingInvariants
 from tests.simulation.planted import BUGS
 
 PAGE = Path(__file__).parents[1] / "README.md"

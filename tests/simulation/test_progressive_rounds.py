@@ -15,11 +15,11 @@ from p2pfl_torrent.core.round.reports import owner_reports
 from p2pfl_torrent.core.routes.reduce.committee_route import CommitteeRoute
 from p2pfl_torrent.core.routes.reduce.planner import Planner
 from p2pfl_torrent.core.user_events import ChunkReceived
-from p2pfl_torrent.simulation import Link, SharedLinks, SimulatedNetwork
-from p2pfl_torrent.simulation.fault_injector import parse_fault
-from p2pfl_torrent.simulation.run_settings import configure
-from p2pfl_torrent.simulation.seed_runner import run
-from p2pfl_torrent.simulation.simulated_run import Case
+from simulation import Link, SharedLinks, SimulatedNetwork
+from simulation.fault_injector import parse_fault
+from simulation.run_settings import configure
+from simulation.seed_runner import run
+from simulation.simulated_run import Case
 
 MODEL = ModelSpec((TensorSpec("w", "F32", (400, 500)),))
 FAST, SLOW, CRAWLING = 1e8, 4e4, 1e3  # bytes per second; the model has 800,000

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from p2pfl_torrent.simulation.fault_injector import Fault
-from p2pfl_torrent.simulation.simulated_run import Case, SimulatedRun
+from simulation.fault_injector import Fault
+from simulation.simulated_run import Case, SimulatedRun
 
 FAULTS = (
     Fault(8.0, "crash", 0.3, 9.0),

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl_torrent.simulation.simulated_run import Case, SimulatedRun
+from simulation.simulated_run import Case, SimulatedRun
 
 VECTORS = json.loads((Path(__file__).parents[1] / "vectors" / "sample.json").read_text("utf-8"))
 DRAWN, WINDOW = VECTORS["drawn"], 20.0

@@ -18,7 +18,7 @@ from p2pfl_torrent.core.model.control_variates import with_controls
 from p2pfl_torrent.core.model.tensors import Array, Arrays, model_hash
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.plan import make_plan
-from p2pfl_torrent.simulation import MeasureChanges
+from simulation import MeasureChanges
 from tests.simulation.test_learning_run import MODEL, Adder, federation, hashes
 
 LR = 0.1

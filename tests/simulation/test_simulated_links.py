@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from benchmarks.harness.uneven_links import UnevenLinks
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.simulation import EqualLinks, Link, SharedLinks
+from simulation import EqualLinks, Link, SharedLinks
 
 A, B, C = map(PeerId, "abc")
 

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import pytest
+from p2pfl_torrent.cli.commands.simulate_command import repeat_command
 
 from p2pfl_torrent import ConfigError
-from p2pfl_torrent.cli.commands.simulate_command import repeat_command
 from p2pfl_torrent.core.secure_sums.masked_files import OpenedList
-from p2pfl_torrent.simulation.fault_injector import Fault
-from p2pfl_torrent.simulation.simulated_run import CHUNKS, Case, SimulatedRun
+from simulation.fault_injector import Fault
+from simulation.simulated_run import CHUNKS, Case, SimulatedRun
 
 
 def finished(case: Case) -> SimulatedRun:

@@ -11,10 +11,10 @@ from p2pfl_torrent.core.lifecycle.gathering import END_ROUNDS
 from p2pfl_torrent.core.membership.member_table import MemberTable
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import ManifestSeen, WaitingForMembers
-from p2pfl_torrent.simulation.simulated_network import verify
-from p2pfl_torrent.simulation.simulated_process import SimulatedProcess
-from p2pfl_torrent.simulation.simulated_run import Case, SimulatedRun
-from p2pfl_torrent.simulation.training_peer import PATIENCE
+from simulation.simulated_network import verify
+from simulation.simulated_process import SimulatedProcess
+from simulation.simulated_run import Case, SimulatedRun
+from simulation.training_peer import PATIENCE
 
 HOUR = 3600.0
 

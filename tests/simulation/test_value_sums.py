@@ -6,9 +6,9 @@ import pytest
 
 from p2pfl_torrent.core.value_sums import messages
 from p2pfl_torrent.core.value_sums.places import Place, Stage
-from p2pfl_torrent.simulation.fault_injector import Fault
-from p2pfl_torrent.simulation.simulated_requests import SimulatedRequests
-from p2pfl_torrent.simulation.simulated_run import Case, SimulatedRun
+from simulation.fault_injector import Fault
+from simulation.simulated_requests import SimulatedRequests
+from simulation.simulated_run import Case, SimulatedRun
 
 BEFORE, AFTER = Place(0, Stage.BEFORE), Place(2, Stage.AFTER)
 WINDOW = 20.0  # the time-out of the scenario

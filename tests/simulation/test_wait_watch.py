@@ -7,12 +7,12 @@ import pytest
 from p2pfl_torrent.core import user_events as events
 from p2pfl_torrent.core.exchange import waiting
 from p2pfl_torrent.core.exchange.pace import Pace
-from p2pfl_torrent.simulation.fault_injector import parse_fault
-from p2pfl_torrent.simulation.seed_runner import run
-from p2pfl_torrent.simulation.simulated_run import Case
-from p2pfl_torrent.simulation.virtual_peer import VirtualPeer
-from p2pfl_torrent.simulation.wait_watch import WaitEvent
-from p2pfl_torrent.simulation.waiting_invariants import NAMES
+from simulation.fault_injector import parse_fault
+from simulation.seed_runner import run
+from simulation.simulated_run import Case
+from simulation.virtual_peer import VirtualPeer
+from simulation.wait_watch import WaitEvent
+from simulation.waiting_invariants import NAMES
 from tests.simulation.exemptions import describe_exemptions
 
 pytestmark = pytest.mark.thorough

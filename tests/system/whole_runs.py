@@ -20,7 +20,7 @@ from p2pfl_torrent.core.model.codecs import CODECS
 from p2pfl_torrent.core.model.codecs.codec import narrow, widen
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec, model_hash
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.simulation import Link, SharedLinks, SimulatedNetwork
+from simulation import Link, SharedLinks, SimulatedNetwork
 
 RECORD = Path(__file__).parents[1] / "vectors" / "whole-runs.json"
 ROUNDS = 3

@@ -23,7 +23,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 LIBRARY = "p2pfl_torrent"
-HARNESS = ("tests", "testnet", "scripts", "benchmarks", "examples")
+HARNESS = ("tests", "testnet", "simulation", "scripts", "benchmarks", "examples")
 
 Results = dict[str, dict[int, bool]]
 """Whether each seed has failed, by the name of the case."""

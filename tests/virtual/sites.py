@@ -20,7 +20,7 @@ from p2pfl_torrent.core import user_events as events
 from p2pfl_torrent.peer.array_peer import ArrayPeer
 from p2pfl_torrent.peer.peer_identity import identity_of
 from p2pfl_torrent.runlog.history.own_site import OwnSite
-from p2pfl_torrent.simulation.wait_watch import Terminal, WaitEvent, WaitWatch
+from simulation.wait_watch import Terminal, WaitEvent, WaitWatch
 from tests.virtual import threads
 from tests.virtual.cases import FOR_GOOD, PAUSES, Case, Fault
 from tests.virtual.disks import State, write_state

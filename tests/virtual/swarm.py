@@ -14,7 +14,7 @@ import trio
 from p2pfl_torrent import RoundFinished, TrainingProgress, cli
 from p2pfl_torrent.config import combine_sources
 from p2pfl_torrent.peer.bootstrap_node import serve_bootstrap
-from p2pfl_torrent.simulation.wait_watch import WaitWatch
+from simulation.wait_watch import WaitWatch
 from tests.virtual.array_program import ArrayProgram
 from tests.virtual.cases import NODE_DELAY, Case, Fault, Outcome
 from tests.virtual.checks import exemptions_of, problems_of

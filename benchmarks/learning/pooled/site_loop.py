@@ -19,7 +19,7 @@ from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.learning.corrections.corrected_steps import CorrectedSteps
 from p2pfl_torrent.learning.corrections.round_corrections import Corrections
 from p2pfl_torrent.learning.state import describe, load_arrays, snapshot
-from p2pfl_torrent.simulation import MeasureChanges
+from simulation import MeasureChanges
 
 
 class SiteLoop:

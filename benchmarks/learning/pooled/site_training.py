@@ -17,8 +17,8 @@ from benchmarks.learning.tasks import Samples
 from benchmarks.noise import multiplier_for
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.learning.state import load_arrays, snapshot
-from p2pfl_torrent.simulation import Link
-from p2pfl_torrent.simulation.run_settings import configure
+from simulation import Link
+from simulation.run_settings import configure
 
 EPSILON = 8.0  # of a whole run with noise
 TRAINING_SECONDS = 60.0  # of a round, on virtual time, in runs with a fault

@@ -24,7 +24,7 @@ from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, model_has
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.privacy.private_change import privatize
 from p2pfl_torrent.core.secure_sums.fixed_point import FixedPoint
-from p2pfl_torrent.simulation import Link, SimulatedNetwork
+from simulation import Link, SimulatedNetwork
 
 Updates = Sequence[tuple[Arrays, int]]
 """Each site's trained weights, and its weight in the average."""

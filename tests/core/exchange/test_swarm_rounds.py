@@ -17,7 +17,7 @@ from p2pfl_torrent.core.transfer.messages import Availability, GetManifest, Have
 from p2pfl_torrent.core.transfer.request_pipeline import PickerPolicy
 from p2pfl_torrent.core.transfer.transfer_effects import ToHolder
 from p2pfl_torrent.core.user_events import BlockRefused, DeadlineSet, PeerDropped
-from p2pfl_torrent.simulation import EqualLinks, Link, SharedLinks
+from simulation import EqualLinks, Link, SharedLinks
 from tests.core.swarm_world import World, terms
 
 RING = ["ab", "bc", "cd", "de", "ef", "fa"]

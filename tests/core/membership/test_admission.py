@@ -28,7 +28,7 @@ from p2pfl_torrent.core.membership.credentials import (
     sign_revocation,
 )
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.simulation.simulated_network import sign_as, verify
+from simulation.simulated_network import sign_as, verify
 from tests.example_counts import scaled
 
 AUTHORITIES = ("authority a", "authority b")

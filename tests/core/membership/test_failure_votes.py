@@ -10,7 +10,7 @@ from p2pfl_torrent.core.membership.failure_votes import FailureVotes, SuspicionS
 from p2pfl_torrent.core.membership.member_table import MemberTable
 from p2pfl_torrent.core.membership.statements import ACTIVE, LEFT, encode_batch
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.simulation.simulated_network import verify
+from simulation.simulated_network import verify
 from tests.core.member_network import SWARM
 from tests.core.membership.test_membership_machine import record, suspicion
 

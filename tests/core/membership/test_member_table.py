@@ -39,7 +39,7 @@ from p2pfl_torrent.core.membership.statements import (
     sign_statement,
 )
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.simulation.simulated_network import sign_as, verify
+from simulation.simulated_network import sign_as, verify
 from tests.core.member_network import SWARM
 from tests.core.membership.test_membership_machine import record, suspicion
 

@@ -37,7 +37,7 @@ from p2pfl_torrent.core.membership.statements import (
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.messages import MAX_RECORD_BYTES
 from p2pfl_torrent.core.user_events import MemberChanged
-from p2pfl_torrent.simulation.simulated_network import sign_as, verify
+from simulation.simulated_network import sign_as, verify
 from tests.core.member_network import SWARM
 
 A, B, C, D = (PeerId(name) for name in "abcd")

@@ -16,7 +16,7 @@ from p2pfl_torrent.core.value_sums.masking import MaskedSum, Masker, Masking
 from p2pfl_torrent.core.value_sums.origins import Fingerprint, Origin
 from p2pfl_torrent.core.value_sums.places import Place, Stage
 from p2pfl_torrent.overlay.identity import Identity, verify
-from p2pfl_torrent.simulation.coroutines import run_now
+from simulation.coroutines import run_now
 
 PLACE, NEEDED = Place(0, Stage.BEFORE), 3
 IDENTITIES = sorted((Identity(bytes([k]) * 32) for k in range(4)), key=lambda each: each.peer_id)

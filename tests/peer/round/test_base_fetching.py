@@ -18,8 +18,8 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.manifest import Manifest, make_manifest
 from p2pfl_torrent.peer.local.base_models import MAX_FETCHED, BaseModels
 from p2pfl_torrent.peer.weights.state_fetcher import StateFetcher
-from p2pfl_torrent.simulation.simulated_network import sign_as
 from p2pfl_torrent.store import Checkpoints, Store
+from simulation.simulated_network import sign_as
 from tests.core.small_registries import WORLD, update
 
 SPEC = ModelSpec((TensorSpec("w", "F32", (4, 2)),))

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from p2pfl_torrent import AverageRejected
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.round.round_merger import RoundMerger
-from p2pfl_torrent.simulation.simulated_jobs import shifted
+from simulation.simulated_jobs import shifted
 from tests.peer.round.test_modes import flat
 from tests.peer.swarms import all_done, swarm
 

@@ -30,7 +30,7 @@ from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.membership.overlay_topology import REDRAW_INTERVAL, Neighbours
 from p2pfl_torrent.core.membership.reconnect_schedule import CHECK_INTERVAL, ReconnectSchedule
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.simulation.simulated_node import SimulatedNode
+from simulation.simulated_node import SimulatedNode
 
 LEAVE_SECONDS = 1.0  # for which a leaving peer still runs, so that its farewell is sent
 

@@ -12,10 +12,10 @@ from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.membership.groups import form_groups
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.routes.everybody import EverybodyRoute
-from p2pfl_torrent.simulation.faulty_network import FaultyNetwork
-from p2pfl_torrent.simulation.invariants import Invariants
-from p2pfl_torrent.simulation.simulated_process import SimulatedProcess
-from p2pfl_torrent.simulation.wait_watch import WaitWatch
+from simulation.faulty_network import FaultyNetwork
+from simulation.invariants import Invariants
+from simulation.simulated_process import SimulatedProcess
+from simulation.wait_watch import WaitWatch
 
 RETURN_SECONDS = 60.0  # after a fault, within which all must wait for a member again
 IDLE_TIMEOUTS = 1.6  # exchange time-outs: one with its extension, and the time to notice a fault

@@ -1,19 +1,76 @@
-"""``p2pfl-torrent simulate``: runs many peers on a simulated clock, with random faults by seed."""
+"""``python -m simulation``: runs many peers on a simulated clock, with random faults by seed."""
 
 from __future__ import annotations
 
 import shlex
-from argparse import Namespace
+import sys
+from argparse import Namespace, RawDescriptionHelpFormatter
+from collections.abc import Sequence
 
+from p2pfl_torrent.cli.argument_parser import CommandParser
+from p2pfl_torrent.cli.arguments import whole_number
 from p2pfl_torrent.cli.command_output import check_writable, progress_stream, write_json
+from p2pfl_torrent.cli.exit_status import run_command
 from p2pfl_torrent.config.open_keys import AUTO
-from p2pfl_torrent.simulation.fault_injector import parse_fault
-from p2pfl_torrent.simulation.seed_runner import run_seeds, smallest
-from p2pfl_torrent.simulation.simulated_run import CHUNKS, DEFAULT_MODE, Case, Result
+from p2pfl_torrent.core.model.codecs import CODECS
+from p2pfl_torrent.core.routes import MODES
 from p2pfl_torrent.system.processes import usable_cores
+from simulation.fault_injector import parse_fault
+from simulation.scenarios import SCENARIOS
+from simulation.seed_runner import run_seeds, smallest
+from simulation.simulated_run import CHUNKS, DEFAULT_MODE, Case, Result
 
+PROGRAM = "python -m simulation"
+MAX_PEERS = 1000
 DEFAULT_SEEDS = 10
 MAX_REDUCED = 2  # failed runs that are reduced; others are rarely another bug
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Run the command, and return its exit code; SystemExit after help or wrong arguments."""
+    arguments = _parser().parse(argv)
+    return run_command(PROGRAM, lambda: run(arguments), debug=arguments.debug)
+
+
+def _parser() -> CommandParser:
+    scenarios = (f"  {name:<10} {scenario.summary}" for name, scenario in SCENARIOS.items())
+    parser = CommandParser(
+        prog=PROGRAM,
+        description="Run many peers on a simulated network and clock, with faults.",
+        epilog="\n".join(["scenarios:", *scenarios]),
+        formatter_class=RawDescriptionHelpFormatter,
+    )
+    add = parser.add_argument
+    add("scenario", metavar="SCENARIO", choices=SCENARIOS, help="which faults happen; listed below")
+    add("--peers", type=whole_number(2, MAX_PEERS), default=12, metavar="N",
+        help="number of peers at the start (12)")  # fmt: skip
+    add("--rounds", type=whole_number(1), default=4, metavar="R", help="number of rounds (4)")
+    add("--mode", choices=[AUTO, *MODES], help="exchange mode, as federate.mode (auto)")
+    add("--compression", choices=CODECS, metavar="CODEC",
+        help="codec, as chunk.compression (as the mode has by default)")  # fmt: skip
+    add("--group-size", type=whole_number(2), default=0, metavar="N",
+        help="with --mode auto or reduce: average in groups, as topology.group_size")  # fmt: skip
+    add("--secure-sums", action="store_true",
+        help="with --mode auto or reduce: mask updates, as federate.secure_sums")  # fmt: skip
+    add("--deadline", choices=("yes", "no"),
+        help="whether rounds have a deadline (as the scenario says)")  # fmt: skip
+    add("--absence-timeout", type=whole_number(0), metavar="SECONDS",
+        help="how long rounds wait for a lost peer, as federate.absence_timeout")  # fmt: skip
+    add("--chunks", type=whole_number(1, CHUNKS), default=CHUNKS, metavar="N",
+        help=f"chunks of the model, at most {CHUNKS}; fewer are quicker")  # fmt: skip
+    add("--draw-settings", action="store_true",
+        help="let each seed also choose mode, codec, aggregator and the rest")  # fmt: skip
+    add("--seed", type=whole_number(0), metavar="S",
+        help="first seed (0); a seed always gives the same run")  # fmt: skip
+    add("--seeds", type=whole_number(1), metavar="N",
+        help="number of seeds to run (10, or 1 with --seed)")  # fmt: skip
+    add("--jobs", type=whole_number(1), metavar="N", help="number of processes (one per core)")
+    add("--mishap", action="append", metavar="TEXT",
+        help="fault to inject instead of the seed's, as this command prints it after a failure; "
+        "repeatable")  # fmt: skip
+    add("--json", metavar="FILE", help="write the summary as JSON; - is standard output")
+    add("--debug", action="store_true", help="show the traceback of an error")
+    return parser
 
 
 def run(arguments: Namespace) -> int:
@@ -75,7 +132,7 @@ def _seeds(number: int) -> str:
 
 def repeat_command(case: Case) -> str:
     """Return the command line that repeats a case."""
-    words = ["p2pfl-torrent", "simulate", case.scenario, "--peers", str(case.peers)]
+    words = [*PROGRAM.split(), case.scenario, "--peers", str(case.peers)]
     words += ["--rounds", str(case.rounds), "--seed", str(case.seed)]
     if case.mode != AUTO and not case.draws_settings:
         words += ["--mode", case.mode]
@@ -96,3 +153,7 @@ def repeat_command(case: Case) -> str:
     for fault in case.faults or ():
         words += ["--mishap", str(fault)]
     return shlex.join(words)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

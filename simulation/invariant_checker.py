@@ -19,12 +19,12 @@ from p2pfl_torrent.core.round.round_runner import ExchangeResult
 from p2pfl_torrent.core.transfer.manifest import Manifest
 from p2pfl_torrent.core.transfer.messages import Have
 from p2pfl_torrent.core.user_events import DeadlineSet
-from p2pfl_torrent.simulation.arithmetic import Arithmetic, WrongValues
-from p2pfl_torrent.simulation.faulty_network import FaultyNetwork
-from p2pfl_torrent.simulation.invariants import InvariantViolation
-from p2pfl_torrent.simulation.simulated_process import SimulatedProcess
-from p2pfl_torrent.simulation.wait_watch import WaitWatch
-from p2pfl_torrent.simulation.waiting_invariants import WaitingInvariants
+from simulation.arithmetic import Arithmetic, WrongValues
+from simulation.faulty_network import FaultyNetwork
+from simulation.invariants import InvariantViolation
+from simulation.simulated_process import SimulatedProcess
+from simulation.wait_watch import WaitWatch
+from simulation.waiting_invariants import WaitingInvariants
 
 TOLERANCE = 0.5  # seconds by which a peer may pass a deadline, since timers are not exact
 

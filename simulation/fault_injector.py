@@ -10,12 +10,12 @@ from typing import Protocol
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.membership.statements import Farewell
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.simulation.faulty_network import FaultyNetwork
-from p2pfl_torrent.simulation.invariant_checker import InvariantChecker
-from p2pfl_torrent.simulation.membership_rpc import BootstrapNode
-from p2pfl_torrent.simulation.simulated_jobs import CHEATS
-from p2pfl_torrent.simulation.simulated_links import SharedLinks
-from p2pfl_torrent.simulation.simulated_process import LEAVE_SECONDS, SimulatedProcess
+from simulation.faulty_network import FaultyNetwork
+from simulation.invariant_checker import InvariantChecker
+from simulation.membership_rpc import BootstrapNode
+from simulation.simulated_jobs import CHEATS
+from simulation.simulated_links import SharedLinks
+from simulation.simulated_process import LEAVE_SECONDS, SimulatedProcess
 
 MIN_RUNNING = 3  # peers that keep running in a larger swarm; "decimate" spares only two
 FIRST_CONTACT = 2.0  # seconds after the start by which the first peers have found each other

@@ -6,7 +6,7 @@ runs the rounds of real peers. Two kinds of run use it:
 
 - ``LearningRun``, in the benchmarks, is for experiments on accuracy. Its peers train real models,
   and the run keeps the roster for them.
-- ``simulated_run.SimulatedRun`` looks for bugs, for ``p2pfl-torrent simulate``. Each of its peers
+- ``simulated_run.SimulatedRun`` looks for bugs, for ``python -m simulation``. Each of its peers
   is a ``VirtualPeer``, which also joins, detects failures and leaves by the code of real peers, on
   a ``FaultyNetwork``.
 
@@ -15,9 +15,9 @@ it with a membership machine, for the ``VirtualPeer``.
 """
 
 from p2pfl_torrent.core.round.context import MeasureChanges
-from p2pfl_torrent.simulation.simulated_links import EqualLinks, Link, Links, SharedLinks
-from p2pfl_torrent.simulation.simulated_network import SimulatedNetwork
-from p2pfl_torrent.simulation.simulated_node import SimulatedNode
+from simulation.simulated_links import EqualLinks, Link, Links, SharedLinks
+from simulation.simulated_network import SimulatedNetwork
+from simulation.simulated_node import SimulatedNode
 
 __all__ = [
     "EqualLinks",

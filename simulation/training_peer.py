@@ -32,10 +32,10 @@ from p2pfl_torrent.core.secure_sums.secure_rounds import SecureRounds
 from p2pfl_torrent.core.transfer.manifest import UpdateId
 from p2pfl_torrent.core.user_events import PeerEvent
 from p2pfl_torrent.core.value_sums.places import Stage
-from p2pfl_torrent.simulation.coroutines import run_task, start_task, suspend
-from p2pfl_torrent.simulation.simulated_network import SimulatedNetwork
-from p2pfl_torrent.simulation.simulated_node import SimulatedNode
-from p2pfl_torrent.simulation.simulated_storage import FunctionRanker, SimulatedStorage
+from simulation.coroutines import run_task, start_task, suspend
+from simulation.simulated_network import SimulatedNetwork
+from simulation.simulated_node import SimulatedNode
+from simulation.simulated_storage import FunctionRanker, SimulatedStorage
 
 PATIENCE = Patience(edges=30.0, members=120.0, linger=10.0)  # the configuration's defaults
 PATCH_SHARE = 0.25  # some rounds with layers

@@ -16,9 +16,9 @@ from p2pfl_torrent.core.routes.reduce.committee_route import CommitteeRoute
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
 from p2pfl_torrent.core.transfer.messages import Have
 from p2pfl_torrent.core.user_events import DeadlineSet, WarningIssued
-from p2pfl_torrent.simulation.faulty_network import FaultyNetwork
-from p2pfl_torrent.simulation.layered_arithmetic import arithmetic_for
-from p2pfl_torrent.simulation.simulated_process import SimulatedProcess
+from simulation.faulty_network import FaultyNetwork
+from simulation.layered_arithmetic import arithmetic_for
+from simulation.simulated_process import SimulatedProcess
 
 DETECTION_SECONDS = 20.0  # within which all members that can must know that one has died
 IDLE_OVERTIME = 10.5  # seconds without a piece, as a holder that has died still owes some

@@ -14,8 +14,8 @@ from p2pfl_torrent.core.membership.member_messages import Sync, answer_sync, fir
 from p2pfl_torrent.core.membership.member_table import MemberTable
 from p2pfl_torrent.core.membership.membership_effects import ProbeMember, SyncWith
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.simulation.faulty_network import FaultyNetwork
-from p2pfl_torrent.simulation.simulated_process import SimulatedProcess
+from simulation.faulty_network import FaultyNetwork
+from simulation.simulated_process import SimulatedProcess
 
 Reply = Callable[[], None]
 """Called in the process that sent a request, when the answer arrives."""

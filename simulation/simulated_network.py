@@ -44,11 +44,11 @@ from p2pfl_torrent.core.transfer.messages import (
 )
 from p2pfl_torrent.core.transfer.standing_requests import split_into_pieces
 from p2pfl_torrent.core.transfer.uploader import Upload
-from p2pfl_torrent.simulation.coroutines import run_task
-from p2pfl_torrent.simulation.simulated_jobs import do_job
-from p2pfl_torrent.simulation.simulated_links import Links
-from p2pfl_torrent.simulation.simulated_node import SimulatedNode
-from p2pfl_torrent.simulation.simulated_storage import (
+from simulation.coroutines import run_task
+from simulation.simulated_jobs import do_job
+from simulation.simulated_links import Links
+from simulation.simulated_node import SimulatedNode
+from simulation.simulated_storage import (
     FunctionRanker,
     SimulatedStorage,
     StoredWeights,

@@ -29,7 +29,7 @@ from p2pfl_torrent.core.round.round_runner import ExchangeResult
 from p2pfl_torrent.core.transfer.average_manifest import layout_at
 from p2pfl_torrent.core.transfer.manifest import Level, Manifest, UpdateId
 from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry
-from p2pfl_torrent.simulation.simulated_storage import StoredWeights
+from simulation.simulated_storage import StoredWeights
 
 EXACT = 1e-9  # the largest error of a value that only float64's rounding may cause
 NOISE_RANGE = (0.7, 1.3)  # of the noise's measured deviation, over the promised one

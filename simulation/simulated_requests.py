@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.requests import Answer, OnResponse
-from p2pfl_torrent.simulation.coroutines import Wake, run_now, suspend
-from p2pfl_torrent.simulation.faulty_network import DIAL_TIMEOUT, FaultyNetwork
-from p2pfl_torrent.simulation.simulated_process import SimulatedProcess
+from simulation.coroutines import Wake, run_now, suspend
+from simulation.faulty_network import DIAL_TIMEOUT, FaultyNetwork
+from simulation.simulated_process import SimulatedProcess
 
 
 class SimulatedRequests:

@@ -16,7 +16,7 @@ from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.round.round_merger import RoundMerger
 from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk, layout_at
 from p2pfl_torrent.core.transfer.manifest import Level
-from p2pfl_torrent.simulation.simulated_node import SimulatedNode
+from simulation.simulated_node import SimulatedNode
 
 CHEATS = ("shift", "omit", "double")
 """Ways to cheat: change averages a little, leave out an update, or sign changed and true ones."""

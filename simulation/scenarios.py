@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from p2pfl_torrent.simulation.faulty_network import GossipFaults
+from simulation.faulty_network import GossipFaults
 
 Range = tuple[float, float]
 
@@ -15,7 +15,7 @@ class Scenario:
     """The conditions of a run. Ranges are drawn from anew for each peer, fault or round.
 
     Attributes:
-        summary: what happens, for ``p2pfl-torrent simulate --help``.
+        summary: what happens, for ``python -m simulation --help``.
         faults: kind -> (number for ten peers in ten rounds, shortest, longest duration in seconds).
             For faults that concern the whole swarm, the number is for ten rounds with any number of
             peers. ``fault_injector.KINDS`` lists the kinds.

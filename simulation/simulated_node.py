@@ -19,8 +19,8 @@ from p2pfl_torrent.core.round.round_runner import RoundRunner
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import HASH_BYTES, Manifest, UpdateId, block_hashes
 from p2pfl_torrent.core.user_events import PeerEvent
-from p2pfl_torrent.simulation.coroutines import Wake
-from p2pfl_torrent.simulation.simulated_disk import SimulatedDisk
+from simulation.coroutines import Wake
+from simulation.simulated_disk import SimulatedDisk
 
 KEEP_ROUNDS = 2  # rounds whose updates are kept for others, the default of storage.keep_rounds
 

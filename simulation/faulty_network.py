@@ -20,12 +20,12 @@ from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
 from p2pfl_torrent.core.membership.overlay_topology import Neighbours, overlay_seed, round_overlay
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.manifest import Manifest
-from p2pfl_torrent.simulation.simulated_network import (
+from simulation.simulated_network import (
     SimulatedNetwork,
     SimulatedStream,
 )
-from p2pfl_torrent.simulation.simulated_node import SimulatedNode
-from p2pfl_torrent.simulation.simulated_process import SimulatedProcess
+from simulation.simulated_node import SimulatedNode
+from simulation.simulated_process import SimulatedProcess
 
 PING = 1.0  # seconds between two pings on a connection, as in ``ExchangeDriver``
 DIAL_TIMEOUT = 10.0  # seconds

@@ -38,15 +38,15 @@ from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import Manifest
 from p2pfl_torrent.core.user_events import PeerEvent, WarningIssued
 from p2pfl_torrent.core.value_sums.places import Stage
-from p2pfl_torrent.simulation.coroutines import run_task
-from p2pfl_torrent.simulation.faulty_network import FaultyNetwork
-from p2pfl_torrent.simulation.invariant_checker import InvariantChecker
-from p2pfl_torrent.simulation.invariants import InvariantViolation
-from p2pfl_torrent.simulation.membership_rpc import BootstrapNode
-from p2pfl_torrent.simulation.simulated_process import SimulatedProcess
-from p2pfl_torrent.simulation.simulated_study import SimulatedStudy, Study
-from p2pfl_torrent.simulation.training_peer import TrainingPeer
-from p2pfl_torrent.simulation.wait_watch import Terminal
+from simulation.coroutines import run_task
+from simulation.faulty_network import FaultyNetwork
+from simulation.invariant_checker import InvariantChecker
+from simulation.invariants import InvariantViolation
+from simulation.membership_rpc import BootstrapNode
+from simulation.simulated_process import SimulatedProcess
+from simulation.simulated_study import SimulatedStudy, Study
+from simulation.training_peer import TrainingPeer
+from simulation.wait_watch import Terminal
 
 POLL_INTERVAL = 0.2  # seconds between two checks of a condition that causes no event
 AVERAGING_SECONDS = 0.05

@@ -10,7 +10,7 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.record.entries import SignedEntry
 from p2pfl_torrent.core.transfer.manifest import UpdateId
 from p2pfl_torrent.core.value_sums.places import Place
-from p2pfl_torrent.simulation.simulated_storage import StoredWeights
+from simulation.simulated_storage import StoredWeights
 
 
 class StoredSums:

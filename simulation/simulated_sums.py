@@ -12,9 +12,9 @@ from p2pfl_torrent.core.secure_sums.sum_group import SumGroup
 from p2pfl_torrent.core.secure_sums.sum_machine import FIRST_PAUSE, MAX_PAUSE, SumMachine
 from p2pfl_torrent.core.secure_sums.sum_member import draw_secrets
 from p2pfl_torrent.core.secure_sums.sum_messages import SumRequest, SumResponse
-from p2pfl_torrent.simulation.faulty_network import FaultyNetwork
-from p2pfl_torrent.simulation.simulated_network import sign_as, verify
-from p2pfl_torrent.simulation.simulated_process import SimulatedProcess
+from simulation.faulty_network import FaultyNetwork
+from simulation.simulated_network import sign_as, verify
+from simulation.simulated_process import SimulatedProcess
 
 POLL_INTERVAL = 0.05  # seconds between two checks of what a peer waits for
 

@@ -14,7 +14,7 @@ from p2pfl_torrent.core.model.depths import EXACT as EXACT_DEPTH
 from p2pfl_torrent.core.model.line_scales import apply_scales, enlarge_small_lines
 from p2pfl_torrent.core.round.plan import Plan
 from p2pfl_torrent.core.transfer.manifest import Level, Manifest
-from p2pfl_torrent.simulation.arithmetic import (
+from simulation.arithmetic import (
     EXACT,
     Arithmetic,
     ByDepth,
@@ -24,7 +24,7 @@ from p2pfl_torrent.simulation.arithmetic import (
     flat,
     norm,
 )
-from p2pfl_torrent.simulation.simulated_storage import StoredWeights
+from simulation.simulated_storage import StoredWeights
 
 FLOAT32_ERROR = 1e-5  # relative; layers are computed in float32
 MAX_STRETCH = 1.5  # of an average's layers, as the specification says

@@ -6,7 +6,7 @@ import random
 from dataclasses import replace
 
 from p2pfl_torrent.core.exchange.waiting import MIN_SILENCE
-from p2pfl_torrent.simulation.scenarios import Range, Scenario
+from simulation.scenarios import Range, Scenario
 
 MAX_SPREAD = 50.0  # between the trainings of the fastest peer and the slowest
 LINK_SPREAD = 4.0  # between the slowest link and the fastest

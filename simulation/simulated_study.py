@@ -19,12 +19,12 @@ from p2pfl_torrent.core.value_sums.messages import Result
 from p2pfl_torrent.core.value_sums.origins import Origin
 from p2pfl_torrent.core.value_sums.places import Place, Stage
 from p2pfl_torrent.core.value_sums.value_sums import ValueSums
-from p2pfl_torrent.simulation.coroutines import run_task
-from p2pfl_torrent.simulation.faulty_network import FaultyNetwork
-from p2pfl_torrent.simulation.invariants import InvariantViolation
-from p2pfl_torrent.simulation.simulated_network import sign_as, verify
-from p2pfl_torrent.simulation.simulated_process import SimulatedProcess
-from p2pfl_torrent.simulation.simulated_requests import SimulatedRequests
+from simulation.coroutines import run_task
+from simulation.faulty_network import FaultyNetwork
+from simulation.invariants import InvariantViolation
+from simulation.simulated_network import sign_as, verify
+from simulation.simulated_process import SimulatedProcess
+from simulation.simulated_requests import SimulatedRequests
 
 
 @dataclass

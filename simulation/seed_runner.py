@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from multiprocessing import get_context
 
 from p2pfl_torrent.core.secure_sums.sum_group import MIN_SUM_MEMBERS
-from p2pfl_torrent.simulation.simulated_run import Case, Result, SimulatedRun
+from simulation.simulated_run import Case, Result, SimulatedRun
 
 CHUNK_SIZE = 4  # seeds that a process gets at once
 MIN_PEERS = 2  # of a reduced run

@@ -31,20 +31,20 @@ from p2pfl_torrent.core.secure_sums.sum_group import (
     MAX_SUM_MEMBERS,
     MIN_SUM_MEMBERS,
 )
-from p2pfl_torrent.simulation.fault_injector import Fault, FaultInjector, draw_faults
-from p2pfl_torrent.simulation.faulty_network import FaultyNetwork
-from p2pfl_torrent.simulation.invariant_checker import InvariantChecker
-from p2pfl_torrent.simulation.invariants import InvariantViolation
-from p2pfl_torrent.simulation.membership_rpc import BootstrapNode, MembershipRpc
-from p2pfl_torrent.simulation.run_settings import Settings, configure, draw_settings, resolve_auto
-from p2pfl_torrent.simulation.scales import draw_logarithmically, draw_scale
-from p2pfl_torrent.simulation.scenarios import SCENARIOS, Scenario
-from p2pfl_torrent.simulation.simulated_links import Link, SharedLinks
-from p2pfl_torrent.simulation.simulated_network import sign_as, verify
-from p2pfl_torrent.simulation.simulated_process import RestingMembership, SimulatedProcess
-from p2pfl_torrent.simulation.simulated_study import Study
-from p2pfl_torrent.simulation.simulated_sums import SimulatedSums
-from p2pfl_torrent.simulation.virtual_peer import VirtualPeer
+from simulation.fault_injector import Fault, FaultInjector, draw_faults
+from simulation.faulty_network import FaultyNetwork
+from simulation.invariant_checker import InvariantChecker
+from simulation.invariants import InvariantViolation
+from simulation.membership_rpc import BootstrapNode, MembershipRpc
+from simulation.run_settings import Settings, configure, draw_settings, resolve_auto
+from simulation.scales import draw_logarithmically, draw_scale
+from simulation.scenarios import SCENARIOS, Scenario
+from simulation.simulated_links import Link, SharedLinks
+from simulation.simulated_network import sign_as, verify
+from simulation.simulated_process import RestingMembership, SimulatedProcess
+from simulation.simulated_study import Study
+from simulation.simulated_sums import SimulatedSums
+from simulation.virtual_peer import VirtualPeer
 
 DEFAULT_MODE = "swarm"
 CHUNKS = 8
