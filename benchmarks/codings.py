@@ -22,7 +22,9 @@ from benchmarks.harness.uneven_links import UnevenLinks
 from benchmarks.learning.scaled_links import scaled
 from benchmarks.speed.links import MBIT, devices_of
 from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.config.chunk_plan import plan_layout
 from p2pfl_torrent.config.open_keys import Settings
+from p2pfl_torrent.config.swarm_terms import swarm_terms
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.tensors import Arrays, ModelSpec, TensorSpec, model_hash
@@ -92,8 +94,10 @@ def measure(swarm: str, coding: str, training: float, rounds: int, factor: int) 
         "chunk.block_size": PeerConfig().chunk.block_size // factor,
     }
     config = configure({**sizes, **CODINGS[coding]})
-    layout = config.plan_layout(spec)
-    genesis = Genesis(config.terms(spec, layout), "run", "peer-0", model_hash(spec, start).hex())
+    layout = plan_layout(config, spec)
+    genesis = Genesis(
+        swarm_terms(config, spec, layout), "run", "peer-0", model_hash(spec, start).hex()
+    )
     run = LearningRun(
         lambda closed, missed: SimulatedNetwork(
             genesis=genesis,

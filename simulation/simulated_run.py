@@ -10,8 +10,9 @@ from pathlib import Path
 import numpy as np
 
 from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.config.chunk_plan import plan_layout, update_spec, with_stages
 from p2pfl_torrent.config.open_keys import AUTO, patience_of
-from p2pfl_torrent.config.peer_config import update_spec
+from p2pfl_torrent.config.swarm_terms import swarm_terms
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.exchange.exchange_events import UplinkMeasured
 from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
@@ -231,11 +232,11 @@ class SimulatedRun:
         model = ModelSpec(MODEL.tensors[: case.chunks])
         spec = update_spec(config, model)
         cut = cut_model(spec, num_chunks=len(spec.tensors), block_size=BLOCK_SIZE)
-        is_even = config.plan_layout(model).is_even
-        self._layout = layout = config.with_stages(replace(cut, is_even=is_even))
+        is_even = plan_layout(config, model).is_even
+        self._layout = layout = with_stages(config, replace(cut, is_even=is_even))
         self._start = _noise(0, model)
         start_hash = model_hash(model, self._start).hex()
-        genesis = Genesis(config.terms(model, layout), "run", "bootstrap", start_hash)
+        genesis = Genesis(swarm_terms(config, model, layout), "run", "bootstrap", start_hash)
         self.links = SharedLinks({})
         self.sums: dict[PeerId, SimulatedSums] = {}
         draws_sums = case.draws_settings and random.Random(f"sums {case.seed}").random() < 0.5

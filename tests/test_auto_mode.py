@@ -7,6 +7,7 @@ import yaml
 
 from p2pfl_torrent import ConfigError, PeerConfig
 from p2pfl_torrent.config.auto_mode import describe_choice, outgrown_warning
+from p2pfl_torrent.config.chunk_plan import plan_layout
 from p2pfl_torrent.config.config_schema import FederateSection
 from p2pfl_torrent.config.peer_config import config_warnings
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
@@ -70,7 +71,7 @@ def test_the_route_fits_the_size_and_the_given_keys(peers, settings, mode, overl
     ],
 )
 def test_updates_have_layers_unless_a_setting_refuses_them(settings, codec):
-    layout = auto(settings).plan_layout(ModelSpec((TensorSpec("w", "F32", (1 << 18, 1024)),)))
+    layout = plan_layout(auto(settings), ModelSpec((TensorSpec("w", "F32", (1 << 18, 1024)),)))
 
     assert layout.compression.codec == codec
 

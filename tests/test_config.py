@@ -12,6 +12,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pfl_torrent.config import PeerConfig, explain_differences, list_keys, yaml_file
+from p2pfl_torrent.config.chunk_plan import plan_layout
+from p2pfl_torrent.config.swarm_terms import swarm_terms
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.genesis import Terms, decode_terms, differences, encode_terms
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
@@ -59,7 +61,7 @@ def test_an_example_with_many_keys_loads(tmp_path: Path) -> None:
     config = load(tmp_path, EXAMPLE)
     assert config.federate.client_num == 10
     assert config.bittorrent.timeout == 600.0
-    terms = config.terms(SPEC, config.plan_layout(SPEC))
+    terms = swarm_terms(config, SPEC)
     assert terms.mode == "swarm"
     assert terms.rounds.exchange_timeout == 600.0
 
@@ -247,7 +249,7 @@ def test_a_configuration_survives_a_round_trip_through_yaml(tmp_path: Path) -> N
 @pytest.mark.parametrize(("rows", "chunks"), [(1, 1), (200, 1), (1024, 5), (10_000, 20)])
 def test_a_tiny_model_has_fewer_chunks(rows: int, chunks: int) -> None:
     spec = ModelSpec((TensorSpec("w", "F32", (rows, 10)),))
-    assert len(PeerConfig().with_values(federate__mode="swarm").plan_layout(spec).chunks) == chunks
+    assert len(plan_layout(PeerConfig().with_values(federate__mode="swarm"), spec).chunks) == chunks
 
 
 @pytest.mark.parametrize(
@@ -268,7 +270,7 @@ def test_with_reduce_the_chunks_suit_the_members_and_the_model(members, rows, va
     spec = ModelSpec((TensorSpec("w", "F32", (rows, 1000)),))
     values = {"federate__client_num": members, "topology__type": "full", **values}
     config = PeerConfig().with_values(federate__mode="reduce", **values)
-    assert len(config.plan_layout(spec).chunks) == chunks
+    assert len(plan_layout(config, spec).chunks) == chunks
 
 
 def test_genesis_keys_change_the_terms_and_local_keys_do_not() -> None:
@@ -324,11 +326,11 @@ def test_genesis_keys_change_the_terms_and_local_keys_do_not() -> None:
     }  # fmt: skip
     base = PeerConfig().with_values(federate__mode="swarm", federate__client_num=4)
     spec = ModelSpec((TensorSpec("w", "F32", (10_000, 10)), TensorSpec("b", "F32", (10,))))
-    ours = base.terms(spec, base.plan_layout(spec))
+    ours = swarm_terms(base, spec)
     scopes = {row.path: row.scope for row in list_keys()}
     for path, value in other.items():
         config = base.with_values(**{path.replace(".", "__"): value})
-        theirs = config.terms(spec, config.plan_layout(spec))
+        theirs = swarm_terms(config, spec)
         assert (theirs != ours) == (scopes[path] == "genesis"), path
         if theirs != ours:
             assert differences(ours, theirs)
@@ -357,7 +359,7 @@ def test_the_admission_policy_is_shared_but_a_peers_invitation_is_not() -> None:
 
     def terms(**security: object) -> Terms:
         config = PeerConfig.from_mapping({"security": security})
-        return config.terms(spec, config.plan_layout(spec))
+        return swarm_terms(config, spec)
 
     closed = [
         terms(admission="allowlist", allow=[PEER, other]),
@@ -380,7 +382,7 @@ def test_collect_share_is_only_a_term_in_the_mode_reduce() -> None:
         config = PeerConfig.from_mapping(
             {"federate": {"mode": mode, "collect_share": 0.4}, "topology": {"type": "full"}}
         )
-        assert config.terms(spec, config.plan_layout(spec)).collect_share == expected
+        assert swarm_terms(config, spec).collect_share == expected
 
 
 def test_fragment_share_is_only_a_term_in_fragment_mode() -> None:
@@ -388,7 +390,7 @@ def test_fragment_share_is_only_a_term_in_fragment_mode() -> None:
 
     def terms(mode: str, share: float) -> Terms:
         config = PeerConfig().with_values(federate__mode=mode, federate__fragment_share=share)
-        return config.terms(spec, config.plan_layout(spec))
+        return swarm_terms(config, spec)
 
     assert terms("swarm", 0.5) == terms("distributed", 0.25)
     assert terms("fragment", 0.5) != terms("fragment", 0.25)
@@ -407,7 +409,7 @@ def test_the_largest_allowed_values_can_be_decoded_by_another_peer() -> None:
         topology__connections=1 << 31,
         bittorrent__fill_max_age=1000,
     )
-    terms = most.terms(SPEC, most.plan_layout(SPEC))
+    terms = swarm_terms(most, SPEC)
     assert decode_terms(encode_terms(terms)) == terms
 
 

@@ -1,9 +1,15 @@
 from __future__ import annotations
 
+from dataclasses import dataclass, field
+
 import msgspec
 import pytest
 
 from p2pfl_torrent.config import PeerConfig, explain_differences
+from p2pfl_torrent.config.chunk_plan import plan_layout
+from p2pfl_torrent.config.config_schema import FederateSection, shared_key
+from p2pfl_torrent.config.sections import Sections
+from p2pfl_torrent.config.swarm_terms import swarm_terms
 from p2pfl_torrent.config.term_differences import MAX_OUTLINE, advise, model_term
 from p2pfl_torrent.core.genesis import MAX_GENESIS_BYTES, Terms, decode_terms, encode_terms
 from p2pfl_torrent.core.model.chunking_by_architecture import Architecture, TensorGroup, TensorRef
@@ -24,7 +30,7 @@ LARGE = model("w 200 300", "b 300")  # large enough for several chunks
 
 def terms(spec: ModelSpec = LINEAR, **values: object) -> Terms:
     config = PeerConfig().with_values(**{"federate__mode": "swarm"} | values)
-    return config.terms(spec, config.plan_layout(spec))
+    return swarm_terms(config, spec)
 
 
 @pytest.mark.parametrize(
@@ -118,8 +124,8 @@ def test_if_the_architecture_setting_differs_the_layout_is_not_mentioned() -> No
     )
     config = PeerConfig().with_values(federate__mode="swarm")
     uniform = config.with_values(chunk__architecture="uniform")
-    ours = config.terms(LARGE, config.plan_layout(LARGE, layers))
-    theirs = uniform.terms(LARGE, uniform.plan_layout(LARGE, layers))
+    ours = swarm_terms(config, LARGE, plan_layout(config, LARGE, layers))
+    theirs = swarm_terms(uniform, LARGE, plan_layout(uniform, LARGE, layers))
     assert ours.layout != theirs.layout
     assert explain_differences(ours, theirs) == "chunk.architecture is auto here and uniform there"
 
@@ -194,3 +200,26 @@ def test_an_empty_text_is_called_unset() -> None:
         terms(LARGE, **shared, federate__best_metric="auc", federate__greater_is_better=False),
     )
     assert found == "federate.best_metric is unset here and auc there"
+
+
+@dataclass(frozen=True, slots=True)
+class FederateWithNewKey(FederateSection):
+    warm_up: int = shared_key(0, "rounds without an average", "none")
+
+
+@dataclass(frozen=True, slots=True)
+class ConfigWithNewKey(Sections):
+    federate: FederateWithNewKey = field(default_factory=FederateWithNewKey)
+
+
+def test_its_declaration_is_all_that_a_new_shared_key_needs() -> None:
+    def terms_with(**values):
+        return swarm_terms(
+            ConfigWithNewKey(federate=FederateWithNewKey(mode="swarm", **values)), LARGE
+        )
+
+    before = swarm_terms(Sections(federate=FederateSection(mode="swarm")), LARGE)
+    assert encode_terms(terms_with()) == encode_terms(before)
+    theirs = decode_terms(encode_terms(terms_with(warm_up=3)))
+    assert dict(theirs.keys) == {"federate.warm_up": 3}
+    assert explain_differences(terms_with(), theirs) == "federate.warm_up is unset here and 3 there"

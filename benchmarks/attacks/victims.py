@@ -23,6 +23,7 @@ import trio.lowlevel
 from benchmarks.swarm_member import next_line, peak_memory
 from benchmarks.systems.child import cpu_seconds, print_json
 from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.config.chunk_plan import plan_layout
 from p2pfl_torrent.core.model.tensors import Array, ModelSpec, TensorSpec
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.user_events import EdgeChanged, PeerDropped
@@ -169,7 +170,7 @@ async def main(kilobytes: float, pause: float, admission: str) -> None:
         while work.rounds < 1:  # noqa: ASYNC110 - there is no event for the end of a round
             await trio.sleep(0.01)
         events = [node.feed.subscribe(backlog=100_000) for node in nodes]
-        first, chunks = nodes[0], len(config([], admission).plan_layout(spec).chunks)
+        first, chunks = nodes[0], len(plan_layout(config([], admission), spec).chunks)
         print_json(address=first.local.addrs[0], swarm=first.statistics().swarm, chunks=chunks)
         with peak_memory() as peak:
             while line := (await next_line()).strip():

@@ -8,6 +8,8 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from p2pfl_torrent.config.chunk_plan import plan_layout
+from p2pfl_torrent.config.swarm_terms import swarm_terms
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.model.chunk_files import decode_chunk_file
 from p2pfl_torrent.core.model.depths import USUAL_DEPTH
@@ -47,8 +49,8 @@ def measure_costs() -> CpuCosts:
     """Time the functions of a real peer, with one chunk of a usual size."""
     settings = {"federate.mode": "reduce", "chunk.compression": "progressive"}
     config = configure({**settings, "federate.client_num": 1})
-    layout = config.plan_layout(CHUNK)
-    terms, rng = config.terms(CHUNK, layout), np.random.default_rng(0)
+    layout = plan_layout(config, CHUNK)
+    terms, rng = swarm_terms(config, CHUNK, layout), np.random.default_rng(0)
     start, trained = ({"w": rng.standard_normal((512, 1024), np.float32)} for _ in range(2))
 
     def update() -> bytes:

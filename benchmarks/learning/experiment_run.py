@@ -17,7 +17,9 @@ from benchmarks.learning.scaled_links import LINKS, ChangingLinks
 from benchmarks.learning.task_learner import TaskLearner
 from benchmarks.learning.tasks import TASKS, LearningTask, Score
 from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.config.chunk_plan import with_stages
 from p2pfl_torrent.config.open_keys import with_settings
+from p2pfl_torrent.config.swarm_terms import swarm_terms
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.exchange_state import ExchangePolicy
 from p2pfl_torrent.core.genesis import Genesis
@@ -164,8 +166,8 @@ def run(condition: Condition, seed: int) -> RunResult:
     began = time.process_time()
     task = _task(condition, seed)
     model = task.build(seed)
-    layout = _config(condition).with_stages(
-        task.layout(model, condition.chunks, _aggregator(condition))
+    layout = with_stages(
+        _config(condition), task.layout(model, condition.chunks, _aggregator(condition))
     )
     start = task.start(model)
     peers = [PeerId(f"peer-{index}") for index in range(condition.peers)]
@@ -376,7 +378,7 @@ def _config(condition: Condition) -> PeerConfig:
 
 
 def _genesis(condition: Condition, layout: Layout, start: Arrays) -> Genesis:
-    terms = _config(condition).terms(without_controls(layout.spec), layout)
+    terms = swarm_terms(_config(condition), without_controls(layout.spec), layout)
     aggregator = _aggregator(condition)
     first = aggregator.first_state(layout.spec, start)
     initial = model_hash(aggregator.state_spec(layout.spec), first).hex()

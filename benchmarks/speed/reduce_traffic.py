@@ -23,6 +23,8 @@ from benchmarks.harness.results_output import MEGABYTES, PEERS, create_parser, f
 from benchmarks.speed.links import Device, devices_of
 from benchmarks.swarm_member import MemberSpec, noise_model, noise_weights
 from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.config.chunk_plan import plan_layout
+from p2pfl_torrent.config.swarm_terms import swarm_terms
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.membership.overlay_topology import neighbours
@@ -131,8 +133,8 @@ def connected_network(
     )  # fmt: skip
     if group_size:
         config = config.with_values(topology__type="groups", topology__group_size=group_size)
-    layout = config.plan_layout(spec)
-    genesis = Genesis(config.terms(spec, layout), "run", min(goodputs), "00" * 32)
+    layout = plan_layout(config, spec)
+    genesis = Genesis(swarm_terms(config, spec, layout), "run", min(goodputs), "00" * 32)
     links = SharedLinks({peer: Link(each.up, each.down) for peer, each in goodputs.items()})
     world = CountingNetwork(genesis, layout, links, seed)
     start = {tensor.name: np.zeros(tensor.shape, np.float32) for tensor in spec.tensors}

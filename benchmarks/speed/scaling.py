@@ -30,6 +30,8 @@ from benchmarks.harness.results_output import create_parser, format_table, write
 from benchmarks.harness.uneven_links import UnevenLinks
 from benchmarks.learning.scaled_links import scaled
 from benchmarks.speed.links import devices_of
+from p2pfl_torrent.config.chunk_plan import plan_layout, with_stages
+from p2pfl_torrent.config.swarm_terms import swarm_terms
 from p2pfl_torrent.core.adaptation.rules import FAST_MODEL_SECONDS
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.genesis import Genesis
@@ -145,14 +147,16 @@ class ScaledSwarm:
         )
         self.config = config = configure({**chosen, **settings})
         spec = _model(model_bytes // factor)
-        chunks = len(config.plan_layout(_model(model_bytes)).chunks)  # as many as at full size
+        chunks = len(plan_layout(config, _model(model_bytes)).chunks)  # as many as at full size
         cut = cut_evenly(spec, num_chunks=chunks, block_size=config.chunk.block_size // factor)
-        self.layout = config.with_stages(cut)
+        self.layout = with_stages(config, cut)
         self.start = {"w": np.zeros(spec.tensors[0].shape, np.float32)}
         self._scale, self._costs = spec.nbytes / model_bytes, costs
         self.links = _links(rates, self._scale)
         start_hash = model_hash(spec, self.start).hex()
-        self._genesis = Genesis(config.terms(spec, self.layout), "run", min(self.links), start_hash)
+        self._genesis = Genesis(
+            swarm_terms(config, spec, self.layout), "run", min(self.links), start_hash
+        )
 
     def uplinks(self) -> dict[PeerId, int]:
         """Return what perfect probes would find."""

@@ -11,6 +11,7 @@ from itertools import pairwise
 from pathlib import Path
 
 from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.config.chunk_plan import plan_layout
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.exchange.exchange_time import exchange_seconds, least_timeout, round_seconds
 from p2pfl_torrent.core.model.chunk_files import files_of
@@ -147,7 +148,7 @@ def update_bytes(config: PeerConfig, megabytes: float) -> float:
 def example_layout(config: PeerConfig, megabytes: float) -> Layout:
     """Return the layout of a model with one matrix of float32 weights."""
     rows = max(1, round(megabytes * 1e6 / 4 / ROW_LENGTH))
-    return config.plan_layout(ModelSpec((TensorSpec("weights", "F32", (rows, ROW_LENGTH)),)))
+    return plan_layout(config, ModelSpec((TensorSpec("weights", "F32", (rows, ROW_LENGTH)),)))
 
 
 def _file_bytes(layout: Layout) -> float:

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 
 from p2pfl_torrent.cli.machine_checks import CheckResult
 from p2pfl_torrent.config import PeerConfig, SiteNames, config_warnings
+from p2pfl_torrent.config.swarm_terms import admission_terms
 from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.core.membership.credentials import DAY, format_date
 from p2pfl_torrent.wording import printable, some_of
@@ -35,7 +36,7 @@ def check_site(config: PeerConfig) -> Iterator[CheckResult]:
             config = stored_open_run.with_stored_admission(config)
             yield CheckResult("settings", "missing", stored_open_run.IS_OPEN)
         if peer := site_check.check_admission(config):
-            admitted = "" if config.admission_terms().admits_new_keys else ", and admitted"
+            admitted = "" if admission_terms(config).admits_new_keys else ", and admitted"
             yield CheckResult(
                 step, "works", names.in_text(f"this site is {peer}{admitted}", keep_ids=True)
             )

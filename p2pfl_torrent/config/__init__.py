@@ -9,7 +9,9 @@ plain_names       the short names of the most used keys
 key_validation    rejects unknown keys and words type errors for users
 address_validation  rejects malformed addresses and PeerIds
 combination_checks  checks bounds, and which settings can be combined
-peer_config       PeerConfig, and the terms and layout that follow from it
+peer_config       PeerConfig, and how its sources are combined
+chunk_plan        cuts a model into chunks, by the rules of its run
+swarm_terms       derives the terms that all peers share, and reads the rules of a stored run
 stages            what each setting needs, prevents and reads; refusals follow from that
 stored_runs       lets a stored run keep the defaults with which it began
 privacy_settings  checks the keys about privacy, and derives their terms

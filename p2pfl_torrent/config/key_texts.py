@@ -10,7 +10,7 @@ from typing import Any, get_args
 
 import yaml
 
-from p2pfl_torrent.config.config_schema import GENESIS, iterate_keys
+from p2pfl_torrent.config.config_schema import iterate_keys
 from p2pfl_torrent.config.open_keys import (
     AUTO,
     MODE,
@@ -23,6 +23,8 @@ from p2pfl_torrent.config.open_keys import (
 )
 from p2pfl_torrent.config.peer_config import PeerConfig
 from p2pfl_torrent.config.plain_names import PLAIN_NAME_OF
+
+GENESIS, LOCAL = "genesis", "local"  # the scopes of keys
 
 WIDTH = 100
 SHARED = " (shared)"
@@ -93,7 +95,7 @@ def yaml_with_comments(header: str, written: Settings, commented: Settings) -> s
         if path in PLAIN_NAME_OF:
             meaning = f"{meaning}. Plain name: {PLAIN_NAME_OF[path]}"
         lines += textwrap.wrap(
-            f"{meaning}{SHARED if item.metadata['scope'] == GENESIS else ''}",
+            f"{meaning}{SHARED if item.metadata['term'] else ''}",
             WIDTH,
             initial_indent=f"{margin}# ",
             subsequent_indent=f"{margin}#   ",  # deeper, so that it does not look like a key
@@ -163,7 +165,7 @@ def list_keys() -> Iterator[KeyReference]:
             path,
             f"{type_name}{_unit(hint) if bounds else ''}{bounds}",
             _default_text(item),
-            item.metadata["scope"],
+            GENESIS if item.metadata["term"] else LOCAL,
             item.metadata["meaning"],
             item.metadata["why"],
         )

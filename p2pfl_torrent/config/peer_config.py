@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import math
 import os
-import secrets
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, NamedTuple, cast
 
@@ -16,10 +13,10 @@ import msgspec
 import yaml
 
 from p2pfl_torrent.config.auto_mode import choose
+from p2pfl_torrent.config.chunk_plan import compression_of
 from p2pfl_torrent.config.combination_checks import check_config
-from p2pfl_torrent.config.config_schema import ChunkSection
 from p2pfl_torrent.config.key_validation import check_keys, flatten, merge_keys, readable_error
-from p2pfl_torrent.config.metric_settings import metric_terms, metric_warnings, with_usual_direction
+from p2pfl_torrent.config.metric_settings import metric_warnings, with_usual_direction
 from p2pfl_torrent.config.open_keys import (
     AUTO,
     DEADLINE,
@@ -37,67 +34,28 @@ from p2pfl_torrent.config.open_keys import (
     is_auto,
     is_given,
     proposes_rounds,
-    timings_set_to_defaults,
     with_settings,
     with_unset,
     without_removed,
     without_unset,
 )
 from p2pfl_torrent.config.plain_names import PLAIN_NAMES, places_of, plain_entries
-from p2pfl_torrent.config.privacy_settings import privacy_terms, privacy_warnings, secure_sum_terms
-from p2pfl_torrent.config.sections import Origin, Sections, aggregation_terms
+from p2pfl_torrent.config.privacy_settings import privacy_warnings
+from p2pfl_torrent.config.sections import Origin, Sections
 from p2pfl_torrent.config.site_settings import missing_members, name_arguments
 from p2pfl_torrent.config.stages import (
-    ADAM_KEY,
-    DRIFT_KEY,
-    is_in_force,
     unread_keys,
     yielded_corrections,
 )
-from p2pfl_torrent.config.term_differences import model_term
 from p2pfl_torrent.config.yaml_file import read_yaml
 from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import ConfigError, quoted
-from p2pfl_torrent.core.extras import install_command
-from p2pfl_torrent.core.genesis import (
-    COARSE_CUTS,
-    EVEN_CUT,
-    LATEST_CUT,
-    THRESHOLDS,
-    RoundTerms,
-    Terms,
-)
-from p2pfl_torrent.core.membership.credentials import AdmissionTerms, merkle_root
 from p2pfl_torrent.core.membership.overlay_topology import (
     first_disconnected_round,
     first_misordered_nodes,
-    hash_first_graphs,
 )
 from p2pfl_torrent.core.membership.registered_topologies import is_registered
-from p2pfl_torrent.core.model.adam_correction import with_sizes
 from p2pfl_torrent.core.model.aggregators import make_aggregator
-from p2pfl_torrent.core.model.chunking import (
-    MAX_CHUNKS,
-    MIN_CHUNK_BYTES,
-    MIN_SENT_BYTES,
-    Layout,
-    cut_evenly,
-    cut_model,
-    cut_with_limit,
-)
-from p2pfl_torrent.core.model.chunking_by_architecture import Architecture, cut_by_architecture
-from p2pfl_torrent.core.model.codecs import CODECS
-from p2pfl_torrent.core.model.compression import Compression
-from p2pfl_torrent.core.model.control_variates import with_controls
-from p2pfl_torrent.core.model.server_optimizers import needs_wide_means
-from p2pfl_torrent.core.model.tensors import ModelSpec
-from p2pfl_torrent.core.routes import MODES
-from p2pfl_torrent.core.routes.reduce.committees import (
-    ENOUGH_CHUNKS,
-    chunks_to_share_out,
-    least_chunks,
-    most_chunks,
-)
 
 OVERRIDES_VARIABLE = "P2PFL_TORRENT_OVERRIDES"
 """Names a YAML file whose keys replace those of every configuration; ``p2pfl-torrent run`` sets it
@@ -221,240 +179,6 @@ class PeerConfig(Sections):
         check_config(self)
         return self
 
-    # --- terms and layout, as other packages need them -----------------------------------------
-
-    def admission_terms(self) -> AdmissionTerms:
-        """Return the genesis's terms about who may join, with the hash of an allowlist."""
-        security = self.security
-        return AdmissionTerms(
-            policy=security.admission,
-            authorities=tuple(sorted(set(security.authorities))),
-            allowed=merkle_root(security.allow) if security.admission == "allowlist" else "",
-        )
-
-    def plan_layout(
-        self,
-        spec: ModelSpec,
-        architecture: Architecture | None = None,
-        *,
-        has_limit: bool = True,
-        is_even: bool = True,
-        may_be_coarse: bool = True,
-        coarse_cut: int | None = None,
-        has_thresholds: bool = True,
-    ) -> Layout:
-        """Split a model into chunks as the section ``chunk`` says; a tiny model gets fewer chunks.
-
-        Args:
-            architecture: the model's layers; without it, all chunks get about the same size.
-            has_limit: False for a swarm that was started before uniform chunks had a largest size.
-            is_even: False for a swarm in the mode ``reduce`` whose terms lack ``EVEN_CUT``.
-            may_be_coarse: False has the same effect as a ``coarse_cut`` of 0.
-            coarse_cut: the version in an existing swarm's terms, 0 if they have none; None for the
-                latest.
-            has_thresholds: False for a swarm that was started without thresholds for its
-                parameters of half precision.
-        """
-        spec = update_spec(self, spec)
-        most = spec.nbytes // MIN_CHUNK_BYTES
-        cut = self._cut(spec, architecture, most, has_limit, is_even)
-        version = LATEST_CUT if coarse_cut is None else coarse_cut
-        fewer = self._most_layered_chunks(spec, version)
-        if may_be_coarse and version and fewer < len(cut.chunks):
-            coarse = self._cut(spec, architecture, min(most, fewer), has_limit, is_even)
-            if len(coarse.chunks) < len(cut.chunks):
-                # Stored runs name the earliest version with this result.
-                same = (v for v in COARSE_CUTS if self._most_layered_chunks(spec, v) == fewer)
-                cut = replace(coarse, coarse_cut=min(same))
-        return self.with_stages(cut, has_thresholds=has_thresholds)
-
-    def _most_layered_chunks(self, spec: ModelSpec, coarse_cut: int) -> int:
-        """Return how many chunks the bytes that are sent of a model are worth.
-
-        There is no such limit where chunks also divide the model among delegates or fetchers.
-        """
-        route = MODES[self.federate.mode]
-        is_divided = self.topology.type == "groups" or not route.fetches_whole_updates
-        is_chosen = self.chunk.num_chunks != ChunkSection().num_chunks
-        if is_divided or is_chosen or not self._compression().is_layered:
-            return MAX_CHUNKS
-        share = max(self.chunk.progressive_share, CODECS[self.chunk.compression].usual_share())
-        least = least_chunks(self.federate.client_num, coarse_cut) if route.has_committees else 1
-        return max(least, math.ceil(share * spec.nbytes / MIN_SENT_BYTES))
-
-    def _cut(
-        self,
-        spec: ModelSpec,
-        architecture: Architecture | None,
-        most: int,
-        has_limit: bool,
-        is_even: bool,
-    ) -> Layout:
-        """Cut a model, aiming for no more than ``most`` chunks."""
-        for_members = 0
-        if MODES[self.federate.mode].has_committees:
-            # Exact averages in groups need many chunks, to pass through the levels in a stream.
-            is_small = CODECS[self.chunk.compression].usual_share() < 1
-            if is_even and (is_small or self.topology.type != "groups"):
-                return self._cut_into_shares(spec, most)
-            for_members = most_chunks(self.federate.client_num)
-        wanted = max(self.chunk.num_chunks, for_members)
-        num_chunks = max(1, min(wanted, most))
-        block_size = self.chunk.block_size
-        chosen = "uniform" if for_members else self.chunk.architecture
-        if architecture is None or chosen == "uniform":
-            # Stored runs of the mode swarm have this cut, and their terms do not name it.
-            is_limited = has_limit and self.federate.mode not in ("swarm", "distributed")
-            cut = cut_with_limit if is_limited else cut_model
-            return cut(spec, num_chunks=num_chunks, block_size=block_size)
-        if chosen != "auto":
-            architecture = replace(architecture, family=chosen)
-        return cut_by_architecture(spec, architecture, num_chunks=num_chunks, block_size=block_size)
-
-    def _cut_into_shares(self, spec: ModelSpec, most: int) -> Layout:
-        """Cut a model so that all members can lead equal shares of it."""
-        members = self.federate.client_num
-        sent = round(CODECS[self.chunk.compression].usual_share() * spec.nbytes)
-        wanted = chunks_to_share_out(members, sent)
-        if self.topology.type == "groups":  # where the delegates need equal shares
-            members = min(self.topology_terms().sections, ENOUGH_CHUNKS)
-            wanted = members * max(
-                1, chunks_to_share_out(self.topology.group_size, sent) // members
-            )
-        if self.chunk.num_chunks != ChunkSection().num_chunks:
-            wanted = max(self.chunk.num_chunks, chunks_to_share_out(members, 0))
-        num_chunks = max(1, min(wanted, most))
-        compression = self._compression()
-        layers = CODECS[compression.codec].layers_for_leads(compression)
-        return cut_evenly(
-            spec,
-            num_chunks=num_chunks,
-            block_size=self.chunk.block_size,
-            multiple=members,
-            files_per_chunk=layers + 1,
-        )
-
-    def with_stages(self, cut: Layout, *, has_thresholds: bool = True) -> Layout:
-        """Return a layout with the files that the configured stages write."""
-        compression = self._compression()
-        optimizer = make_aggregator(self.federate.aggregator).optimizer
-        has_halves = any(map(cut.spec.is_half_parameter, cut.spec.tensors))
-        has_leads = MODES[self.federate.mode].has_committees
-        layout = replace(
-            cut,
-            compression=compression,
-            num_layers=CODECS[compression.codec].layers_for_leads(compression) if has_leads else 0,
-            is_masked=self.federate.secure_sums,
-            threshold_seed=self.swarm.seed if has_thresholds and has_halves else None,
-            has_groups=self.topology_terms().groups > 1,
-        )
-        layout = replace(layout, has_wide_means=needs_wide_means(layout, optimizer))
-        if layout.num_files > MAX_CHUNKS:
-            raise ConfigError(
-                f"The layers of {len(layout.chunks)} chunks would be {layout.num_files} files, "
-                f"more than the maximum of {MAX_CHUNKS}: choose a smaller chunk.num_chunks."
-            )
-        for chunk in layout.chunks:
-            layout.file_bounds(chunk.index)  # raises early if a tensor's name cannot be used
-        return layout
-
-    def _compression(self) -> Compression:
-        chunk = self.chunk
-        if chunk.zstd_level and find_spec("zstandard") is None:
-            raise ConfigError(
-                f"chunk.zstd_level is {chunk.zstd_level}, which needs a missing package: "
-                f"{install_command('zstd')}, or set it to 0 at every peer."
-            )
-        delta = chunk.delta and not self.federate.secure_sums  # masked updates are changes already
-        return Compression(
-            chunk.compression,
-            delta,
-            chunk.topk_share,
-            chunk.zstd_level,
-            progressive_share=chunk.progressive_share,
-        )
-
-    def terms(self, spec: ModelSpec, layout: Layout) -> Terms:
-        """Return the genesis's terms: all settings that the peers of a swarm must share."""
-        federate = self.federate
-        is_reduced = MODES[federate.mode].has_committees  # which average no late or older chunks
-        secure_sums = secure_sum_terms(self)
-        codec = CODECS[layout.compression.codec]
-        topology = self.topology_terms()
-        graphs = hash_first_graphs(
-            topology, self.swarm.seed, federate.client_num, federate.total_round_num
-        )
-        terms = Terms(
-            name=self.swarm.name,
-            mode="swarm" if federate.mode == "distributed" else federate.mode,
-            aggregator=federate.aggregator,
-            seed=self.swarm.seed,
-            model=model_term(spec, with_buffers=self._must_agree_on_buffers(layout)),
-            layout=layout.digest,
-            topology=msgspec.structs.replace(topology, graph=graphs),
-            rounds=RoundTerms(
-                total=federate.total_round_num,
-                client_num=federate.client_num,
-                min_members=max(federate.min_members, secure_sums.needed if secure_sums else 0),
-                join_timeout=federate.join_timeout,
-                train_timeout=federate.train_timeout,
-                exchange_timeout=self.bittorrent.timeout,
-                quorum=federate.quorum,
-                min_completion_ratio=self.bittorrent.min_completion_ratio,
-                max_staleness=0 if is_reduced else federate.max_staleness,
-                fill_max_age=self.bittorrent.fill_max_age,
-                max_num_samples=federate.max_num_samples,
-                fill="renormalise" if is_reduced else self.bittorrent.fill,
-                fill_decay=self.bittorrent.fill_decay,
-                critical_share=self.bittorrent.critical_share,
-                sample=0.0 if federate.sample == 1 else federate.sample,
-                written=timings_set_to_defaults(self),
-            ),
-            compression=layout.compression.name
-            + (THRESHOLDS if layout.has_thresholds else codec.genesis_suffix)
-            + COARSE_CUTS.get(layout.coarse_cut, ""),
-            fragment_share=1.0
-            if MODES[federate.mode].fetches_whole_updates
-            else federate.fragment_share,
-            collect_share=federate.collect_share if is_reduced else 0.0,
-            aggregation=aggregation_terms(self),
-            architecture=EVEN_CUT if layout.is_even else self.chunk.architecture,
-            overlap=federate.overlap,
-            clip_norm=federate.clip_norm,
-            admission=self.admission_terms(),
-            privacy=privacy_terms(self),
-            secure_sums=secure_sums,
-            compared=spec.compared,
-            metrics=metric_terms(self),
-            start_weights=federate.start_weights,
-            drift_correction=is_in_force(self, DRIFT_KEY),
-            adam_correction=is_in_force(self, ADAM_KEY),
-        )
-        return terms.within_bounds()
-
-    def _must_agree_on_buffers(self, layout: Layout) -> bool:
-        """Whether buffers are sent or merged differently from parameters.
-
-        Only then must peers agree on which tensors are buffers; otherwise the terms leave it out.
-        """
-        aggregator = make_aggregator(self.federate.aggregator, aggregation_terms(self))
-        return (
-            layout.compression.codec != "none"
-            or layout.compression.delta
-            or layout.has_thresholds
-            or aggregator.optimizer is not None
-            or aggregator.has_controls
-            or is_in_force(self, DRIFT_KEY)
-            or is_in_force(self, ADAM_KEY)
-            or aggregator.choose is not None
-            or self.federate.clip_norm > 0
-            or self.bittorrent.fill == "recycle"
-        )
-
-    def new_run_id(self) -> str:
-        """Return the configured ``swarm.run_id``, or a new random one."""
-        return self.swarm.run_id or secrets.token_hex(16)
-
 
 ConfigSource = PeerConfig | str | os.PathLike[str] | Mapping[str, Any]
 """A configuration, the path of a YAML file, or a dictionary with nested or dotted keys."""
@@ -510,16 +234,6 @@ def _default_client_num(config: PeerConfig) -> int:
         return config.federate.client_num
     named = set(topology.custom_graph).union(*topology.custom_graph.values())
     return max(config.federate.client_num, len(named))
-
-
-def update_spec(config: PeerConfig, model: ModelSpec) -> ModelSpec:
-    """Return the tensors that peers exchange: the model, and what a correction adds to it."""
-    shares_dtype = "I32" if config.federate.secure_sums else "F32"
-    if is_in_force(config, DRIFT_KEY):
-        return with_controls(model, shares_dtype=shares_dtype)
-    if is_in_force(config, ADAM_KEY):
-        return with_sizes(model, shares_dtype)
-    return make_aggregator(config.federate.aggregator).update_spec(model)
 
 
 def keys_from_environment(variable: str) -> dict[str, Any]:
@@ -710,7 +424,7 @@ def _graph_warnings(config: PeerConfig) -> Iterator[str]:
 def _robustness_warnings(config: PeerConfig) -> Iterator[str]:
     federate = config.federate
     is_robust = make_aggregator(federate.aggregator).combine is not None
-    has_lossy_averages = federate.mode == "reduce" and not config._compression().is_exact
+    has_lossy_averages = federate.mode == "reduce" and not compression_of(config).is_exact
     if has_lossy_averages and (is_robust or federate.clip_norm):
         defence = federate.aggregator if is_robust else "federate.clip_norm"
         is_one_enough = federate.client_num == 2 or config.topology.type == "groups"

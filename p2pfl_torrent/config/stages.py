@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from operator import attrgetter
 
+from p2pfl_torrent.config.config_schema import iterate_keys
 from p2pfl_torrent.config.open_keys import NORM_KEY, TIMING_KEYS, is_given
 from p2pfl_torrent.config.sections import Sections
 from p2pfl_torrent.core.errors import ConfigError
@@ -64,30 +65,6 @@ class Stage:
 _LATE_UPDATES = (
     "federate.max_staleness bittorrent.fill bittorrent.fill_decay bittorrent.fill_max_age"
 )
-_SERVER = ("federate.server_lr", "federate.server_beta1")
-_ADAPTIVE = ("federate.server_beta2", "federate.server_tau")
-
-READ_BY = {
-    "federate.fragment_share": "federate.mode: fragment",
-    **dict.fromkeys(("federate.collect_share", "network.uplink"), "federate.mode: reduce"),
-    **dict.fromkeys((*_LATE_UPDATES.split(), "chunk.architecture"), "a mode other than reduce"),
-    "bittorrent.announcements": "federate.mode: swarm",
-    "topology.connections": "topology.type: mesh, in a mode other than reduce",
-    "topology.arity": "topology.type: tree",
-    "topology.group_size": "topology.type: groups",
-    "chunk.progressive_share": "chunk.compression: progressive",
-    "chunk.topk_share": "chunk.compression: topk",
-    "federate.trim_share": "federate.aggregator: trimmed_mean",
-    "federate.byzantine": "federate.aggregator: krum or multi_krum",
-    **dict.fromkeys(_SERVER, "a server optimizer as federate.aggregator"),
-    **dict.fromkeys(_ADAPTIVE, "an adaptive server optimizer, such as fedadam"),
-    "federate.secure_absent": "federate.secure_sums",
-    "federate.secure_range": "federate.secure_sums, and no privacy.clip_norm",
-    "privacy.conspirators": "federate.secure_sums and privacy.clip_norm",
-    "privacy.delta": "privacy.noise_multiplier",
-}
-"""Each key that only some stages read, and the settings with which it has an effect."""
-
 WRITTEN_BY_INIT = (("federate.secure_absent", 0),)  # in the files of stored runs, from before 0.4
 
 
@@ -182,11 +159,13 @@ def deadline_key(config: Sections) -> str:
 
 def unread_keys(config: Sections, aggregator: Aggregator) -> Iterator[str]:
     """Yield a warning for each key that is set, and that no stage reads."""
-    read, defaults = {key for s in _stages(config, aggregator) for key in s.reads}, type(config)()
-    for key, condition in READ_BY.items():
+    read = {key for stage in _stages(config, aggregator) for key in stage.reads}
+    defaults = type(config)()
+    for key, declaration, _ in iterate_keys(type(config)):
+        condition = declaration.metadata["only_with"]
         value = attrgetter(key)(config)
         is_set = value != attrgetter(key)(defaults) and (key, value) not in WRITTEN_BY_INIT
-        if is_set and key not in read:
+        if condition and is_set and key not in read:
             yield f"{key} is set, but has an effect only with {condition}: remove it, or set that."
 
 

@@ -8,8 +8,10 @@ import re
 import msgspec
 from msgspec.structs import replace
 
+from p2pfl_torrent.config.config_schema import OWN_NAME, terms_by_key
 from p2pfl_torrent.config.open_keys import TIMING_KEYS
 from p2pfl_torrent.config.own_values import own_value
+from p2pfl_torrent.config.sections import Sections
 from p2pfl_torrent.core.decoding import MALFORMED, prepared
 from p2pfl_torrent.core.errors import shorten
 from p2pfl_torrent.core.genesis import (
@@ -43,32 +45,13 @@ OTHER_VERSION = "the swarm there was started by another version of p2pfl-torrent
 _LABELS = {*CODECS, "delta", "zstd"}  # other parts of a label tell versions apart
 _CHOSEN_CODECS = {"progressive", "none"}  # by ``federate.mode: auto``
 
-_KEYS = {
-    "name": "swarm.name",
-    "seed": "swarm.seed",
-    "mode": "federate.mode",
-    "fragment_share": "federate.fragment_share",
-    "collect_share": "federate.collect_share",
-    "aggregator": "federate.aggregator",
-    "overlap": "federate.overlap",
-    "start_weights": "federate.start_weights",
-    "clip_norm": "federate.clip_norm",
-    "compression": "chunk.compression",
-    "architecture": "chunk.architecture",
+_DERIVED_TERMS = {
     "topology.graph": "the hash of topology.custom_graph and topology.members",
-    "admission.policy": "security.admission",
-    "admission.authorities": "security.authorities",
+    "topology.groups": "the number of groups (topology.group_size)",
     "privacy.noise_shares": "the number of members that share the noise (privacy.conspirators)",
     "secure_sums.needed": "the size of a sum (federate.secure_absent)",
-    "topology.groups": "the number of groups (topology.group_size)",
-    "secure_sums.range": "federate.secure_range",
-    "rounds.total": "federate.total_round_num",
-    "rounds.min_completion_ratio": "bittorrent.min_completion_ratio",
-    "rounds.critical_share": "bittorrent.critical_share",
-    "rounds.fill_max_age": "bittorrent.fill_max_age",
-    "rounds.fill": "bittorrent.fill",
-    "rounds.fill_decay": "bittorrent.fill_decay",
 }
+"""How messages name the terms whose values are not those of a key."""
 
 
 class ModelOutline(msgspec.Struct, frozen=True, array_like=True):
@@ -110,6 +93,12 @@ def model_term(spec: ModelSpec, *, with_buffers: bool = False) -> str:
     if with_buffers and spec.float_buffers:
         digest = hashlib.sha256(msgspec.json.encode(spec.float_buffers)).hexdigest()
     return ModelOutline(spec.fingerprint(), len(spec.tensors), tuple(listed), digest).encode()
+
+
+def names_buffers(term: str) -> bool:
+    """Whether a ``model_term`` says which tensors are buffers."""
+    outline = _decode_outline(term)
+    return outline is not None and bool(outline.buffers)
 
 
 def tensor_order_in_swarm(spec: ModelSpec, term: str) -> list[str] | None:
@@ -189,10 +178,8 @@ def explain_stored_differences(ours: Terms, stored: Terms) -> str:
 
 def _key_of(path: str) -> str:
     """Return the configuration key that sets a term."""
-    if path in _KEYS:
-        return _KEYS[path]
-    section, _, name = path.partition(".")
-    return f"federate.{name}" if section in ("rounds", "aggregation", "metrics") else path
+    keys = (key for key, term in terms_by_key(Sections).items() if term == path)
+    return _DERIVED_TERMS.get(path) or next(keys, path.removeprefix(f"{OWN_NAME}."))
 
 
 def _switched_features(ours: Terms, theirs: Terms) -> list[str]:

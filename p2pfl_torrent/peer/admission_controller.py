@@ -15,6 +15,7 @@ from typing import Protocol
 import trio
 
 from p2pfl_torrent.config import PeerConfig, read_text
+from p2pfl_torrent.config.swarm_terms import admission_terms
 from p2pfl_torrent.core.errors import (
     ConfigError,
     DiskFullError,
@@ -117,7 +118,7 @@ class AdmissionController:
         self._secret = secret
         if secret is None:
             self.machine = Admission(
-                config.admission_terms(), config.swarm.name, verify, time.time()
+                admission_terms(config), config.swarm.name, verify, time.time()
             )
         else:
             terms = secret_terms(secret.authority.peer_id)

@@ -11,6 +11,7 @@ from p2pfl_torrent.config import PeerConfig, SiteNames
 from p2pfl_torrent.config.auto_mode import adopt_choice
 from p2pfl_torrent.config.open_keys import ROUNDS, is_given
 from p2pfl_torrent.config.stored_runs import adopt_join_timeout
+from p2pfl_torrent.config.swarm_terms import swarm_terms
 from p2pfl_torrent.config.term_differences import as_configured, explain_stored_differences
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.genesis import (
@@ -138,7 +139,7 @@ async def _ask(config: PeerConfig) -> dict[str, MemberResponse]:
 
 
 def _terms(config: PeerConfig, model: ModelSpec = _ANY_MODEL) -> Terms:
-    return config.terms(model, config.plan_layout(model))
+    return swarm_terms(config, model)
 
 
 def _with_model_of(config: PeerConfig, theirs: Terms) -> Terms:

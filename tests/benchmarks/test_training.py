@@ -10,6 +10,7 @@ from benchmarks.harness.training_node import ArrivalWindow
 from benchmarks.speed import training
 from benchmarks.swarm_member import noise_model
 from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.config.chunk_plan import plan_layout
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import ChunkReceived, ManifestSeen
 from p2pfl_torrent.peer.local.local_model import LocalModel
@@ -25,8 +26,8 @@ def test_peers_with_and_without_torch_have_the_same_chunks() -> None:
     )
     shapes = noise_model(spec)
     assert with_torch.spec.tensors == shapes.tensors
-    theirs = config.plan_layout(with_torch.spec, with_torch.architecture)
-    assert theirs.digest == config.plan_layout(shapes).digest
+    theirs = plan_layout(config, with_torch.spec, with_torch.architecture)
+    assert theirs.digest == plan_layout(config, shapes).digest
 
 
 def batches(*times: float) -> list[tuple[float, float]]:

@@ -13,6 +13,7 @@ import pytest
 from p2pfl_torrent import PeerConfig
 from p2pfl_torrent.cli import main
 from p2pfl_torrent.cli.site_checks import check_site
+from p2pfl_torrent.config.swarm_terms import admission_terms
 from p2pfl_torrent.core.membership.credentials import invitation_from_text, verify_credential
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.overlay.identity import verify
@@ -59,7 +60,7 @@ def test_an_invitation_is_written_and_listed(
     config = PeerConfig.load("swarm.yaml").with_values(security__invitation="invitation")
     for text in ((place / "invitation").read_text("utf-8"), run_command(capsys, *invite)):
         good = verify_credential(
-            config.admission_terms(), "swarm", PeerId(peer), invitation_from_text(text), verify
+            admission_terms(config), "swarm", PeerId(peer), invitation_from_text(text), verify
         )
         assert 29 * 86400 < good.until - time.time() <= 30 * 86400 + 2
     listed = run_command(capsys, "invite", "swarm.yaml", "--authority", "keys")

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from p2pfl_torrent.config import combine_sources
+from p2pfl_torrent.config.swarm_terms import swarm_terms
 from p2pfl_torrent.core.genesis import encode_terms
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 
@@ -23,7 +24,7 @@ MODEL = ModelSpec(
 
 def hash_of_terms(settings):
     config = combine_sources(settings)
-    terms = config.terms(MODEL, config.plan_layout(MODEL))
+    terms = swarm_terms(config, MODEL)
     return hashlib.sha256(encode_terms(terms)).hexdigest()[:16]
 
 

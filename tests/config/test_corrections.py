@@ -5,6 +5,7 @@ import pytest
 from p2pfl_torrent import ConfigError, PeerConfig
 from p2pfl_torrent.config.open_keys import NORM_KEY
 from p2pfl_torrent.config.stages import DRIFT_KEY, is_in_force, yielded_corrections
+from p2pfl_torrent.config.swarm_terms import swarm_terms
 from p2pfl_torrent.config.term_differences import explain_differences
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 
@@ -18,7 +19,7 @@ def configured(settings):
 
 def terms_of(settings):
     config = configured(settings)
-    return config.terms(MODEL, config.plan_layout(MODEL))
+    return swarm_terms(config, MODEL)
 
 
 @pytest.mark.parametrize(

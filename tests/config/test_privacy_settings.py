@@ -8,6 +8,8 @@ import pytest
 
 from p2pfl_torrent import ConfigError, PeerConfig
 from p2pfl_torrent.config import explain_differences, privacy_warnings
+from p2pfl_torrent.config.chunk_plan import plan_layout
+from p2pfl_torrent.config.swarm_terms import swarm_terms
 from p2pfl_torrent.core.genesis import Terms, decode_terms, encode_terms
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from p2pfl_torrent.core.routes.reduce.duties import is_linear
@@ -30,7 +32,7 @@ def secure(members: int = 10, **values: Any) -> PeerConfig:
 
 
 def terms_of(config: PeerConfig) -> Terms:
-    return config.terms(SPEC, config.plan_layout(SPEC))
+    return swarm_terms(config, SPEC)
 
 
 @pytest.mark.parametrize(
@@ -69,7 +71,7 @@ def test_rounds_wait_for_as_many_members_as_a_sum_needs(absent: int, needed: int
 
 def test_owners_give_no_sums_of_their_own_update() -> None:
     for config in (secure(federate__secure_sums=False), secure()):
-        has_sums = is_linear(terms_of(config), config.plan_layout(SPEC))
+        has_sums = is_linear(terms_of(config), plan_layout(config, SPEC))
         assert has_sums != config.federate.secure_sums
 
 

@@ -6,6 +6,7 @@ import pytest
 import yaml
 
 from p2pfl_torrent import PeerConfig
+from p2pfl_torrent.config.swarm_terms import swarm_terms
 from p2pfl_torrent.config.term_differences import explain_differences
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 
@@ -18,7 +19,7 @@ COPIES = [
 
 
 def terms(config):
-    return config.terms(SPEC, config.plan_layout(SPEC))
+    return swarm_terms(config, SPEC)
 
 
 @pytest.mark.parametrize("copy", COPIES)

@@ -17,6 +17,7 @@ import numpy as np
 import pytest
 
 from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.config.swarm_terms import swarm_terms
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.exchange.sampling import draw_members
 from p2pfl_torrent.core.genesis import decode_genesis, decode_terms, encode_terms
@@ -352,6 +353,6 @@ def test_these_members_are_drawn() -> None:
     sample = vectors("sample")
     config = PeerConfig().with_values(swarm__seed=0, federate__client_num=8, federate__sample=3)
     spec = ModelSpec((TensorSpec("w", "F32", (4,)),))
-    terms = config.terms(spec, config.plan_layout(spec))
+    terms = swarm_terms(config, spec)
     for round, drawn in enumerate(sample["drawn"], 1):
         assert sorted(draw_members(terms, round, sample["members"]).drawn) == drawn

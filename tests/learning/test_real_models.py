@@ -9,6 +9,7 @@ import torch
 from torch import nn
 
 from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.config.chunk_plan import plan_layout
 from p2pfl_torrent.core.model.chunking import decode_plain_chunk, encode_plain_chunk, slice_of
 from p2pfl_torrent.core.model.chunking_by_architecture import CHUNK_SIZE_RANGES
 from p2pfl_torrent.learning.architecture import architecture_of
@@ -34,7 +35,7 @@ def test_model_survives_in_chunks_of_its_family(
     spec = describe(model)
     made_of = architecture_of(model, spec)
     assert made_of.family == family
-    layout = PeerConfig().with_values(federate__mode="swarm").plan_layout(spec, made_of)
+    layout = plan_layout(PeerConfig().with_values(federate__mode="swarm"), spec, made_of)
     assert first in " ".join(map(layout.slice_name, layout.chunks[0].slices))
     low, high = CHUNK_SIZE_RANGES[made_of.family]
     sizes = [chunk.payload_bytes for chunk in layout.chunks]
@@ -55,9 +56,11 @@ def test_own_resnet18_has_torchvisions_chunks() -> None:
     for model in (ours, theirs):
         spec = describe(model)
         layouts.append(
-            PeerConfig()
-            .with_values(federate__mode="swarm")
-            .plan_layout(spec, architecture_of(model, spec))
+            plan_layout(
+                (PeerConfig().with_values(federate__mode="swarm")),
+                spec,
+                architecture_of(model, spec),
+            )
         )
     assert layouts[0].digest == layouts[1].digest
 

@@ -6,6 +6,7 @@ import torch
 from torch import nn
 
 from p2pfl_torrent import ConfigError, GradientStats, PeerConfig, Scaffold
+from p2pfl_torrent.config.chunk_plan import plan_layout
 from p2pfl_torrent.learning.state import describe
 
 
@@ -52,7 +53,7 @@ def test_gradient_statistics_are_unscaled():
         model, optimizer = parts(way)
         stats, layout = (
             GradientStats(model, optimizer),
-            PeerConfig().with_values(federate__mode="swarm").plan_layout(describe(model)),
+            plan_layout(PeerConfig().with_values(federate__mode="swarm"), describe(model)),
         )
         stats.watch(layout, "snip", history_window=1, max_steps=9, from_samples=False)
         scaler = torch.amp.GradScaler("cpu", enabled="scaler" in way)

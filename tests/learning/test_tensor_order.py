@@ -8,6 +8,7 @@ import pytest
 from torch import nn
 
 from p2pfl_torrent.config import PeerConfig, tensor_order_in_swarm
+from p2pfl_torrent.config.chunk_plan import plan_layout
 from p2pfl_torrent.config.term_differences import model_term
 from p2pfl_torrent.core.model.tensor_order import reorder_architecture, reorder_spec
 from p2pfl_torrent.learning.architecture import architecture_of
@@ -61,8 +62,8 @@ def test_model_is_cut_as_in_the_founders_program(
     assert reorder_spec(spec, order) == spec_there
     config = PeerConfig().with_values(chunk__architecture="transformer")
     architecture = reorder_architecture(architecture_of(ours, spec), order)
-    layout = config.plan_layout(spec_there, architecture)
-    assert layout == config.plan_layout(spec_there, architecture_of(theirs, spec_there))
+    layout = plan_layout(config, spec_there, architecture)
+    assert layout == plan_layout(config, spec_there, architecture_of(theirs, spec_there))
 
 
 def parts(names: Sequence[str], size: int = 4) -> nn.Module:

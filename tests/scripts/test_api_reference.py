@@ -9,7 +9,7 @@ import p2pfl_torrent
 from scripts.api_reference import GROUPS, ON_THE_PAGE_OF_LOGS, PAGE, locate, main, markdown, prose
 
 CALLED_BY_THE_LIBRARY = {
-    "PeerConfig": "checked validated admission_terms plan_layout with_stages terms new_run_id",
+    "PeerConfig": "checked validated",
     "GradientStats": "has_samples try_samples watch recall skip moments snip fisher",
     "Scaffold": "begin problem controls",
     "Aggregator": "update_spec state_spec first_state of_the_best",

@@ -6,6 +6,8 @@ import numpy as np
 import pytest
 
 from benchmarks.harness.learning_run import LearningRun
+from p2pfl_torrent.config.chunk_plan import plan_layout
+from p2pfl_torrent.config.swarm_terms import swarm_terms
 from p2pfl_torrent.core.exchange.route import OfferedFiles
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec, model_hash
@@ -65,8 +67,10 @@ def distances(sites, settings, monkeypatch, rounds=ROUNDS):
     usual = {"chunk.compression": "progressive", "chunk.num_chunks": 2, "topology.type": "full"}
     sizes = {"federate.client_num": len(names), "federate.total_round_num": rounds}
     config = configure(usual | sizes | settings)
-    layout, goal, found = config.plan_layout(MODEL), targets.mean(axis=0), {}
-    genesis = Genesis(config.terms(MODEL, layout), "run", "0", model_hash(MODEL, START).hex())
+    layout, goal, found = plan_layout(config, MODEL), targets.mean(axis=0), {}
+    genesis = Genesis(
+        swarm_terms(config, MODEL, layout), "run", "0", model_hash(MODEL, START).hex()
+    )
     links = SharedLinks(dict.fromkeys(names, Link(1e8, 1e8)))
 
     def measure(outcome, model):

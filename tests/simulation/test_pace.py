@@ -8,6 +8,8 @@ import numpy as np
 import pytest
 
 from benchmarks.harness.learning_run import LearningRun
+from p2pfl_torrent.config.chunk_plan import with_stages
+from p2pfl_torrent.config.swarm_terms import swarm_terms
 from p2pfl_torrent.core.exchange import round_clock, waiting
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.model.chunking import cut_evenly
@@ -50,9 +52,9 @@ class Site:
 def swarm(seconds, settings, *, rounds=3, rate=1e6):
     sizes = {"federate.client_num": len(seconds), "federate.total_round_num": rounds}
     config = configure({"topology.type": "full", **sizes, **settings})
-    layout = config.with_stages(cut_evenly(SPEC, num_chunks=4, block_size=512))
+    layout = with_stages(config, cut_evenly(SPEC, num_chunks=4, block_size=512))
     start = {"w": np.zeros((512, 8), np.float32)}
-    genesis = Genesis(config.terms(SPEC, layout), "run", "0", model_hash(SPEC, start).hex())
+    genesis = Genesis(swarm_terms(config, SPEC, layout), "run", "0", model_hash(SPEC, start).hex())
     sites = {str(number): Site(number, each) for number, each in enumerate(seconds)}
     links = SharedLinks(dict.fromkeys(sites, Link(rate, rate)))
     return LearningRun(

@@ -6,6 +6,8 @@ import numpy as np
 import pytest
 
 from benchmarks.harness.learning_run import LearningRun
+from p2pfl_torrent.config.chunk_plan import plan_layout
+from p2pfl_torrent.config.swarm_terms import swarm_terms
 from p2pfl_torrent.core.adaptation import rules
 from p2pfl_torrent.core.adaptation.observations import Observations, SpreadSeconds
 from p2pfl_torrent.core.genesis import Genesis
@@ -56,8 +58,10 @@ def unstarted(links, settings, rounds, learning_rounds=99, learner=Learner, upli
     }
     config = configure({**usual, **settings})
     model = ModelSpec((TensorSpec("w", "F32", learner.shape),))
-    layout, start = config.plan_layout(model), {"w": np.zeros(learner.shape, np.float32)}
-    genesis = Genesis(config.terms(model, layout), "run", "0", model_hash(model, start).hex())
+    layout, start = plan_layout(config, model), {"w": np.zeros(learner.shape, np.float32)}
+    genesis = Genesis(
+        swarm_terms(config, model, layout), "run", "0", model_hash(model, start).hex()
+    )
     shared = SharedLinks({str(k): link for k, link in enumerate(links)})
     return LearningRun(
         lambda closed, missed: SimulatedNetwork(
@@ -361,7 +365,7 @@ def test_in_the_mode_swarm_a_slow_downlink_leaves_the_others_updates_deep_enough
 
 
 def test_in_the_mode_swarm_only_a_link_that_stays_slow_gets_the_shallowest_update():
-    layout = configure(PROGRESSIVE).plan_layout(MODEL)
+    layout = plan_layout(configure(PROGRESSIVE), MODEL)
     quick = SpreadSeconds(10, 10, 10)
     slow = SpreadSeconds(1e4, 1e4, 1e4)
 

@@ -13,6 +13,8 @@ from blake3 import blake3
 
 from benchmarks.harness.learning_run import LearningRun
 from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.config.chunk_plan import RunRules, with_stages
+from p2pfl_torrent.config.swarm_terms import swarm_terms
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.model.aggregators import aggregator_names, make_aggregator
 from p2pfl_torrent.core.model.chunking import cut_model
@@ -124,14 +126,16 @@ def hash_of_run(name: str) -> str:
     )
     spec = make_aggregator(config.federate.aggregator).update_spec(MODEL)
     cut = cut_model(spec, num_chunks=3, block_size=1 << 14)
-    layout = config.with_stages(cut, has_thresholds=name.endswith(THRESHOLDS))
+    layout = with_stages(config, cut, RunRules(has_thresholds=name.endswith(THRESHOLDS)))
     start = {
         t.name: narrow(t.dtype, _random(t.name, t.size)).reshape(t.shape)
         if t.is_float
         else np.zeros(t.shape, np.int64)
         for t in MODEL.tensors
     }
-    genesis = Genesis(config.terms(MODEL, layout), "run", peers[0], model_hash(MODEL, start).hex())
+    genesis = Genesis(
+        swarm_terms(config, MODEL, layout), "run", peers[0], model_hash(MODEL, start).hex()
+    )
     links = SharedLinks({peer: Link(1e7, 1e7) for peer in peers})
     run = LearningRun(
         lambda closed, missed: SimulatedNetwork(

@@ -13,6 +13,8 @@ from benchmarks.harness.simulated_learner import Learner
 from benchmarks.harness.uneven_links import UnevenLinks
 from benchmarks.learning.pooled.site_loop import SiteLearner
 from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.config.chunk_plan import plan_layout
+from p2pfl_torrent.config.swarm_terms import swarm_terms
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.model.adam_correction import SIZES, ScaledWeights, sizes_to_send
 from p2pfl_torrent.core.model.aggregators import make_aggregator
@@ -45,9 +47,9 @@ def compute(config: PeerConfig, spec: ModelSpec, start: Arrays, sites: Sequence[
     Scaling, noise, the fixed point of secure sums, the mean and the outer step are the code of
     real peers. There are no messages, and no masks, which cancel exactly.
     """
-    layout = config.plan_layout(spec)
+    layout = plan_layout(config, spec)
     rng = Random(config.swarm.seed)
-    terms = config.terms(spec, layout)
+    terms = swarm_terms(config, spec, layout)
     rule = make_aggregator(config.federate.aggregator, terms.aggregation)
     whole = state_spec(layout, rule.optimizer)
     state = first_state(whole, start)
@@ -118,10 +120,10 @@ def simulate(
     fault: Fault | None = None,
 ) -> Arrays:
     """Return the final weights after the real exchange on these links. This takes far longer."""
-    layout = config.plan_layout(spec)
+    layout = plan_layout(config, spec)
     whole = state_spec(layout, make_aggregator(config.federate.aggregator).optimizer)
     initial = model_hash(whole, first_state(whole, start))
-    genesis = Genesis(config.terms(spec, layout), "run", "peer-0", initial.hex())
+    genesis = Genesis(swarm_terms(config, spec, layout), "run", "peer-0", initial.hex())
     peers = {PeerId(f"peer-{index}"): link for index, link in enumerate(links)}
 
     def on_outcome(outcome: Outcome, model: Arrays) -> None:

@@ -24,6 +24,7 @@ from p2pfl_torrent.config.key_validation import check_keys, flatten
 from p2pfl_torrent.config.open_keys import SECURE_ABSENT, START_WEIGHTS
 from p2pfl_torrent.config.plain_names import places_of
 from p2pfl_torrent.config.swarm_secret import new_secret, without_secret
+from p2pfl_torrent.config.swarm_terms import admission_terms
 from p2pfl_torrent.core.errors import ConfigError, quoted
 from p2pfl_torrent.core.membership.credentials import invitation_from_text, read_invitation
 from p2pfl_torrent.core.secure_sums.sum_group import MIN_SUM_MEMBERS
@@ -252,7 +253,7 @@ def _changed_keys(
     if arguments.secure_sums:
         # The previous run's file may have values for the other two keys that protect less.
         keys |= {"federate.secure_sums": True, SECURE_ABSENT: 0, START_WEIGHTS: "same"}
-        if config.admission_terms().admits_new_keys:
+        if admission_terms(config).admits_new_keys:
             keys["security.admission"] = "allowlist"
     return keys
 

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 import trio
 from msgspec.structs import replace
 
+from p2pfl_torrent.config.swarm_terms import admission_terms
 from p2pfl_torrent.core.agreement.meeting_terms import meeting_terms
 from p2pfl_torrent.core.errors import JoinError, RemoteProtocolError
 from p2pfl_torrent.core.genesis import (
@@ -94,7 +95,7 @@ class Directory:
         self._local = local
         self._nodes = parse_nodes(local.config.network.bootstrap)
         name = local.config.swarm.name
-        admission = local.config.admission_terms()
+        admission = admission_terms(local.config)
         terms = meeting_terms(name, admission)
         self._run_terms = replace(terms, name=name, admission=admission)
         self._proposal = Genesis(terms, secrets.token_hex(16), local.id, "0" * 64)

@@ -7,6 +7,7 @@ must find each other although none of them is in a swarm yet.
 from __future__ import annotations
 
 import dataclasses
+import secrets
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -18,6 +19,7 @@ from p2pfl_torrent.config import PeerConfig, SiteNames, explain_differences
 from p2pfl_torrent.config.metric_settings import direction_warning, require_direction
 from p2pfl_torrent.config.open_keys import proposes_rounds, with_rounds
 from p2pfl_torrent.config.stored_runs import adopt_join_timeout
+from p2pfl_torrent.config.swarm_terms import swarm_terms
 from p2pfl_torrent.config.term_differences import explain_stored_differences
 from p2pfl_torrent.core.errors import GenesisMismatchError, JoinError, RemoteProtocolError
 from p2pfl_torrent.core.genesis import Genesis, PreviousRun, Terms, decode_genesis, encode_terms
@@ -108,7 +110,9 @@ class SwarmSearch:
         self._agreement = result_for_run(config)
         if self._agreement is not None:
             model = with_result(setup.model, self._agreement)
-            setup = dataclasses.replace(setup, model=model, terms=config.terms(model, setup.layout))
+            setup = dataclasses.replace(
+                setup, model=model, terms=swarm_terms(config, model, setup.layout)
+            )
             earlier_model = None  # no version that had it could agree
         self.setup = setup
         self.uses_earlier_model = False
@@ -204,7 +208,7 @@ class SwarmSearch:
                 raise damage
             detail = "the swarm's genesis; it was fetched again from another peer"
             local.feed.emit(StorageChanged("damaged", detail))
-        if self.setup.uses_old_rules and self.setup.model.float_buffers:
+        if not self.setup.rules.knows_buffers and self.setup.model.float_buffers:
             local.feed.emit(WarningIssued("old rules", OLD_RULES_WARNING))
         if message := direction_warning(self._config, found.genesis.terms.metrics):
             local.feed.emit(WarningIssued("direction", message))
@@ -390,7 +394,7 @@ class SwarmSearch:
         """Return the genesis of a new swarm."""
         initial_hash = self.setup.start.hash.hex()
         frozen = frozen_bits(self.setup.terms, self.setup.layout, self.setup.model.frozen)
-        run_id = self._config.new_run_id()
+        run_id = self._config.swarm.run_id or secrets.token_hex(16)
         is_preferred = is_first_listed(local) and not self._config.swarm.newcomer
         return Genesis(
             self.setup.terms.with_total(self._own_rounds),

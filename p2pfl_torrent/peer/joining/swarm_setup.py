@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from itertools import product
 
 import msgspec
 
 from p2pfl_torrent.config import PeerConfig, tensor_order_in_swarm
 from p2pfl_torrent.config.auto_mode import adopt_choice
+from p2pfl_torrent.config.chunk_plan import NEW_RUN, RunRules, plan_layout
 from p2pfl_torrent.config.metric_settings import with_direction_of
-from p2pfl_torrent.core.genesis import EVEN_CUT, LATEST_CUT, Terms, coarse_cut_of, uses_thresholds
+from p2pfl_torrent.config.swarm_terms import rules_of, swarm_terms
+from p2pfl_torrent.core.genesis import THRESHOLDS, Terms, coarse_cut_of
 from p2pfl_torrent.core.meanings import adopt_meanings
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunking import Layout
@@ -42,8 +43,6 @@ class SwarmSetup:
         spec: the tensors that a round starts from: the model, and what the swarm keeps beside it.
         layout: how updates are cut into chunks and compressed.
         start: the weights with which this peer would start a new swarm.
-        uses_old_rules: whether the swarm was started by a version of this package that
-            treated buffers as weights and gave each ``int8`` vector a single scale.
     """
 
     terms: Terms
@@ -53,7 +52,7 @@ class SwarmSetup:
     spec: ModelSpec
     layout: Layout
     start: StartWeights
-    uses_old_rules: bool = False
+    rules: RunRules
 
 
 def make_setup(
@@ -61,41 +60,31 @@ def make_setup(
     model: ModelSpec,
     architecture: Architecture | None,
     weights: Arrays,
-    *,
-    use_old_rules: bool = False,
-    has_limit: bool = True,
-    is_even: bool = True,
-    coarse_cut: int = LATEST_CUT,
-    has_thresholds: bool = True,
+    rules: RunRules = NEW_RUN,
 ) -> SwarmSetup:
     """Derive the swarm's terms from this peer's configuration and model.
 
     Args:
         weights: of the model; arrays with other names are ignored.
-        use_old_rules: use the rules of such an old swarm; see `SwarmSetup`.
-        has_limit, is_even, coarse_cut, has_thresholds: as in ``PeerConfig.plan_layout``.
 
     Raises:
         ConfigError: the configuration does not fit the model.
     """
-    terms, layout = _terms(
-        config, model, architecture, use_old_rules, has_limit, is_even, coarse_cut, has_thresholds
-    )
+    terms, layout = _terms(config, model, architecture, rules)
     aggregator = make_aggregator(config.federate.aggregator)
     spec = state_spec(layout, aggregator.optimizer)
     spec.validate()
     state = first_state(spec, weights)
     start = StartWeights(state, model_hash(spec, state))
-    return SwarmSetup(terms, config, model, architecture, spec, layout, start, use_old_rules)
+    return SwarmSetup(terms, config, model, architecture, spec, layout, start, rules)
 
 
 def adapt_setup(config: PeerConfig, ours: SwarmSetup, theirs: Terms) -> SwarmSetup | None:
     """Adapt this peer's setup to the terms of an existing swarm; None if they are incompatible.
 
     They are compatible if they differ only in the order of the tensors, in the Unicode form of the
-    name, in what ``federate.mode: auto`` has chosen, or in being an old swarm with other rules for
-    buffers, ``int8``, chunk sizes, layers, rounding and the best round. For labels, see
-    ``adopt_meanings``.
+    name, in what ``federate.mode: auto`` has chosen, in their ``RunRules``, or in the direction of
+    the best round. For labels, see ``adopt_meanings``.
     """
     config = with_direction_of(adopt_choice(config, theirs), theirs.metrics)
     for model in (ours.model, without_scorers(ours.model)):
@@ -107,38 +96,13 @@ def adapt_setup(config: PeerConfig, ours: SwarmSetup, theirs: Terms) -> SwarmSet
     model = msgspec.structs.replace(model, compared=adopt_meanings(model.compared, theirs.compared))
     if architecture is not None:
         architecture = reorder_architecture(architecture, order)
-    is_even = theirs.architecture == EVEN_CUT
-    coarse_cut = coarse_cut_of(theirs)
-    has_thresholds = uses_thresholds(theirs)
-    for use_old_rules, has_limit in product((False, True), (True, False)):
-        terms, _ = _terms(
-            config,
-            model,
-            architecture,
-            use_old_rules,
-            has_limit,
-            is_even,
-            coarse_cut,
-            has_thresholds,
-        )
-        suffix = CODECS[config.chunk.compression].genesis_suffix
-        if theirs.compression + suffix == terms.compression:
-            terms = msgspec.structs.replace(terms, compression=theirs.compression)
-        if terms == msgspec.structs.replace(theirs, name=normalize_name(theirs.name)):
-            weights = ours.start.weights
-            found = make_setup(
-                config,
-                model,
-                architecture,
-                weights,
-                use_old_rules=use_old_rules,
-                has_limit=has_limit,
-                is_even=is_even,
-                coarse_cut=coarse_cut,
-                has_thresholds=has_thresholds,
-            )
-            return replace(found, terms=theirs)
-    return None
+    rules = rules_of(theirs, config, model, architecture)
+    terms, _ = _terms(config, model, architecture, rules)
+    if theirs.compression + CODECS[config.chunk.compression].genesis_suffix == terms.compression:
+        terms = msgspec.structs.replace(terms, compression=theirs.compression)
+    if terms != msgspec.structs.replace(theirs, name=normalize_name(theirs.name)):
+        return None
+    return replace(make_setup(config, model, architecture, ours.start.weights, rules), terms=theirs)
 
 
 def terms_as_adopted(config: PeerConfig, setup: SwarmSetup, theirs: Terms) -> Terms:
@@ -146,46 +110,28 @@ def terms_as_adopted(config: PeerConfig, setup: SwarmSetup, theirs: Terms) -> Te
     if (setup.terms.aggregator, setup.terms.clip_norm) != (theirs.aggregator, theirs.clip_norm):
         return setup.terms
     adopted = adopt_choice(config, theirs)
-    coarse_cut = coarse_cut_of(theirs)
-    has_thresholds = uses_thresholds(theirs)
-    has_same_rules = (coarse_cut, has_thresholds) == (
+    rules = RunRules(
+        coarse_cut=coarse_cut_of(theirs), has_thresholds=THRESHOLDS in theirs.compression
+    )
+    has_same_rules = (rules.coarse_cut, rules.has_thresholds) == (
         setup.layout.coarse_cut,
         setup.layout.has_thresholds,
     )
     if adopted == config and has_same_rules:
         return setup.terms
-    return _terms(
-        adopted, setup.model, setup.architecture, False, True, True, coarse_cut, has_thresholds
-    )[0]
+    return _terms(adopted, setup.model, setup.architecture, rules)[0]
 
 
 def terms_with_earlier_cut(config: PeerConfig, setup: SwarmSetup) -> Terms:
     """Return the terms that a swarm has if it was started without ``EVEN_CUT`` and thresholds."""
     if not setup.layout.is_even and not setup.layout.has_thresholds:
         return setup.terms
-    return _terms(config, setup.model, setup.architecture, False, True, False, 0, False)[0]
+    rules = RunRules(is_even=False, coarse_cut=0, has_thresholds=False)
+    return _terms(config, setup.model, setup.architecture, rules)[0]
 
 
 def _terms(
-    config: PeerConfig,
-    model: ModelSpec,
-    architecture: Architecture | None,
-    use_old_rules: bool,
-    has_limit: bool,
-    is_even: bool,
-    coarse_cut: int,
-    has_thresholds: bool,
+    config: PeerConfig, model: ModelSpec, architecture: Architecture | None, rules: RunRules
 ) -> tuple[Terms, Layout]:
-    if use_old_rules:
-        model = msgspec.structs.replace(model, buffers=frozenset())
-    layout = config.plan_layout(
-        model,
-        architecture,
-        has_limit=has_limit,
-        is_even=is_even,
-        coarse_cut=coarse_cut,
-        has_thresholds=has_thresholds,
-    )
-    if use_old_rules:
-        layout = replace(layout, compression=replace(layout.compression, one_scale=True))
-    return config.terms(model, layout), layout
+    layout = plan_layout(config, model, architecture, rules)
+    return swarm_terms(config, rules.exchanged(model), layout), layout

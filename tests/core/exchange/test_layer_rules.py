@@ -5,6 +5,7 @@ import math
 import pytest
 
 from p2pfl_torrent.config import combine_sources
+from p2pfl_torrent.config.chunk_plan import plan_layout
 from p2pfl_torrent.core.adaptation.observations import Arrival, ChunkArrivals, Observations
 from p2pfl_torrent.core.adaptation.rules import choose_layers, depth_worth_offering, layers_end
 from p2pfl_torrent.core.model.chunking import cut_evenly
@@ -53,7 +54,7 @@ def test_a_lead_waits_longer_for_the_fifth_layer(seconds, expected):
     ids=["far slower", "a little slower", "one of two", "a long training"],
 )
 def test_only_a_far_slower_owner_offers_five_layers(others, training, is_limited):
-    layout = combine_sources({"federate.mode": "auto"}).plan_layout(LAYOUT.spec)
+    layout = plan_layout(combine_sources({"federate.mode": "auto"}), LAYOUT.spec)
     uplink = layout.spec.nbytes / 100  # five layers take four seconds
     seen = Observations(uplinks=dict(enumerate(uplink * each for each in [1, *others])))
     assert depth_worth_offering(seen, layout, uplink, training) == 7  # only a probe is known

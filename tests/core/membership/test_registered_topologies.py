@@ -7,6 +7,7 @@ import pytest
 
 from p2pfl_torrent import ConfigError, PeerConfig, register_topology
 from p2pfl_torrent.config import config_warnings
+from p2pfl_torrent.config.swarm_terms import swarm_terms
 from p2pfl_torrent.config.term_differences import explain_differences
 from p2pfl_torrent.core.membership.overlay_topology import round_overlay
 from p2pfl_torrent.core.membership.registered_topologies import draw_graph
@@ -24,7 +25,7 @@ def regular(members, round, seed):
 def terms_of(**values):
     usual = {"topology.type": "own", "federate.client_num": 6, "federate.total_round_num": 5}
     config = PeerConfig.from_mapping(usual).with_values(**values)
-    return config.terms(SPEC, config.plan_layout(SPEC))
+    return swarm_terms(config, SPEC)
 
 
 def graph_of(roster, terms, round=1):

@@ -3,6 +3,7 @@
 import pytest
 
 from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.config.chunk_plan import plan_layout
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
@@ -19,7 +20,7 @@ SETTINGS = {
     "chunk": {"compression": "progressive", "num_chunks": 2},
 }
 CONFIG = PeerConfig.from_mapping(SETTINGS)
-LAYOUT = CONFIG.plan_layout(ModelSpec((TensorSpec("w", "F32", (2, 50_000)),)))
+LAYOUT = plan_layout(CONFIG, ModelSpec((TensorSpec("w", "F32", (2, 50_000)),)))
 OWNER = Identity.ephemeral()
 COMMON = {"layout": LAYOUT, "swarm": bytes(32), "round": 1, "base_hash": bytes(32)}
 FIRST, SECOND = bytes(32), bytes([1]) * 32

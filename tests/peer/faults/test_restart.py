@@ -11,6 +11,7 @@ from torch import nn
 
 from p2pfl_torrent import AsyncPeer
 from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.config.chunk_plan import plan_layout
 from p2pfl_torrent.core.genesis import decode_genesis
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.model.chunking import encode_plain_chunk
@@ -79,7 +80,7 @@ def write_unpublished_update(state_dir: Path) -> Manifest:
     """Create what a kill leaves behind before the last chunk of an update is stored."""
     model = nn.Linear(64, 64)
     spec = describe(model)
-    layout = config([]).plan_layout(spec)
+    layout = plan_layout(config([]), spec)
     assert len(layout.chunks) > 1
     files = [
         encode_plain_chunk(layout, k, to_arrays(model, spec)) for k in range(len(layout.chunks))

@@ -13,6 +13,7 @@ from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoi
 from p2pfl_torrent import AsyncPeer, ConfigError, GenesisMismatchError, PeerConfig
 from p2pfl_torrent.cli import main
 from p2pfl_torrent.config import explain_differences
+from p2pfl_torrent.config.swarm_terms import swarm_terms
 from p2pfl_torrent.core.genesis import encode_terms
 from p2pfl_torrent.core.meanings import adopt_meanings
 from p2pfl_torrent.integrations.exchange_schedule import Training
@@ -28,7 +29,7 @@ from tests.peer.swarms import until
 def terms_of(model, same=None, **keys):
     config = PeerConfig().with_values(**keys)
     local = LocalModel(config, model, evaluate=None, optimizer=None, calibration=None, same=same)
-    return config.terms(local.spec, config.plan_layout(local.spec))
+    return swarm_terms(config, local.spec)
 
 
 def refusal(ours, theirs):

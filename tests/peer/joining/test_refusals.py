@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from p2pfl_torrent import Joined, JoinRefused, PeerConfig
 from p2pfl_torrent.config.own_values import remember
+from p2pfl_torrent.config.swarm_terms import admission_terms
 from p2pfl_torrent.core.agreement.meeting_terms import meeting_terms
 from p2pfl_torrent.core.genesis import Genesis, encode_terms
 from p2pfl_torrent.core.membership.member_messages import Join
@@ -116,7 +117,7 @@ async def test_strangers_neither_fill_the_log_nor_hide_a_listed_site(autojump_cl
     lines = []
     events = []
     notices = WaitNotices(CLOSED, "local", 2, lines.append)
-    terms = meeting_terms("swarm", CLOSED.admission_terms())
+    terms = meeting_terms("swarm", admission_terms(CLOSED))
     async with trio.open_nursery() as nursery:
         refusals = Refusals(CLOSED, events.append, nursery.start_soon)
         refusals.compare_with(terms, Genesis(terms, "run", "local", "0" * 64))
@@ -137,7 +138,7 @@ async def test_strangers_neither_fill_the_log_nor_hide_a_listed_site(autojump_cl
 async def test_the_samples_of_a_long_list_are_not_cut_off():
     hashed = "a value with the hash " + "0" * 32
     remember(hashed, json.dumps([f"the long name of class {number}" for number in range(1000)]))
-    terms = replace(meeting_terms("", CLOSED.admission_terms()), name="swarm", model="model")
+    terms = replace(meeting_terms("", admission_terms(CLOSED)), name="swarm", model="model")
     ours = replace(terms, compared=(("classes", hashed),))
     theirs = replace(terms, compared=(("classes", hashed.replace("0", "1")),))
     refusals = Refusals(CLOSED, lambda event: None, lambda task: None)

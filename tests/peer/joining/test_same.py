@@ -14,6 +14,7 @@ from torch import nn
 from p2pfl_torrent import AsyncPeer, ConfigError, GenesisMismatchError, P2PFLError, Peer
 from p2pfl_torrent.config import PeerConfig, explain_differences
 from p2pfl_torrent.config.own_values import own_value
+from p2pfl_torrent.config.swarm_terms import swarm_terms
 from p2pfl_torrent.core.genesis import encode_terms
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from p2pfl_torrent.peer.local.same_values import meanings
@@ -61,7 +62,7 @@ def test_a_long_value_is_shown_at_its_site_and_sent_as_a_hash(count, shown):
         compared = meanings({"classes": [f"class {n}" for n in range(count)]}, {})
         spec = ModelSpec((TensorSpec("w", "F32", (2, 2)),), compared=compared)
         config = PeerConfig().checked()
-        return config.terms(spec, config.plan_layout(spec))
+        return swarm_terms(config, spec)
 
     assert re.search(shown, explain_differences(terms(count), terms(count - 1)))
     assert b"class 0" not in encode_terms(terms(count))

@@ -12,6 +12,7 @@ import trio
 from torch import nn
 
 from p2pfl_torrent import AsyncPeer, PeerConfig
+from p2pfl_torrent.config.swarm_terms import swarm_terms
 from p2pfl_torrent.core.errors import JoinError
 from p2pfl_torrent.core.genesis import Genesis, Terms
 from p2pfl_torrent.core.membership.statements import ACTIVE, encode_batch, sign_record
@@ -173,7 +174,7 @@ async def test_two_swarms_started_separately_become_one(
 def terms() -> Terms:
     values = PeerConfig().with_values(federate__mode="swarm", security__admission="open")
     spec = describe(nn.Linear(4, 2))
-    return values.terms(spec, values.plan_layout(spec))
+    return swarm_terms(values, spec)
 
 
 def genesis(run_id: str) -> Genesis:

@@ -9,6 +9,7 @@ import pytest
 from torch import nn
 
 from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.config.chunk_plan import RunRules
 from p2pfl_torrent.core.genesis import decode_terms
 from p2pfl_torrent.learning.architecture import architecture_of
 from p2pfl_torrent.learning.state import describe, snapshot
@@ -61,7 +62,7 @@ def setup_for(*, use_old_rules: bool = False, **values: Any) -> SwarmSetup:
         spec,
         architecture_of(network, spec),
         snapshot(network, spec),
-        use_old_rules=use_old_rules,
+        RunRules(knows_buffers=not use_old_rules),
     )
 
 

@@ -5,6 +5,7 @@ from torch import nn
 
 from p2pfl_torrent import AsyncPeer, PeerConfig
 from p2pfl_torrent.config import combine_sources
+from p2pfl_torrent.config.chunk_plan import RunRules, plan_layout
 from p2pfl_torrent.core.model import chunking
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from p2pfl_torrent.peer.joining.swarm_setup import adapt_setup, make_setup
@@ -17,18 +18,18 @@ def test_chunks_of_seven_billion_parameters_have_a_largest_size(mode):
     shapes = [(32000, 4096), *[(4096, 4096), (11008, 4096), (4096,)] * 112]
     spec = ModelSpec(tuple(TensorSpec(f"t{k}", "BF16", shape) for k, shape in enumerate(shapes)))
     config = PeerConfig().with_values(federate__mode=mode, topology__type="full")
-    sizes = [chunk.payload_bytes for chunk in config.plan_layout(spec).chunks]
+    sizes = [chunk.payload_bytes for chunk in plan_layout(config, spec).chunks]
     assert max(sizes) <= chunking.MAX_CHUNK_BYTES
 
 
 def test_swarms_of_earlier_versions_keep_their_chunks(monkeypatch):
     monkeypatch.setattr(chunking, "MAX_CHUNK_BYTES", 16 << 10)
     spec = ModelSpec((TensorSpec("w", "F32", (1024, 256)),))
-    assert len(PeerConfig().with_values(federate__mode="swarm").plan_layout(spec).chunks) == 20
+    assert len(plan_layout(PeerConfig().with_values(federate__mode="swarm"), spec).chunks) == 20
     config = PeerConfig().with_values(federate__mode="reduce", topology__type="full")
     new = make_setup(config, spec, None, {})
     for has_limit in (False, True):
-        old = make_setup(config, spec, None, {}, has_limit=has_limit, is_even=False)
+        old = make_setup(config, spec, None, {}, RunRules(has_chunk_limit=has_limit, is_even=False))
         assert (len(old.layout.chunks) == 20) is not has_limit
         assert adapt_setup(config, new, old.terms).layout == old.layout != new.layout
         assert adapt_setup(config, old, new.terms).layout == new.layout
@@ -36,7 +37,9 @@ def test_swarms_of_earlier_versions_keep_their_chunks(monkeypatch):
 
 def small_setup(keys, **options):
     config = combine_sources({"federate.mode": "auto", "federate.client_num": 26}, keys)
-    return make_setup(config, ModelSpec((TensorSpec("w", "F32", (600, 64)),)), None, {}, **options)
+    return make_setup(
+        config, ModelSpec((TensorSpec("w", "F32", (600, 64)),)), None, {}, RunRules(**options)
+    )
 
 
 @pytest.mark.parametrize(
@@ -59,13 +62,15 @@ def test_a_small_model_is_cut_by_the_bytes_that_are_sent(keys, chunks):
     assert len(new.layout.chunks) == chunks
     assert (new.terms == old.terms) == (chunks not in (4, 13))
     assert adapt_setup(new.config, new, old.terms).layout == old.layout
-    assert PeerConfig.from_mapping(new.config.to_mapping()).plan_layout(new.model) == new.layout
+    assert plan_layout(PeerConfig.from_mapping(new.config.to_mapping()), new.model) == new.layout
 
 
 def test_groups_with_layers_have_a_chunk_for_each_section_unless_the_swarm_is_older():
     spec = ModelSpec((TensorSpec("w", "F32", (2048, 1024)),))
     config = PeerConfig.from_mapping({"federate": {"mode": "auto", "client_num": 100}})
-    new, old = (make_setup(config, spec, None, {}, is_even=is_even) for is_even in (True, False))
+    new, old = (
+        make_setup(config, spec, None, {}, RunRules(is_even=is_even)) for is_even in (True, False)
+    )
 
     assert (len(new.layout.chunks), len(old.layout.chunks)) == (new.terms.topology.sections, 128)
     assert adapt_setup(config, new, old.terms).layout == old.layout

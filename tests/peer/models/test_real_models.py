@@ -12,6 +12,7 @@ import trio
 from torch import nn
 
 from p2pfl_torrent import AsyncPeer, RoundReport
+from p2pfl_torrent.config.chunk_plan import plan_layout
 from p2pfl_torrent.core.user_events import ChunkReceived
 from p2pfl_torrent.learning.architecture import architecture_of
 from p2pfl_torrent.learning.state import describe
@@ -84,7 +85,7 @@ async def test_three_peers_get_the_exact_average(
     chunk = {"num_chunks": num_chunks, "block_size": 262144}
     spec = describe(start)
     architecture = architecture_of(start, spec)
-    layout = config(PEERS, [], "", {"chunk": chunk}).plan_layout(spec, architecture)
+    layout = plan_layout(config(PEERS, [], "", {"chunk": chunk}), spec, architecture)
     assert max(cut.payload_bytes for cut in layout.chunks) >= largest
     swarm = Swarm(copy.deepcopy(start), chunk)
     await swarm.run_round()

@@ -11,6 +11,7 @@ from torch import nn
 
 from p2pfl_torrent import AsyncPeer, PeerConfig
 from p2pfl_torrent.config import explain_differences
+from p2pfl_torrent.config.swarm_terms import swarm_terms
 from p2pfl_torrent.core.genesis import MAX_GENESIS_BYTES, encode_terms
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from tests.peer.swarms import all_done, identities, swarm
@@ -46,11 +47,11 @@ def test_the_terms_of_a_large_graph_fit_into_a_genesis(
 ) -> None:
     sections = {"federate": {"client_num": 104}, "topology": topology(members, graph)}
     config = PeerConfig.from_mapping(sections)
-    terms = config.terms(SPEC, config.plan_layout(SPEC))
+    terms = swarm_terms(config, SPEC)
     assert len(encode_terms(terms)) < MAX_GENESIS_BYTES
     assert len(config.topology_terms().custom_graph) == len(graph)
     other = config.with_values(topology__custom_graph={**graph, 1: [3]})
-    text = explain_differences(terms, other.terms(SPEC, other.plan_layout(SPEC)))
+    text = explain_differences(terms, swarm_terms(other, SPEC))
     assert text.startswith("the hash of topology.custom_graph and topology.members is ")
 
 

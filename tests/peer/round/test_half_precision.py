@@ -7,6 +7,7 @@ import torch
 from safetensors.torch import load_file
 from torch import nn
 
+from p2pfl_torrent.config.chunk_plan import RunRules
 from p2pfl_torrent.core.model.chunking import slice_of
 from p2pfl_torrent.core.model.thresholds import make_thresholds, round_by_thresholds
 from p2pfl_torrent.core.round.patches import apply_patch
@@ -138,7 +139,9 @@ OLDER = {
 async def test_sites_round_as_an_older_founder_does(
     tmp_path, monkeypatch, dtype, settings, expected
 ):
-    makers = iter([partial(make_setup, has_thresholds=False), make_setup, make_setup])
+    makers = iter(
+        [partial(make_setup, rules=RunRules(has_thresholds=False)), make_setup, make_setup]
+    )
     monkeypatch.setattr(array_peer, "make_setup", lambda *arguments: next(makers)(*arguments))
     sites = Sites(tmp_path, 3, ROUNDS, *settings)
 
@@ -152,7 +155,9 @@ async def test_sites_round_as_an_older_founder_does(
 async def test_an_older_run_names_the_key_that_has_changed(tmp_path, monkeypatch):
     sites = Sites(tmp_path, 2, ROUNDS)
     with monkeypatch.context() as patch:
-        patch.setattr(array_peer, "make_setup", partial(make_setup, has_thresholds=False))
+        patch.setattr(
+            array_peer, "make_setup", partial(make_setup, rules=RunRules(has_thresholds=False))
+        )
         await run(sites, make_model(BF16))
 
     sites.settings["chunk"] = {"block_size": 1 << 15}

@@ -10,6 +10,7 @@ import torch
 import trio
 
 from p2pfl_torrent import AsyncPeer, PeerConfig
+from p2pfl_torrent.config.chunk_plan import plan_layout
 from p2pfl_torrent.core.model import chunking
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from p2pfl_torrent.core.routes.reduce import duties
@@ -53,7 +54,7 @@ async def test_a_round_completes_with_a_manifest_for_each_chunk(secure_sums, tmp
 
 def test_140_gigabytes_have_layers_and_manifests_that_take_little_memory(tmp_path):
     spec = ModelSpec(tuple(TensorSpec(f"w{k}", "BF16", (12_500, 8_000)) for k in range(700)))
-    layout = PeerConfig().with_values(federate__mode="auto").plan_layout(spec)
+    layout = plan_layout(PeerConfig().with_values(federate__mode="auto"), spec)
     assert layout.num_layers
     assert layout.num_files <= 65_536
     assert max(chunk.payload_bytes for chunk in layout.chunks) < 20e6

@@ -6,6 +6,7 @@ import pytest
 
 from p2pfl_torrent import PeerConfig
 from p2pfl_torrent.cli.exchange_estimate import example_layout
+from p2pfl_torrent.config.swarm_terms import swarm_terms
 from p2pfl_torrent.core.user_events import Left, RoundFinished
 from p2pfl_torrent.runlog.history.findings import Findings
 from p2pfl_torrent.runlog.history.fleet import FleetEvent
@@ -83,7 +84,7 @@ def test_the_page_says_only_that_the_peers_were_killed(tmp_path):
 def test_a_peer_advises_a_longer_deadline_only_for_a_live_member(status, is_live):
     config = PeerConfig.from_mapping({"bittorrent.timeout": 60})
     layout = example_layout(config, 1)
-    terms = config.terms(layout.spec, layout)
+    terms = swarm_terms(config, layout.spec, layout)
     live = dict.fromkeys(IDS[: 3 if is_live else 2], 1)
     finished = report(1, owners=owners("complete", "complete", status))
     warnings = round_warnings(finished, terms, IDS[0], live, 4)
