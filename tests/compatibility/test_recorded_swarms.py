@@ -83,6 +83,14 @@ async def test_a_recorded_swarm_continues_to_its_last_round(archive: Path, tmp_p
     assert len(verified.confirmed_by) == len(reports)
 
 
+@pytest.mark.slow
+@pytest.mark.seeds(20)
+async def test_a_lead_that_restarts_waits_for_a_site_that_only_another_has_seen(tmp_path):
+    unpack(Path(__file__).parent / "format-3-6b3dba65" / "killed-auto-layers.tar.xz", tmp_path)
+    reports = await run_swarm(tmp_path, RECORDED_ROUNDS + 1)
+    assert {report.closed_by for (report,) in reports} == {"complete"}
+
+
 @each_recorded("killed-large-reduce.tar.xz")
 async def test_a_recorded_swarm_gets_line_scales_after_its_open_round(path, tmp_path, monkeypatch):
     rounds = {True: set(), False: set()}

@@ -25,6 +25,7 @@ PAUSE = 0.2  # seconds between two checks of the members
 ASK_PAUSE = 1.0  # seconds between two requests for the round that the members are in
 HURRIED_PATIENCE = 2.0  # seconds for their answers while a round's deadline is running
 ANSWER_LIFETIME = 3.0  # seconds; members that began without this peer are soon in a later round
+RECORD_DELAY = 3.0  # seconds in which a record that one member has usually reaches the others
 REMINDER = 30.0  # seconds after which an unchanged number of members is reported again
 LONG_DOWNLOAD = 3.0  # seconds after which a download from this peer is worth a line
 LATER_REMINDER = 600.0  # seconds between further reports of a long wait
@@ -228,6 +229,18 @@ class Gatherer:
                 return step
             if must_resume():
                 return Step.RESUME
+            await self._runtime.sleep(PAUSE)
+
+    async def until_known(self, own_round: int) -> None:
+        """Wait briefly for the records of the peers that a ready member has seen already.
+
+        Otherwise this peer would begin without them, and could sign averages without their updates.
+        """
+        until = self._runtime.now() + RECORD_DELAY
+        while self._runtime.now() < until:
+            gathering = self.here(own_round)
+            if not (gathering.is_restart and gathering.ready and gathering.here < self.needed):
+                return
             await self._runtime.sleep(PAUSE)
 
     async def until_ready(self, until: float) -> None:

@@ -163,6 +163,7 @@ class JoinProcedure:
         had_others = bool(self._runtime.others())
         self._readiness.report(Ready(own_round))
         self._was_ready = True
+        await gatherer.until_known(own_round)
         until = self._runtime.now() + self._life.patience.edges
         await gatherer.until_ready(until)
         await self._runtime.open_edges(until)
