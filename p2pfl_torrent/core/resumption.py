@@ -61,6 +61,9 @@ def decide_resumption(
         is_restart: whether the state directory has the plan of an earlier start.
     """
     end = plan.end_of(round)
+    # A loop that is stranded in its last step gets its error before it can save that step.
+    if is_restart and kept.is_stored and round == plan.rounds and step <= end:
+        return Resumption(Weights.STORED, exchanges=True)
     # The checkpoint has no step of this round, and the swarm's weights are at least as new.
     if step <= plan.end_of(round - 1):
         return Resumption(Weights.START)

@@ -19,6 +19,7 @@ AHEAD = Resumption(Weights.START, is_ahead=True)
 
 TABLE = {
     "no checkpoint": (0, 2, STORED, TRAINS_ROUND),
+    "an earlier checkpoint, and the last round is open": (10, 4, STORED, SENDS_STORED),
     "an earlier round": (7, 2, IN_MODEL, TRAINS_ROUND),
     "the round's start": (10, 2, STORED, TRAINS_ROUND),
     "within the round": (15, 2, IN_MODEL, Resumption(Weights.CHECKPOINT)),
