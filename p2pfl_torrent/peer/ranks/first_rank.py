@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Any
@@ -63,21 +64,25 @@ def rank_tasks(
     """Return the tasks that `FirstRankPeer` requests from every rank."""
     batches = () if calibration is None else calibration
     frozen = frozen_tasks(spread.model)
+    # Weights can still be restored when the peer has ended, and has let go of the optimizers.
+    references = [weakref.ref(each) for each in all_optimizers(optimizer)]
     return {
         **frozen,
         "changed": lambda names: spread.at_any_rank(frozen["changed"](names), names),
         "differing": spread.differing,
         "gather": spread.gather,
-        "scatter": partial(_scatter, spread, optimizer),
+        "scatter": partial(_scatter, spread, references),
         "evaluate": lambda _: None if evaluate is None else spread.run(partial(measure, evaluate)),
         "reset": lambda _: reset_optimizers(optimizer),
         "recalibrate": lambda _: spread.run(partial(recalibrate, batches=batches)),
     }
 
 
-def _scatter(spread: SpreadModel, given: Optimizers | None, names: Sequence[str]) -> None:
+def _scatter(
+    spread: SpreadModel, optimizers: Sequence[weakref.ref[Any]], names: Sequence[str]
+) -> None:
     """As ``SpreadModel.scatter``, and give this rank's master weights the same values."""
-    copies = _find_master_weights(given, spread.model)
+    copies = _find_master_weights([alive for each in optimizers if (alive := each())], spread.model)
     spread.scatter(names)
     refresh_master_weights(copies)
 
