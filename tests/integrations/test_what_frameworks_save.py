@@ -31,7 +31,7 @@ def reloaded(value):
 
 
 def train(schedule, model, **facts):
-    schedule.begin(Training(model, lambda: None, epoch=1, total=2, **facts))
+    schedule.begin(Training(model, lambda: None, epoch=1, total=4, **facts))
     while not schedule.step(lambda: None):
         pass
     schedule.end()

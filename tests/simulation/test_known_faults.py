@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import pytest
 
+from p2pfl_torrent.core.exchange import waiting
+from simulation import simulated_run
 from simulation.fault_injector import parse_fault
 from simulation.seed_runner import run
 from simulation.simulated_run import Case, SimulatedRun
@@ -87,7 +89,9 @@ WIPED = three_sites(
 
 
 @pytest.mark.thorough
-def test_a_wiped_peer_signs_again_if_the_only_copy_of_its_update_has_left():
+def test_a_wiped_peer_signs_again_if_the_only_copy_of_its_update_has_left(monkeypatch):
+    for module in (waiting, simulated_run):  # these faults need rounds that go on without a site
+        monkeypatch.setattr(module, "SHORT_PATIENCE", 0.0)
     simulated = SimulatedRun(WIPED)
     assert simulated.run().violation == ""
     leaver, wiped, other = map(simulated.network.process, ("p000", "p001", "p002"))

@@ -23,9 +23,7 @@ LONG_ROUND = 60.0  # seconds, a tenth of the default time-out; shorter rounds ne
 MAX_WAIT = 86_400.0  # seconds for which announced work is trusted
 TRAININGS = 3  # how many usual trainings a silent program, or a lost member, is given
 MIN_SILENCE = 600.0  # seconds; enough to save or to plot, and to restart a machine
-SHORT_PATIENCE = (
-    60.0  # seconds, in short rounds; enough to restart a program, or for a short outage
-)
+SHORT_PATIENCE = 60.0  # seconds, in short rounds; enough to restart a program, or for an outage
 MAX_PATIENT_MEMBERS = 20  # in a larger swarm some member is always away, and each matters less
 RECENT_TRAININGS = 10  # the longest of these is usual, since every tenth round may validate
 MAX_BLOCK_SECONDS = 120.0  # a transfer keeps its pace if a block arrives at least this often

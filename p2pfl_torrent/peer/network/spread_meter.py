@@ -25,9 +25,7 @@ MAX_PROBES = 2 * len(SHARES)  # each may be repeated
 LEAST_BYTES = 2 << 10  # of a probe; fewer show only the round trip
 ROUND_TRIPS = 2  # of a probe on any link: one for its answer, and one for TCP's window to grow
 QUICK_SECONDS = 0.1  # beyond those round trips; only then a larger probe follows
-MOST_SECONDS = (
-    0.4  # of each step before the training: opening a stream, a probe, the others' probes
-)
+MOST_SECONDS = 0.4  # of each step: opening a stream, a probe, waiting for the others' probes
 SURPRISE = 2  # times the estimate before; a busy processor explains that better than a slow link
 SLOW_SECONDS = 2.0  # a member that announces more has found a slow link
 POLL_SECONDS = 0.02

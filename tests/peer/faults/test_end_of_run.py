@@ -212,7 +212,8 @@ async def test_members_that_finish_the_run_among_themselves_are_warned(
     async def finish() -> None:
         async with trio.open_nursery() as nursery:
             for site in sites[:2]:
-                nursery.start_soon(site.take_part, site.peer(addresses, 4, join_timeout=1.0))
+                peer = site.peer(addresses, 4, join_timeout=1.0, absence_timeout=0)
+                nursery.start_soon(site.take_part, peer)
 
     with trio.fail_after(TEST_TIMEOUT), pytest.warns(P2PFLWarning) as caught:
         await finish()

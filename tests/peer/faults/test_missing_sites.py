@@ -11,6 +11,7 @@ import trio
 from torch import nn
 
 from p2pfl_torrent import AsyncPeer, ConfigError, Peer, PeerConfig, PeerStoppedError, UpdateError
+from p2pfl_torrent.wording import short_id
 from tests.peer.sites import SECURE, STOP, Sites, nudge
 from tests.peer.swarms import TEST_TIMEOUT, until
 
@@ -20,7 +21,7 @@ async def test_a_secure_sum_names_the_site_without_data(tmp_path):
     run = Sites(tmp_path, 3, SECURE)
     await run.run(nn.Linear(8, 8), samples=lambda number, round: 0 if number == 2 else 10)
     cause = "had no update, as with num_samples 0 or after a restart, and a secure sum needs 3"
-    assert len(run.warned(f"because {run.ids[2]} {cause}")) == 2
+    assert len(run.warned(f"because {short_id(run.ids[2])} {cause}")) == 2
     assert len(run.warned(f"because this site {cause}")) == 1
     assert not run.warned("bittorrent.timeout")
 
@@ -58,7 +59,8 @@ async def test_a_site_that_is_stopped_and_returns_costs_one_secure_sum(tmp_path)
     async with trio.open_nursery() as nursery:
         first, *_ = await run.run(nn.Linear(8, 8), train)
     assert [len(report.counted) for report in first.reports.values()] == [3, 0, 3]
-    assert run.warned(f"{run.ids[2]} has left, because its program ended its loop. Nothing is")
+    leaver = short_id(run.ids[2])
+    assert run.warned(f"{leaver} has left, because its program ended its loop. Nothing is")
 
 
 @pytest.mark.thorough
@@ -106,7 +108,7 @@ def test_a_site_that_waits_is_told_at_once_who_has_left_and_why(error, cause):
                 pass
             raise KeyboardInterrupt
     waiting.join()
-    assert left[0] in warning
+    assert short_id(left[0]) in warning
     assert cause in warning
     assert warning.endswith("give it this site's whole address.")
 

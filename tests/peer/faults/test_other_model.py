@@ -63,7 +63,7 @@ async def run(count, total, settings, faulty, rounds, prepare=lambda member: Non
             miscompute(member, rounds)
             prepare(member)
 
-    federate = {**settings.get("federate", {}), "total_round_num": total}
+    federate = {**settings.get("federate", {}), "total_round_num": total, "absence_timeout": 0}
     sections = {**settings, "federate": federate}
     async with swarm(count, before_exchange=before_exchange, **sections) as members:
         await all_done(members)

@@ -216,7 +216,7 @@ async def connected_spy(victim: Member, identity: Identity | None = None) -> Asy
 
 @pytest.mark.thorough
 async def test_only_invited_peers_receive_data(tmp_path: Path) -> None:
-    async with a_closed_swarm(2, tmp_path) as (members, stop):
+    async with a_closed_swarm(2, tmp_path, federate={"absence_timeout": 0}) as (members, stop):
         victim = members[0]
         senders: list[str] = []
         await victim.node.local.gossip.subscribe(

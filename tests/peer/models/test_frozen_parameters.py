@@ -9,7 +9,8 @@ from torch import nn
 from p2pfl_torrent import GenesisMismatchError, P2PFLWarning, Peer, PeerConfig
 from p2pfl_torrent.learning.adapter_settings import adapter_settings
 from p2pfl_torrent.peer.local import unshared_part
-from tests.peer.sites import Sites, are_equal, mean, stopping_in
+from tests.peer.sites import Sites, are_equal, mean, nudge, stopping_in
+from tests.peer.swarms import until
 
 COMPARE = {"chunk": {"frozen": "compare"}}
 
@@ -92,7 +93,11 @@ async def test_a_private_adapter_has_its_own_settings(is_earlier_run, tmp_path, 
         alphas = [4, 4] if is_earlier_run else [4, 5]
         await run.run(lambda k: with_private_adapter(alphas[k]), stopping_in(2), only=[0, 1])
 
-    sites = await run.run(lambda number: with_private_adapter(4 + number))
+    async def wait_for_newcomer(site, round):
+        await until(lambda: len(site.peer.statistics().members) == 3)
+        await nudge(site, round)
+
+    sites = await run.run(lambda number: with_private_adapter(4 + number), wait_for_newcomer)
 
     assert min(sites[0].reports) == 2
     heads = [site.model.head.trained.state_dict() for site in sites]

@@ -51,10 +51,10 @@ async def relayed_sites(world, keys=({}, {}), *, transport="", **work):
 @pytest.mark.parametrize("transport", ["", "/tls/ws"], ids=["tcp", "proxy"])
 async def test_a_round_is_faster_than_one_connection_allows(world, monkeypatch, transport):
     monkeypatch.setenv("https_proxy", f"{PROXY_IP}:{PORT}")
-    async with relayed_sites(world, transport=transport) as sites:
+    async with relayed_sites(world, transport=transport, rounds=3) as sites:
         pass
     for site in sites:
-        assert site.seconds[1] < 0.75 * ON_ONE_CONNECTION
+        assert site.seconds[2] < 0.75 * ON_ONE_CONNECTION  # trials may last into round 2
         assert min(site.most_connections.values()) > 1
         assert site.machine.num_dials <= 5  # what `ufw limit` at the node allows
 

@@ -232,7 +232,8 @@ async def test_a_member_may_stop_at_any_step(
             stop()
 
     monkeypatch.setattr(SumMachine, "answer", answer_and_stop)
-    training, sections = Training(stop_after_round_one), settings(tmp_path, 4, total_round_num=2)
+    training = Training(stop_after_round_one)
+    sections = settings(tmp_path, 4, total_round_num=2, absence_timeout=0)
     async with swarm_with_victim(tmp_path, sections, training) as (members, stop, _):
         others = members[:3]
         await all_done(others)
