@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import difflib
 import math
 import re
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from itertools import pairwise
 from typing import TypeVar
 
@@ -66,6 +67,14 @@ def describe_equal_rows(heads: Sequence[str], rows: Sequence[Sequence[str]]) -> 
 def joined(words: Sequence[str]) -> str:
     """Join words to ``a``, ``a and b`` or ``a, b and c``."""
     return " and ".join([", ".join(words[:-1]), words[-1]] if len(words) > 1 else words)
+
+
+def suggest(word: str, known: Collection[str]) -> str:
+    """Return the end of a sentence on a wrong word: the closest known one, or else all of them."""
+    if close := difflib.get_close_matches(word, known, n=1):
+        return f"did you mean {close[0]}?"
+    *others, last = known
+    return f"use {', '.join(others)} or {last}." if others else f"use {last}."
 
 
 def named(labels: Sequence[str]) -> str:

@@ -9,8 +9,9 @@ from typing import Any
 
 from p2pfl_torrent.core import quantities
 from p2pfl_torrent.core.errors import quoted
+from p2pfl_torrent.wording import suggest
 from testnet import sites
-from testnet.plans.fleet_schema import FleetTable, read_toml, suggestion
+from testnet.plans.fleet_schema import FleetTable, read_toml
 from testnet.plans.plan import LinkShape
 from testnet.testnet_errors import DescriptionError
 
@@ -92,7 +93,7 @@ def _profile(
     if "like" in table.data:
         other = table.text("like", "")
         if other not in own and other not in package:
-            raise table.error("like", f"is {quoted(other)}: {suggestion(other, [*package, *own])}")
+            raise table.error("like", f"is {quoted(other)}: {suggest(other, [*package, *own])}")
         if other in above or (other == name and name not in package):
             raise table.error("like", f"is {quoted(other)}, which is itself based on {name}")
         base = _profile(other, own, package, (*above, name))
@@ -125,7 +126,6 @@ def look_up(name: str, profiles: Mapping[str, Profile], key: str) -> Profile:
     """
     if name not in profiles:
         raise DescriptionError(
-            f"{key} is neither a device of the package nor in [profiles]: "
-            f"{suggestion(name, profiles)}"
+            f"{key} is neither a device of the package nor in [profiles]: {suggest(name, profiles)}"
         )
     return profiles[name]

@@ -88,7 +88,7 @@ RULES = {
     ),  # libp2p uses those from base58 to google for keys, handshakes and messages
     # the only package with torch
     "learning": may_import(
-        "core system", "torch torchvision numpy safetensors msgspec sklearn transformers"
+        "core system wording", "torch torchvision numpy safetensors msgspec sklearn transformers"
     ),
     "config": may_import("core system wording", "yaml msgspec"),
     "statistics": may_import("core", "msgspec"),

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import difflib
 import os
 import sys
 from collections.abc import Mapping
@@ -17,6 +16,7 @@ from p2pfl_torrent.core.user_input import match_word
 from p2pfl_torrent.learning.demo.datasets import Dataset, load_dataset, prepare_dataset
 from p2pfl_torrent.learning.demo.partition import parse_scheme, partition
 from p2pfl_torrent.learning.demo.recipes import RECIPES, OnMerge, Recipe
+from p2pfl_torrent.wording import suggest
 
 if TYPE_CHECKING:  # torch takes seconds to import, and not every use of a task needs it
     from p2pfl_torrent.learning.demo.trainer import Trainer
@@ -95,8 +95,7 @@ def configured_recipe(section: TaskSection) -> Recipe:
     """
     recipe = RECIPES.get(match_word(section.recipe, RECIPES))
     if recipe is None:
-        close = difflib.get_close_matches(section.recipe, RECIPES, n=1)
-        hint = f"did you mean {close[0]}?" if close else f"use one of {', '.join(RECIPES)}."
+        hint = suggest(section.recipe, RECIPES)
         raise ConfigError(f"task.recipe {quoted(section.recipe)} is not known: {hint}")
     parse_scheme(section.partition or recipe.partition)
     return replace(

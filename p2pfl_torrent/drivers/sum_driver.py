@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 
 import trio
 
+from p2pfl_torrent.core.backoff import doubling_pauses
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.secure_sums.sum_machine import FIRST_PAUSE, MAX_PAUSE, SumMachine
@@ -93,7 +94,7 @@ class SumDriver:
             self._notify()
 
     async def _send_requests(self, member: int) -> None:
-        pause = FIRST_PAUSE
+        pauses = doubling_pauses(FIRST_PAUSE, MAX_PAUSE)
         while True:
             request = self.machine.next_request(member)
             if request is None:
@@ -102,11 +103,10 @@ class SumDriver:
             self._pauses[member] = trio.CancelScope()
             await self._send(member, request)
             if self.machine.next_request(member) != request:
-                pause = FIRST_PAUSE
+                pauses = doubling_pauses(FIRST_PAUSE, MAX_PAUSE)
                 continue
             with self._pauses[member]:
-                await trio.sleep(pause)
-            pause = min(MAX_PAUSE, 2 * pause)
+                await trio.sleep(next(pauses))
 
     async def _send(self, member: int, request: SumRequest) -> None:
         machine, peer = self.machine, self.machine.group.members[member]

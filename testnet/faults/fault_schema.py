@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import difflib
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
@@ -11,6 +10,7 @@ from p2pfl_torrent.config import coerce
 from p2pfl_torrent.core.errors import quoted
 from p2pfl_torrent.core.quantities import SHARE, TIME, parse_quantity
 from p2pfl_torrent.core.user_input import match_word
+from p2pfl_torrent.wording import suggest
 from testnet.faults.fault_actions import KEYS
 from testnet.testnet_errors import DescriptionError
 
@@ -48,17 +48,21 @@ class FaultTable:
         if isinstance(action, str):
             action = match_word(action, KEYS)
         if not isinstance(action, str) or action not in KEYS:
-            raise DescriptionError(f"faults[{self.position}].action {_hint(action, tuple(KEYS))}.")
+            raise DescriptionError(
+                f"faults[{self.position}].action may not be {quoted(action)}: "
+                f"{suggest(str(action), KEYS)}"
+            )
         object.__setattr__(self, "action", action)
         known = ("action", *WHEN, *(() if action == "heal" else WHO), *KEYS[action])
         for key in self.raw:
             if key not in known:
-                raise self.error(key, f"is not a key of this action: it {_hint(key, known)}")
+                raise self.error(key, f"is not a key of this action: {suggest(key, known)}")
         object.__setattr__(self, "length", self.number_or("for", None, 0.0, None))
 
     def error(self, key: str, why: str) -> DescriptionError:
         """Return an error that names this table and one of its keys."""
-        return DescriptionError(f"faults[{self.position}].{key} ({self.action}): {why}.")
+        end = "" if why.endswith((".", "?")) else "."
+        return DescriptionError(f"faults[{self.position}].{key} ({self.action}): {why}{end}")
 
     def when(self) -> tuple[int, float]:
         """Return the round, and the seconds from the start of that round."""
@@ -115,10 +119,3 @@ class FaultTable:
         if not low <= value <= high:  # also false for NaN
             raise self.error(key, f"must be from {low:g} to {high:g}, not {quoted(value)}")
         return float(value)
-
-
-def _hint(word: object, known: tuple[str, ...]) -> str:
-    close = difflib.get_close_matches(str(word), known, n=1)
-    if close:
-        return f"must be one of {', '.join(known)}: did you mean {close[0]}?"
-    return f"must be one of {', '.join(known)}, not {quoted(word)}"

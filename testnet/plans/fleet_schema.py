@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import difflib
 import re
 import sys
 from collections.abc import Collection, Mapping, Sequence
@@ -14,6 +13,7 @@ from p2pfl_torrent.core import quantities
 from p2pfl_torrent.core.errors import ConfigError, quoted
 from p2pfl_torrent.core.quantities import QuantityKind
 from p2pfl_torrent.core.user_input import MAX_DIGITS, match_word
+from p2pfl_torrent.wording import suggest
 from testnet import units
 from testnet.testnet_errors import DescriptionError
 
@@ -81,7 +81,7 @@ class FleetTable:
         self.path = path
         for key in data:
             if key not in known:
-                raise DescriptionError(f"{self.name(key)} is not a key; {_hint(key, known)}")
+                raise DescriptionError(f"{self.name(key)} is not a key; {suggest(key, known)}")
 
     def name(self, key: str) -> str:
         """Return the full name of a key, as in ``devices.attic``."""
@@ -130,7 +130,7 @@ class FleetTable:
         """Return a string that must be one of the known ones."""
         value = match_word(self.text(key, default), known)
         if value not in known:
-            hint = _hint(value, [word for word in known if word])
+            hint = suggest(value, [word for word in known if word])
             raise self.error(key, f"may not be {quoted(value)}: {hint}")
         return value
 
@@ -156,20 +156,6 @@ class FleetTable:
         if not isinstance(value, list) or not all(isinstance(each, Mapping) for each in value):
             raise self.error(key, f"must be tables, each begun by [[{self.name(key)}]]")
         return tuple(value)
-
-
-def suggestion(word: str, known: Collection[str]) -> str:
-    """Suggest the known word closest to a misspelt one, or list all."""
-    return _hint(word, list(known))
-
-
-def _hint(word: str, known: Sequence[str]) -> str:
-    close = difflib.get_close_matches(word, known, n=1)
-    return f"did you mean {close[0]}?" if close else f"use {_either(known)}."
-
-
-def _either(known: Sequence[str]) -> str:
-    return f"{', '.join(known[:-1])} or {known[-1]}" if len(known) > 1 else "".join(known)
 
 
 def _range(least: float, most: float, kind: QuantityKind) -> str:

@@ -8,7 +8,6 @@ that are registered; otherwise the program checks it.
 from __future__ import annotations
 
 import ast
-import difflib
 import sys
 from collections.abc import Iterator
 from importlib.machinery import PathFinder
@@ -20,6 +19,7 @@ from p2pfl_torrent.core.membership.registered_topologies import topology_names
 from p2pfl_torrent.core.model.aggregators import aggregator_names
 from p2pfl_torrent.core.model.importance import importance_methods
 from p2pfl_torrent.core.user_input import match_word
+from p2pfl_torrent.wording import suggest
 from testnet.programs.program_sources import NOT_THE_USERS, imported_packages, source_files
 from testnet.programs.workload import Keys
 
@@ -60,11 +60,9 @@ def check_own_methods(program: str, keys: Keys) -> None:
                 if match_word(name, known) in known:
                     break
             else:
-                similar = difflib.get_close_matches(name, known, n=1)
-                hint = f"did you mean {similar[0]}? Else " if similar else ""
                 raise ConfigError(
-                    f"{key} may not be {quoted(name)}: {hint}use one of {', '.join(known)}, or "
-                    f"register it in {Path(program).name} ({function})."
+                    f"{key} may not be {quoted(name)}: {suggest(name, known)} Register your own "
+                    f"in {Path(program).name} ({function})."
                 )
         except _UnknownNamesError:
             continue

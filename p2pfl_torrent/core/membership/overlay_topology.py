@@ -8,7 +8,6 @@ positions shift by one, would replace most edges on every change.
 
 from __future__ import annotations
 
-import difflib
 import hashlib
 import itertools
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -30,6 +29,7 @@ from p2pfl_torrent.core.membership.registered_topologies import (
     misordered_nodes,
 )
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.wording import suggest
 
 MESH_WINDOW = 8  # positions on a hash ring searched for a missing edge: nearly always enough
 
@@ -450,6 +450,4 @@ _BUILDERS: dict[str, Callable[[Sequence[PeerId], TopologyTerms, int], list[_Edge
 
 
 def _unknown_type(name: str) -> str:
-    close = difflib.get_close_matches(name, _BUILDERS, n=1)
-    hint = f"did you mean {close[0]}? " if close else ""
-    return f"topology.type {name!r} is unknown: {hint}it may be {', '.join(_BUILDERS)}"
+    return f"topology.type {name!r} is unknown: {suggest(name, _BUILDERS)}"

@@ -13,7 +13,6 @@ manifest contains the ranks. Tensors that are not trained count only in register
 
 from __future__ import annotations
 
-import difflib
 import math
 import random
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -30,6 +29,7 @@ from p2pfl_torrent.core.model.kernels import kernel
 from p2pfl_torrent.core.model.layered_files import find_change
 from p2pfl_torrent.core.model.tensors import Array, Arrays, is_changed
 from p2pfl_torrent.core.model.tiles import TILE, as_floats, float64_change, widened
+from p2pfl_torrent.wording import suggest
 
 METHODS = (
     "auto", "change", "delta", "l2_norm", "magnitude", "snip", "fisher", "random", "adaptive",
@@ -83,11 +83,9 @@ def check_importance_method(name: str) -> None:
     """
     known = importance_methods()
     if name not in known:
-        similar = difflib.get_close_matches(name, known, n=1)
-        hint = f"did you mean {similar[0]}? Else " if similar else ""
         raise ConfigError(
-            f"chunk.importance_method may not be {name!r}: {hint}use one of {', '.join(known)}, "
-            "or register it first (register_importance)."
+            f"chunk.importance_method may not be {name!r}: {suggest(name, known)} Register a "
+            "method of your own first (register_importance)."
         )
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import difflib
 import math
 from collections import OrderedDict
 from collections.abc import Callable
@@ -12,6 +11,7 @@ import torch
 from torch import nn
 
 from p2pfl_torrent.core.errors import ConfigError
+from p2pfl_torrent.wording import suggest
 
 Norm = Literal["none", "batch", "group"]
 
@@ -97,9 +97,7 @@ def build_model(name: str, in_shape: tuple[int, int, int], classes: int, seed: i
     """
     architecture = MODELS.get(name)
     if architecture is None:
-        close = difflib.get_close_matches(name, MODELS, n=1)
-        hint = f"did you mean {close[0]!r}?" if close else f"choose from {', '.join(MODELS)}."
-        raise ConfigError(f"Unknown model {name!r}: {hint}")
+        raise ConfigError(f"Unknown model {name!r}: {suggest(name, MODELS)}")
     # The meta device would also avoid drawing weights, but imports sympy (0.4 CPU-seconds, 34 MB).
     model = architecture(in_shape, classes)
     initialise_weights(model, torch.Generator().manual_seed(seed))

@@ -14,9 +14,11 @@ from typing import Any
 
 import torch.distributed as dist
 
+from p2pfl_torrent.core.backoff import doubling_pauses
 from p2pfl_torrent.core.errors import ConfigError, shorten
 
 CONNECT_TIMEOUT = 20.0  # seconds, counted from when all ranks have arrived
+FIRST_PAUSE = 0.002  # seconds
 MAX_PAUSE = 0.2  # seconds between two looks at the job's store
 INTERFACE_VARIABLE = "GLOO_SOCKET_IFNAME"
 
@@ -58,14 +60,15 @@ def connect_ranks() -> Any:
 def _welcome_ranks(store: Any, size: int) -> str:
     """Wait for the other ranks, and return the session and the machines' names."""
     session, others = secrets.token_hex(8), range(1, size)
-    hellos, pause = [f"hello/{rank}" for rank in others], 1e-3
+    hellos = [f"hello/{rank}" for rank in others]
     hosts = {}
     for rank, hello in zip(others, hellos, strict=True):
+        pauses = doubling_pauses(FIRST_PAUSE, MAX_PAUSE)
         while not store.check([f"{session}/arrived/{rank}"]):
             if store.check([hello]):
                 store.set(f"welcome/{store.get(hello).decode()}", session)
-            time.sleep(pause := min(MAX_PAUSE, 2 * pause))
-        hosts[rank], pause = store.get(f"{session}/arrived/{rank}").decode(), 1e-3
+            time.sleep(next(pauses))
+        hosts[rank] = store.get(f"{session}/arrived/{rank}").decode()
     plan = " ".join(dict.fromkeys([session, socket.gethostname(), *hosts.values()]))
     store.set(f"{session}/plan", plan)
     return plan
@@ -81,9 +84,9 @@ def _greet(store: Any, rank: int) -> str:
 
 
 def _await_key(store: Any, key: str) -> str:
-    pause = 1e-3
+    pauses = doubling_pauses(FIRST_PAUSE, MAX_PAUSE)
     while not store.check([key]):  # `get` would time out, and would not notice Ctrl-C
-        time.sleep(pause := min(MAX_PAUSE, 2 * pause))
+        time.sleep(next(pauses))
     return str(store.get(key).decode())
 
 

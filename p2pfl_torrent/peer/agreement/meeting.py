@@ -10,6 +10,7 @@ import trio
 from p2pfl_torrent.core.agreement import messages
 from p2pfl_torrent.core.agreement.meeting_terms import is_meeting
 from p2pfl_torrent.core.agreement.messages import Ask, Declined, Present, Result, Status
+from p2pfl_torrent.core.backoff import doubling_pauses
 from p2pfl_torrent.core.errors import JoinError, P2PFLError, SumError
 from p2pfl_torrent.core.genesis import decode_terms
 from p2pfl_torrent.core.membership import member_messages
@@ -172,7 +173,7 @@ class Meeting:
             self._note_change()
 
     async def _wait_for_result(self) -> None:
-        pause = RETRY_PAUSE
+        pauses = doubling_pauses(RETRY_PAUSE, LONGEST_RETRY_PAUSE)
         while self._result is None and self._failure is None:
             if self._local.lan is not None:
                 self._add_contacts(parse_nodes(await self._local.lan.first_addresses()))
@@ -181,8 +182,7 @@ class Meeting:
             if self._own is None or not self._should_lead():
                 await self._wait_for_change()
             elif not await self._collect(self._own):
-                await trio.sleep(pause * self._local.rng.uniform(0.5, 1))
-                pause = min(2 * pause, LONGEST_RETRY_PAUSE)
+                await trio.sleep(next(pauses) * self._local.rng.uniform(0.5, 1))
 
     def _may_have_agreed(self) -> bool:
         """Whether a result may exist, so that this site must neither lead nor contribute."""

@@ -7,6 +7,7 @@ from contextlib import suppress
 
 import trio
 
+from p2pfl_torrent.core.backoff import doubling_pauses
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.record.earlier_runs import (
@@ -62,8 +63,7 @@ class RecordDownload:
         """Ask the members, less and less often, until the chain is complete."""
         await trio.to_thread.run_sync(self._skip_stored)
         await self._has_joined.wait()
-        pause = FIRST_PAUSE
-        while True:
+        for pause in doubling_pauses(FIRST_PAUSE):
             for member in sorted(self._members(), key=lambda peer: peer != self._creator):
                 with suppress(StoreError):  # the rounds report a full disk
                     await self._download_from(member)
@@ -71,7 +71,6 @@ class RecordDownload:
             if self._missing is None:
                 return
             await trio.sleep(pause)
-            pause *= 2
 
     def _skip_stored(self) -> None:
         for record in follow_chain(self._missing, self._records.read):

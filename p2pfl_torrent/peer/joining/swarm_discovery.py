@@ -13,6 +13,7 @@ from multiaddr import Multiaddr
 from p2pfl_torrent.config import explain_differences
 from p2pfl_torrent.config.swarm_secret import without_secret
 from p2pfl_torrent.config.term_differences import advise
+from p2pfl_torrent.core.backoff import doubling_pauses
 from p2pfl_torrent.core.errors import (
     ConfigError,
     GenesisMismatchError,
@@ -266,9 +267,10 @@ async def find_swarm(
     failures: dict[str, str] = {}
     answers: dict[_BootstrapNode, MemberResponse] = {}
     found: list[SwarmInfo] = []
+    pauses = doubling_pauses(RETRY_PAUSE)
     for attempt in range(1 if is_restart else attempts):
         if attempt:
-            await trio.sleep(RETRY_PAUSE * 2 ** (attempt - 1))
+            await trio.sleep(next(pauses))
         answers = await _ask_with_any_schedule(host, nodes, request, failures)
         found = _swarms_in(answers, terms, failures)
         if found or len(answers) == len(nodes):
@@ -425,7 +427,9 @@ async def _wait_for_members(host: Host, swarm: SwarmInfo, terms: Terms) -> Swarm
     via = [(swarm.via, (f"/p2p/{swarm.via}",))]
     request = Join(encode_terms(swarm.genesis.terms), b"", b"")
     patience = terms.rounds.join_timeout
-    until, pause, misses = trio.current_time() + patience, RETRY_PAUSE, 0
+    until = trio.current_time() + patience
+    pauses = doubling_pauses(RETRY_PAUSE, LONGEST_PAUSE)
+    misses = 0
     while not swarm.statements and misses < MAX_MISSES:
         if trio.current_time() >= until:
             raise JoinError(
@@ -435,8 +439,7 @@ async def _wait_for_members(host: Host, swarm: SwarmInfo, terms: Terms) -> Swarm
                 f"{explain_differences(terms, swarm.genesis.terms)}. See that another member runs, "
                 "and start this peer again."
             )
-        await trio.sleep(pause)
-        pause = min(2 * pause, LONGEST_PAUSE)
+        await trio.sleep(next(pauses))
         found = _swarms_in(await _ask_with_any_schedule(host, via, request, {}), terms, {})
         same = [each for each in found if each.genesis == swarm.genesis]
         swarm, misses = (same[0], 0) if same else (swarm, misses + 1)

@@ -23,7 +23,7 @@ from p2pfl_torrent.runlog.history.tables import Table
 from p2pfl_torrent.runlog.page.plotting import (
     Plot,
     add_legend,
-    format_bytes,
+    format_size_tick,
     render_page,
     set_round_axis,
 )
@@ -126,7 +126,7 @@ def _plot(comparison: Comparison, stem: str, name: str, across: str) -> Plot:
             axes.set_xlim(0)
             axes.locator_params(axis="x", nbins=5)
         if traffic in (across, name):
-            (axes.xaxis if across == traffic else axes.yaxis).set_major_formatter(format_bytes)
+            (axes.xaxis if across == traffic else axes.yaxis).set_major_formatter(format_size_tick)
         handles = [Line2D([], [], markersize=MARKER_SIZE, **style) for _, style in styles.legend]
         labels = [label for label, _ in styles.legend]
         add_legend(axes, styles.columns, handles=handles, labels=labels, handlelength=2.4)

@@ -9,6 +9,7 @@ import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import astuple, replace
 
+from p2pfl_torrent import wording
 from p2pfl_torrent.core.user_input import parse_float
 from p2pfl_torrent.runlog.comparison.site_scores import (
     OTHER,
@@ -28,7 +29,6 @@ from p2pfl_torrent.runlog.comparison.variants import (
     extreme_names,
 )
 from p2pfl_torrent.runlog.history.tables import Table
-from p2pfl_torrent.runlog.page.plotting import format_bytes
 from p2pfl_torrent.wording import mean, number, printable, score_title
 
 MONTHS = "jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec"
@@ -222,7 +222,7 @@ def _cell(name: str, spread: Spread | None) -> str:
         return "-"
     values = [spread.mean] if spread.deviation is None else [spread.mean, spread.deviation]
     if name in (BYTES, ALL_BYTES):
-        return " ± ".join(map(format_bytes, values))
+        return " ± ".join(map(wording.size, values))
     return " ± ".join(
         f"{value:.1f}" if name in (ROUND, SECONDS) else number(value) for value in values
     )

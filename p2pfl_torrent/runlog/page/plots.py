@@ -8,6 +8,7 @@ from math import ceil
 from statistics import fmean
 from typing import TYPE_CHECKING
 
+from p2pfl_torrent import wording
 from p2pfl_torrent.runlog.graph_layout import Edge, lay_out
 from p2pfl_torrent.runlog.history.round_costs import phase_seconds
 from p2pfl_torrent.runlog.history.run_history import RunHistory
@@ -19,7 +20,7 @@ from p2pfl_torrent.runlog.page.plotting import (
     THIRD,
     Plot,
     add_legend,
-    format_bytes,
+    format_size_tick,
     set_round_axis,
 )
 from p2pfl_torrent.runlog.page.timeline_plot import plot_timeline
@@ -184,14 +185,14 @@ def plot_traffic(run: RunHistory) -> Plot | None:
             plotting.draw_boxes(axes, boxes, color=colour, label=label)
         axes.axvline(0, color=QUIET, lw=0.8)
         axes.autoscale_view()
-        axes.xaxis.set_major_formatter(format_bytes)
+        axes.xaxis.set_major_formatter(format_size_tick)
         axes.locator_params(axis="x", nbins=5)
         plotting.label_rows(axes, list(run.peers))
         add_legend(axes)
 
     caption = (
         f"{named(list(run.peers)) if run.lacks_logs else 'The peers'} received "
-        f"{format_bytes(sum(received))} of chunks, {sum(unused) / max(sum(received), 1):.1%} of it "
+        f"{wording.size(sum(received))} of chunks, {sum(unused) / max(sum(received), 1):.1%} of it "
         "twice or when it was no longer needed."
     )
     height = 0.95 + 0.19 * min(max(len(run.peers), 3), 2 * plotting.MAX_ROW_LABELS)
@@ -212,8 +213,8 @@ def plot_topology(run: RunHistory) -> Plot | None:
     title = f"Topology{run.topology and f': {run.topology}'}, with the traffic of its edges"
     caption = (
         f"Wider and darker edges carried more bytes. The busiest edge, between "
-        f"{' and '.join(sorted_names(busiest))}, carried {format_bytes(most)} of "
-        f"{format_bytes(load.total())}."
+        f"{' and '.join(sorted_names(busiest))}, carried {wording.size(most)} of "
+        f"{wording.size(load.total())}."
     )
     draw = partial(_draw_graph, list(run.peers), dict(load.most_common(MAX_EDGES)))
     return Plot("topology", title, caption, draw, 3.3)
@@ -263,11 +264,11 @@ def plot_memory(run: RunHistory) -> Plot | None:
             lines = [line[:: 1 + len(line) // MAX_POINTS] for line in lines]
             axes.add_collection(LineCollection(lines, color=colour, lw=1, alpha=0.7))
             axes.autoscale_view()
-            axes.yaxis.set_major_formatter(format_bytes)
+            axes.yaxis.set_major_formatter(format_size_tick)
             axes.set_ylim(0, 1.1 * most[name])
             axes.set_ylabel(name)
         panels[-1].set_xlabel("seconds")
 
-    also = f"; torch used at most {format_bytes(most['GPU'])} on a GPU" if most["GPU"] else ""
-    caption = f"One line per peer. The largest process used {format_bytes(most['memory'])}{also}."
+    also = f"; torch used at most {wording.size(most['GPU'])} on a GPU" if most["GPU"] else ""
+    caption = f"One line per peer. The largest process used {wording.size(most['memory'])}{also}."
     return Plot("memory", "Memory", caption, draw, 3.6 if most["GPU"] else 2.5)

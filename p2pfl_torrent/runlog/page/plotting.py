@@ -14,6 +14,7 @@ import jinja2
 
 from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.core.extras import install_command
+from p2pfl_torrent.wording import size
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -224,10 +225,6 @@ def add_legend(axes: Axes, columns: int = 3, **options: Any) -> None:
     )  # fmt: skip
 
 
-def format_bytes(value: float, _: object = None) -> str:
-    """Format a number of bytes for an axis; the sign is left out."""
-    for unit in ("B", "kB", "MB", "GB"):
-        if abs(value) < 1000:
-            return f"{abs(value):.3g} {unit}"
-        value /= 1000
-    return f"{abs(value):.3g} TB"
+def format_size_tick(value: float, position: object) -> str:
+    """Format a number of bytes for an axis, without its sign."""
+    return size(abs(value))

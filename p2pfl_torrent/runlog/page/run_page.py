@@ -17,7 +17,7 @@ from p2pfl_torrent.runlog.history.round_costs import RoundCosts, round_costs
 from p2pfl_torrent.runlog.history.round_history import score
 from p2pfl_torrent.runlog.history.run_history import RunHistory
 from p2pfl_torrent.runlog.history.tables import Table
-from p2pfl_torrent.runlog.page.plotting import Plot, format_bytes, render_page
+from p2pfl_torrent.runlog.page.plotting import Plot, render_page
 from p2pfl_torrent.runlog.run_origin import RunOrigin
 
 MAX_ROWS = 500  # of a table; of more rounds, only the last are listed
@@ -170,8 +170,8 @@ def _peers(run: RunHistory) -> Table:
         return [
             f"{peer.label} ({peer.seat.device})" if peer.seat.device else peer.label,
             str(len(peer.rounds)),
-            format_bytes(peer.bytes_received),
-            format_bytes(peer.bytes_sent),
+            wording.size(peer.bytes_received),
+            wording.size(peer.bytes_sent),
             wording.percent(peer.arrived),
             *(wording.number(score(final, name, "after") if final else None) for name in names),
             peer.stopped or (end if peer.peer else "never joined"),
@@ -190,10 +190,10 @@ def traffic_table(run: RunHistory) -> Table:
     rows = [
         (
             label,
-            format_bytes(getattr(sent, purpose)),
+            wording.size(getattr(sent, purpose)),
             f"{getattr(sent, purpose) / sent.total:.1%}",
-            format_bytes(max(getattr(each.traffic_up, purpose) for each in totals)),
-            format_bytes(getattr(received, purpose)),
+            wording.size(max(getattr(each.traffic_up, purpose) for each in totals)),
+            wording.size(getattr(received, purpose)),
         )
         for purpose, label in (PURPOSES.items() if sent.total else ())
     ]

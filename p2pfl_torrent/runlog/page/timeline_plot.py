@@ -137,6 +137,6 @@ def _draw_rates(axes: Axes, run: RunHistory) -> None:
     axes.fill_between(times, rates, color=MERGED, alpha=0.25, lw=0)
     axes.plot(times, rates, color=MERGED, lw=1.2)
     axes.set_ylim(0)
-    axes.yaxis.set_major_formatter(lambda value, _: f"{plotting.format_bytes(value)}/s")
+    axes.yaxis.set_major_formatter(lambda value, _: f"{plotting.format_size_tick(value, _)}/s")
     axes.locator_params(axis="y", nbins=3)
     axes.set_ylabel("received")

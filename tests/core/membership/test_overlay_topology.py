@@ -245,7 +245,7 @@ def test_valid_topologies_are_accepted(kind: str) -> None:
     ("wrong", "client_num", "says"),
     [
         (terms("mehs"), 5, "did you mean mesh?"),
-        (terms("blockchain"), 5, "it may be star, ring, mesh, tree, full, groups, custom"),
+        (terms("blockchain"), 5, "use star, ring, mesh, tree, full, groups or custom"),
         (terms("custom", graph=()), 5, "custom_graph is empty"),
         (terms("custom"), 4, "names member 5, but federate.client_num is 4"),
         (terms("custom", members=("a", "b")), 9, "names member 3, but topology.members has 2"),

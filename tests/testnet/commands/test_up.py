@@ -63,7 +63,7 @@ def tiny(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Tiny]:
 @pytest.mark.parametrize(
     ("more", "told"),
     [
-        ('[[faults]]\naction = "kil"\nat = 1\n', "faults[1].action must be one of"),
+        ('[[faults]]\naction = "kil"\nat = 1\n', "faults[1].action may not be 'kil'"),
         (
             '[[faults]]\naction = "kill"\nat = 1\npeers = "3"\n',
             "faults[1].peers (kill): '3' selects no",

@@ -39,7 +39,7 @@ def told(fleet: Fleet, **machine: Any) -> tuple[str, ...]:
 @pytest.mark.parametrize(
     ("fault", "words"),
     [
-        ({**KILL, "action": "kil"}, r"faults\[2\]\.action must be one of .* did you mean kill"),
+        ({**KILL, "action": "kil"}, r"faults\[2\]\.action may not be 'kil': did you mean kill"),
         ({**KILL, "peers": "peer-99"}, r"faults\[2\]\.peers \(kill\): 'peer-99' selects no peer"),
         ({**KILL, "round": 3}, r"faults\[2\]\.round \(kill\): is 3, but the fleet has 2 rounds"),
     ],

@@ -114,7 +114,7 @@ def test_a_text_that_selects_no_peer_is_an_error(text: str) -> None:
 @pytest.mark.parametrize(
     ("table", "told"),
     [
-        ({"at": 1}, r"faults\[1\]\.action must be one of kill, .*, not None"),
+        ({"at": 1}, r"faults\[1\]\.action may not be None: use kill, "),
         ({"action": "kil", "at": 1}, r"faults\[1\]\.action .* did you mean kill\?"),
         ({"action": "kill", "peers": "all"}, r"faults\[1\]\.at \(kill\): say when"),
         ({"action": "kill", "at": 1}, r"faults\[1\]\.peers \(kill\): say which"),

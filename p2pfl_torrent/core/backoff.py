@@ -1,0 +1,14 @@
+"""Pauses between attempts that keep failing."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+
+
+def doubling_pauses(first: float, longest: float = math.inf) -> Iterator[float]:
+    """Yield seconds without end, each time twice as many, up to ``longest``."""
+    pause = first
+    while True:
+        yield pause
+        pause = min(longest, 2 * pause)
