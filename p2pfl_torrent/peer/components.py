@@ -53,7 +53,7 @@ from p2pfl_torrent.store import (
     quarantine,
     save_genesis,
 )
-from p2pfl_torrent.store.stored_defaults import save_defaults
+from p2pfl_torrent.store.restart_files import save_defaults
 from p2pfl_torrent.store.stored_model import save_spec
 
 

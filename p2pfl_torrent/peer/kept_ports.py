@@ -10,7 +10,7 @@ from p2pfl_torrent.overlay.access_policy import AccessPolicy
 from p2pfl_torrent.overlay.connection.listening import HostError, bind_all
 from p2pfl_torrent.overlay.host import Host, open_host
 from p2pfl_torrent.overlay.identity import Identity
-from p2pfl_torrent.store.chosen_ports import load_ports, save_ports
+from p2pfl_torrent.store.restart_files import load_ports, save_ports
 from p2pfl_torrent.store.store_errors import StoreError
 
 ANY_PORT = "/tcp/0"

@@ -37,8 +37,8 @@ from p2pfl_torrent.peer.router_port import open_router_port
 from p2pfl_torrent.peer.site_key import KEY_FILE, existing_key, warn_of_second_directory
 from p2pfl_torrent.peer.site_secret import SwarmSecret, site_secret
 from p2pfl_torrent.store import StoreError, check_format, locked
+from p2pfl_torrent.store.identity_files import bind_to_key
 from p2pfl_torrent.store.previous_run import inherit_account
-from p2pfl_torrent.store.stored_peer_id import bind_to_key
 from p2pfl_torrent.store.temporary_state import make_lasting
 from p2pfl_torrent.system.files import make_private_directory
 from p2pfl_torrent.system.processes import allow_open_files

@@ -23,7 +23,7 @@ from p2pfl_torrent.peer.call_origins import CallOrigins
 from p2pfl_torrent.peer.peer_parts import PeerParts
 from p2pfl_torrent.runlog.sources.replaced_model import ReplacementWatch
 from p2pfl_torrent.store import StoreError
-from p2pfl_torrent.store.stored_plans import load_plans, save_plans
+from p2pfl_torrent.store.restart_files import load_plans, save_plans
 
 T = TypeVar("T")
 

@@ -17,12 +17,14 @@ from p2pfl_torrent.peer.local_peer import open_local_peer
 from p2pfl_torrent.peer.site_key import KEY_FILE
 from p2pfl_torrent.peer.site_secret import site_secret
 from p2pfl_torrent.peer.temporary_directories import SiteDirectory, directories
-from p2pfl_torrent.store import StoreError, addresses, chosen_ports, load_genesis, stored_secret
+from p2pfl_torrent.store import StoreError, load_genesis
+from p2pfl_torrent.store.identity_files import SECRET_FILE
+from p2pfl_torrent.store.restart_files import MEMBERS_FILE, PORTS_FILE, load_addresses
 from p2pfl_torrent.store.stored_genesis import has_begun
 from p2pfl_torrent.store.temporary_state import TemporaryState
 from p2pfl_torrent.wording import some_of
 
-IDENTITY_FILES = (KEY_FILE, chosen_ports.FILE, stored_secret.FILE, addresses.FILE)
+IDENTITY_FILES = (KEY_FILE, PORTS_FILE, SECRET_FILE, MEMBERS_FILE)
 NOT_CONTINUED = (
     "This site starts with a new key, because {cause}. The state of the command's earlier start "
     "stays in {paths} for a week. To continue that run instead, stop this site, move that "
@@ -79,7 +81,7 @@ async def _why_not_continued(
     path = leftovers[0].path
     try:
         genesis = load_genesis(path)
-        if genesis is None or not (has_begun(path) or addresses.load_addresses(path)):
+        if genesis is None or not (has_begun(path) or load_addresses(path)):
             return NO_MEMBER
         if not fits(genesis):
             return OTHER_TERMS

@@ -16,8 +16,8 @@ from p2pfl_torrent.config.swarm_secret import (
 )
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.overlay.identity import Identity
+from p2pfl_torrent.store.identity_files import load_secret, save_secret
 from p2pfl_torrent.store.stored_genesis import has_begun
-from p2pfl_torrent.store.stored_secret import load_secret, save_secret
 
 SEED_CONTEXT = b"p2pfl-torrent secret v1\x00"
 

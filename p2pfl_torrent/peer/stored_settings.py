@@ -10,7 +10,7 @@ from p2pfl_torrent.config.stored_runs import with_defaults_of_run
 from p2pfl_torrent.core.genesis import Terms
 from p2pfl_torrent.core.user_input import normalize_name
 from p2pfl_torrent.store import StoreError, load_genesis
-from p2pfl_torrent.store.stored_defaults import load_defaults
+from p2pfl_torrent.store.restart_files import load_defaults
 
 
 def stored_terms(config: PeerConfig) -> Terms | None:

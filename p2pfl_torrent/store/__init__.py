@@ -4,13 +4,17 @@ This package may import only ``core``, sqlite3 and the file functions. It knows 
 nor torch.
 """
 
-from p2pfl_torrent.store.addresses import load_addresses, save_addresses
 from p2pfl_torrent.store.atomic_files import replace_file
 from p2pfl_torrent.store.checkpoints import Checkpoints
 from p2pfl_torrent.store.database import check_format, has_database, quarantine
-from p2pfl_torrent.store.dealt_round import load_dealt_round, save_dealt_round
 from p2pfl_torrent.store.lock import locked
-from p2pfl_torrent.store.privacy_account import load_account, save_account
+from p2pfl_torrent.store.privacy_files import (
+    load_account,
+    load_dealt_round,
+    save_account,
+    save_dealt_round,
+)
+from p2pfl_torrent.store.restart_files import load_addresses, save_addresses
 from p2pfl_torrent.store.store_errors import DamagedError, StoreError
 from p2pfl_torrent.store.stored_genesis import (
     delete_swarm,

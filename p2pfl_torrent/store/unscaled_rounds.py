@@ -14,7 +14,7 @@ import msgspec
 
 from p2pfl_torrent.core.decoding import MALFORMED
 from p2pfl_torrent.store.checksums import read_checked_json, save_checked_json
-from p2pfl_torrent.store.stored_defaults import load_defaults
+from p2pfl_torrent.store.restart_files import load_defaults
 from p2pfl_torrent.store.update_store import Store
 
 FILE = "unscaled.json"

@@ -15,7 +15,7 @@ from tempfile import NamedTemporaryFile
 from threading import Thread
 from typing import Any
 
-from p2pfl_torrent.store.absence_files import MOUNT_VARIABLE
+from p2pfl_torrent.store.go_on_file import MOUNT_VARIABLE
 from testnet.backends import (
     BOOTSTRAP,
     ENGINE_VARIABLE,

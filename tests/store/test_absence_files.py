@@ -5,13 +5,12 @@ from __future__ import annotations
 import pytest
 
 from p2pfl_torrent.core.exchange.absences import SavedAbsences
-from p2pfl_torrent.store.absence_files import (
+from p2pfl_torrent.store.go_on_file import (
     MOUNT_VARIABLE,
     go_on_path,
-    load_absences,
-    save_absences,
     take_go_on,
 )
+from p2pfl_torrent.store.restart_files import load_absences, save_absences
 
 A, B = "12D3KooWAAAA", "12D3KooWBBBB"
 SAVED = SavedAbsences(120, {A: (30, 1, False)})

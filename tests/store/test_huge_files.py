@@ -6,9 +6,9 @@ import pytest
 from p2pfl_torrent.core.model.chunking import write_tensors
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from p2pfl_torrent.store import StoreError, load_genesis
-from p2pfl_torrent.store.dealt_round import load_dealt_round
 from p2pfl_torrent.store.kept_arrays import StoredArrays
-from p2pfl_torrent.store.stored_plans import load_plans
+from p2pfl_torrent.store.privacy_files import load_dealt_round
+from p2pfl_torrent.store.restart_files import load_plans
 from p2pfl_torrent.system.files import open_file, resize
 
 pytestmark = pytest.mark.skipif("sys.platform == 'win32'", reason="needs sparse files")

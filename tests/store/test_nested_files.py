@@ -8,10 +8,9 @@ import pytest
 
 from p2pfl_torrent.peer.local.importance_scorer import GradientHistory
 from p2pfl_torrent.store import StoreError, load_genesis
-from p2pfl_torrent.store.addresses import load_addresses
-from p2pfl_torrent.store.dealt_round import load_dealt_round
 from p2pfl_torrent.store.partial_download import open_download
-from p2pfl_torrent.store.privacy_account import load_account
+from p2pfl_torrent.store.privacy_files import load_account, load_dealt_round
+from p2pfl_torrent.store.restart_files import load_addresses
 from p2pfl_torrent.store.stored_model import load_spec, spec_of_file
 from p2pfl_torrent.store.unshared_tensors import load_unshared
 

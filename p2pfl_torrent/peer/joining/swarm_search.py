@@ -76,8 +76,8 @@ from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.protocols.member_protocol import PROTOCOL_ID
 from p2pfl_torrent.store import StoreError, delete_swarm, has_finished_round, load_genesis
 from p2pfl_torrent.store.reduce_migration import upgrade_directory, upgrade_genesis
+from p2pfl_torrent.store.restart_files import load_plans
 from p2pfl_torrent.store.stored_genesis import holds_open_run
-from p2pfl_torrent.store.stored_plans import load_plans
 from p2pfl_torrent.wording import some_of
 
 OLD_RULES_WARNING = (

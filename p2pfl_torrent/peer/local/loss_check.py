@@ -10,7 +10,7 @@ from p2pfl_torrent.config.stages import ADAM_KEY, DRIFT_KEY, conflicting_setting
 from p2pfl_torrent.core.loss_history import LossHistory, window_of
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.store import StoreError
-from p2pfl_torrent.store.stored_losses import load_losses, save_losses
+from p2pfl_torrent.store.restart_files import load_losses, save_losses
 
 TOPIC = "failed site"
 

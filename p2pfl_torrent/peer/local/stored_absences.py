@@ -14,7 +14,8 @@ from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.store import StoreError
-from p2pfl_torrent.store.absence_files import go_on_path, load_absences, save_absences, take_go_on
+from p2pfl_torrent.store.go_on_file import go_on_path, take_go_on
+from p2pfl_torrent.store.restart_files import load_absences, save_absences
 from p2pfl_torrent.wording import some_of
 
 INTERVAL = 2.0  # seconds between two looks at the absences and the directory

@@ -1,4 +1,4 @@
-"""``<state>/absences.json``, and ``<state>/go-on``, by which the user ends a wait."""
+"""``<state>/go-on``, by which the user ends a wait."""
 
 from __future__ import annotations
 
@@ -6,44 +6,16 @@ import os
 import re
 from collections.abc import Mapping, Set
 from pathlib import Path
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
-import msgspec
-
-from p2pfl_torrent.core.decoding import MALFORMED, prepared
-from p2pfl_torrent.core.exchange.absences import SavedAbsences
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.store.atomic_files import replace_file
 from p2pfl_torrent.system.files import read_file, remove
 
-ABSENCES, GO_ON = "absences.json", "go-on"
+GO_ON = "go-on"
 MOUNT_VARIABLE = "P2PFL_TORRENT_MOUNT"
 """In a container, ``INSIDE=OUTSIDE``: a mounted folder's path there, and on the user's machine."""
 _ID_PREFIX = "12D3KooW"  # of every PeerId
 _IN_WORD = r"""[^\s,"']"""
-
-
-class _Absences(msgspec.Struct):
-    version: Literal[1]
-    swarm: str
-    saved: SavedAbsences
-
-
-def load_absences(state_dir: Path, swarm: bytes) -> SavedAbsences | None:
-    """Load the absences; None if there are none of this swarm, or if the file is damaged.
-
-    Losing them does little harm, because the other members announce theirs.
-    """
-    try:
-        stored = msgspec.json.decode(read_file(state_dir / ABSENCES), type=prepared(_Absences))
-    except (OSError, *MALFORMED):
-        return None
-    return stored.saved if stored.swarm == swarm.hex() else None
-
-
-def save_absences(state_dir: Path, swarm: bytes, saved: SavedAbsences) -> None:
-    """Save the absences; StoreError if the disk is full or fails."""
-    replace_file(state_dir / ABSENCES, [msgspec.json.encode(_Absences(1, swarm.hex(), saved))])
 
 
 class GoOn(NamedTuple):
