@@ -7,8 +7,7 @@ from collections import defaultdict
 from typing import Any
 
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
-from p2pfl_torrent.core.round.encoders import MaskEncoder
-from p2pfl_torrent.core.round.layer_encoder import LayerEncoder
+from p2pfl_torrent.core.round.encoders import LayerEncoder, MaskEncoder
 from p2pfl_torrent.core.round.round_runner import RoundRunner
 from p2pfl_torrent.core.round.update_maker import UpdateMaker
 from p2pfl_torrent.peer.local.peer_storage import PeerStorage

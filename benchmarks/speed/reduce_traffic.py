@@ -31,8 +31,7 @@ from p2pfl_torrent.core.membership.overlay_topology import neighbours
 from p2pfl_torrent.core.model.chunking import Layout, encode_plain_chunk
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.manifest import ChunkEntry, UpdateId, block_hashes, make_manifest
-from p2pfl_torrent.core.transfer.messages import Message, encode_message
-from p2pfl_torrent.core.transfer.update_aliases import UpdateAliases
+from p2pfl_torrent.core.transfer.messages import Message, UpdateAliases, encode_message
 from simulation import Link, SharedLinks, SimulatedNetwork, SimulatedNode
 from simulation.simulated_network import sign_as
 

@@ -4,11 +4,9 @@ config_schema     all sections and keys, with defaults, bounds, descriptions and
 sections          the sections together, on which all checks work
 text_file         reads a text file in any Unicode encoding
 yaml_file         reads YAML into dictionaries and lists
-value_conversion  converts a value to the type of its key
 plain_names       the short names of the most used keys
-key_validation    rejects unknown keys and words type errors for users
-address_validation  rejects malformed addresses and PeerIds
-combination_checks  checks bounds, and which settings can be combined
+key_validation    converts values to the types of their keys, and words the errors
+combination_checks  checks bounds and addresses, and which settings can be combined
 peer_config       PeerConfig, and how its sources are combined
 chunk_plan        cuts a model into chunks, by the rules of its run
 swarm_terms       derives the terms that all peers share, and reads the rules of a stored run
@@ -22,6 +20,7 @@ key_texts         describes the keys, for docs/reference and in a new configurat
 
 from p2pfl_torrent.config.config_schema import MAX_BOOTSTRAP, ChunkSection, TaskSection
 from p2pfl_torrent.config.key_texts import KeyReference, annotated_yaml, list_keys
+from p2pfl_torrent.config.key_validation import coerce
 from p2pfl_torrent.config.peer_config import (
     DEFAULTS_VARIABLE,
     OVERRIDES_VARIABLE,
@@ -36,7 +35,6 @@ from p2pfl_torrent.config.privacy_settings import privacy_warnings
 from p2pfl_torrent.config.site_settings import SiteNames
 from p2pfl_torrent.config.term_differences import explain_differences, tensor_order_in_swarm
 from p2pfl_torrent.config.text_file import read_text
-from p2pfl_torrent.config.value_conversion import coerce
 from p2pfl_torrent.config.yaml_file import read_yaml
 
 __all__ = [

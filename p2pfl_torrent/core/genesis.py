@@ -174,7 +174,7 @@ class Terms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
         overlap: whether a round is exchanged while the next one is trained, from weights that are
             one round old; False is not encoded.
         clip_norm: limit on an owner's change of a chunk, as a multiple of the median change; see
-            ``clipping``. 0, for no limit, is not encoded.
+            ``aggregation``. 0, for no limit, is not encoded.
         admission: which peers may take part; "open" is not encoded.
         privacy: how updates are clipped and get noise; None, for neither, is not encoded.
         secure_sums: None, if updates are not masked, is not encoded.

@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from functools import cache, partial
 from typing import Any
 
+import numpy as np
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message, RecordDict
 from flwr.common import EvaluateIns, FitIns, ndarrays_to_parameters, parameters_to_ndarrays
 from flwr.compat.common import recorddict_compat as compat
@@ -14,9 +15,9 @@ from flwr.supercore.corestate.utils import context_from_bytes, context_to_bytes
 from flwr.supercore.task_identity import TaskIdentity
 
 from p2pfl_torrent.config.plain_names import PLAIN_NAMES
-from p2pfl_torrent.core.errors import UpdateError
+from p2pfl_torrent.core.errors import SumError, UpdateError
+from p2pfl_torrent.core.value_sums.messages import MAX_NAME
 from p2pfl_torrent.integrations.caller_advice import FOR_FLOWER
-from p2pfl_torrent.integrations.flower_metrics import COUNT, Metrics, weighted_means
 from p2pfl_torrent.learning.tensor_module import Tensors, as_module, may_have_unnamed_variances
 from p2pfl_torrent.peer import DistributedPeer, Peer
 from p2pfl_torrent.peer.entry_point import given_arguments, join, plan_peer
@@ -27,6 +28,13 @@ from p2pfl_torrent.peer.local.program_state import (
     save_program_state,
 )
 from p2pfl_torrent.runlog.sources.user_warnings import warn_user
+
+COUNT = "num-examples"
+MAX_TERM = 1.9e25  # the most that a sum takes; a larger weighted value counts as infinite
+FILTER_SIZE = 2048
+FILTER_HASHES = 6  # among 100 metrics, 3 in 10,000 missing ones go unnoticed
+
+Metrics = dict[str, Any]
 
 Reply = tuple[list[Any], int, Metrics]
 
@@ -148,3 +156,58 @@ def _call_client_fn(app: Any, context: Any, kind: str, tensors: Tensors, config:
 
 def _only(metrics: Metrics, *types: type) -> Metrics:
     return {name: value for name, value in metrics.items() if isinstance(value, types)}
+
+
+def weighted_means(
+    peer: Peer | DistributedPeer, count: int, metrics: Metrics, warn: Callable[[str], None]
+) -> Metrics:
+    """Average numbers and lists over all sites, weighted by their numbers of examples."""
+    if peer.config.privacy.noise_multiplier:  # epsilon would not cover a sum
+        return metrics
+    try:
+        common = _common_names(peer, metrics if count else None)
+        terms = {name: _finite_terms(metrics[name], count) for name in common}
+        sums = dict(peer.sum({**terms, COUNT: count} if count else {}))
+    except SumError as error:
+        warn(f"An evaluation is empty, because its metrics cannot be averaged. {error}")
+        return {}
+    if count and (others := sorted(metrics.keys() - common)):
+        warn(
+            f"The evaluations leave out {', '.join(map(repr, others))}. To average a metric, "
+            f"return it at every site, with one length and a name of up to {MAX_NAME} characters."
+        )
+    total = sums.pop(COUNT, 0)
+    return {name: _mean(np.asarray(summed), total) for name, summed in sums.items()}
+
+
+def _common_names(peer: Peer | DistributedPeer, metrics: Metrics | None) -> list[str]:
+    """Return the metrics that all evaluating sites have, from a sum of their Bloom filters."""
+    places = {
+        name: _places(name, value)
+        for name, value in (metrics or {}).items()
+        if 0 < len(name) <= MAX_NAME
+    }
+    own = np.zeros(FILTER_SIZE, int)
+    for each in places.values():
+        own[each] = 1
+    total = peer.sum({} if metrics is None else {"names": own, "sites": 1}, name="names of metrics")
+    return [name for name, each in places.items() if all(total["names"][each] == total["sites"])]
+
+
+def _places(name: str, metric: Any) -> Any:
+    digest = hashlib.sha256(f"{name} {np.shape(metric)}".encode()).digest()
+    return np.frombuffer(digest, "<u2", FILTER_HASHES) % FILTER_SIZE
+
+
+def _finite_terms(metric: Any, count: int) -> Any:
+    """Return a metric's weighted values, and flags for each infinity; NaN sets both."""
+    values = np.asarray(metric, float)
+    limit = MAX_TERM / count
+    finite = np.where(np.abs(values) < limit, values, 0)
+    return np.stack([count * finite, ~(values < limit), ~(values > -limit)])
+
+
+def _mean(summed: Any, total: int) -> Any:
+    above, below = summed[1:] > 0
+    cases = [above & below, above, below]
+    return np.select(cases, [np.nan, np.inf, -np.inf], summed[0] / total).tolist()

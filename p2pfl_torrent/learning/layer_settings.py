@@ -1,4 +1,4 @@
-"""Describes those settings of torch's layers that decide what the shared weights mean.
+"""Describes what decides the shared weights' meaning: the layers' settings and extra state.
 
 A stride or a number of heads changes no tensor's shape. Dropout, a momentum or ``batch_first``
 changes no weight's meaning, so sites may differ in these. Only attributes that all supported
@@ -7,14 +7,21 @@ versions of torch have are read.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+import dataclasses
+import enum
+import hashlib
+import io
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence, Set
 from functools import cache
+from types import SimpleNamespace
 from typing import Any
 
+import torch
 from torch import nn
 
 from p2pfl_torrent.learning.norm_layers import is_norm
-from p2pfl_torrent.learning.state import named_tensors
+from p2pfl_torrent.learning.state import extra_states, named_tensors
+from p2pfl_torrent.learning.tensor_bytes import checksum, has_values, is_sharded
 from p2pfl_torrent.learning.wrappers import name_unwrapper
 
 _CONVOLUTION = "stride padding dilation groups padding_mode"
@@ -50,6 +57,9 @@ SETTINGS: Mapping[str, str] = {
 
 _OUTPUTS = ("Identity()", "Sigmoid()", "LogSigmoid()")  # a site's loss may take logits instead
 _USUAL = {"dilation": 1, "groups": 1, "padding_mode": "zeros", "output_padding": 0, "eps": 1e-5}
+
+DIGITS = 12
+MAX_DEPTH = 32  # ends a state that contains itself
 
 
 def layer_settings(model: nn.Module, shared: Collection[str]) -> dict[str, str]:
@@ -153,3 +163,37 @@ def _plain(value: Any) -> Any:
     if callable(value):  # an activation, as a function or a module
         return getattr(value, "__name__", type(value).__name__).lower()
     return value
+
+
+def extra_state_hashes(model: nn.Module) -> dict[str, str]:
+    """Return a hash of each module's extra state, by its name in the state_dict."""
+    return {name: _digest(value, 0)[:DIGITS] for name, value in extra_states(model).items()}
+
+
+def _digest(value: object, depth: int) -> str:
+    text = _as_text(value, depth + 1) if depth < MAX_DEPTH else ""
+    return hashlib.sha256(text.encode(errors="surrogatepass")).hexdigest()
+
+
+def _as_text(value: Any, depth: int) -> str:
+    """Return a text that is equal in all processes. Of an unknown object, only the class counts."""
+    if isinstance(value, torch.Tensor):
+        is_readable = has_values(value) and not is_sharded(value)
+        return f"{value.dtype} {list(value.shape)} {checksum(value)}" if is_readable else ""
+    if hasattr(value, "tolist"):
+        value = value.tolist()
+    elif isinstance(value, io.BytesIO):
+        value = value.getvalue()
+    elif isinstance(value, SimpleNamespace):
+        value = vars(value)
+    elif dataclasses.is_dataclass(value):
+        value = {each.name: getattr(value, each.name, None) for each in dataclasses.fields(value)}
+    if value is None or isinstance(value, (str, bytes, int, float, complex, enum.Enum)):
+        return repr(value)
+    if isinstance(value, Mapping):
+        return "".join(sorted(_digest(pair, depth) for pair in value.items()))
+    if isinstance(value, Set):
+        return "".join(sorted(_digest(each, depth) for each in value))
+    if isinstance(value, Sequence):
+        return "".join(_digest(each, depth) for each in value)
+    return type(value).__name__

@@ -25,8 +25,12 @@ from libp2p.peer.peerstore import PeerStore
 from libp2p.transport.upgrader import TransportUpgrader
 
 from p2pfl_torrent.overlay.connection.ciphers import noise_transports
-from p2pfl_torrent.overlay.connection.muxer import FURTHER_ID, YamuxNegotiator
-from p2pfl_torrent.overlay.connection.negotiation import BoundedSelector, select_protocol
+from p2pfl_torrent.overlay.connection.negotiation import (
+    FURTHER_ID,
+    BoundedSelector,
+    YamuxNegotiator,
+    select_protocol,
+)
 from p2pfl_torrent.overlay.connection.noise import NoiseSession
 from p2pfl_torrent.overlay.connection.packet_size import PacketSizeCheck
 from p2pfl_torrent.overlay.connection.receive_budget import ReceiveBudget

@@ -12,10 +12,10 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Protocol, cast
 
 import trio
-from libp2p.abc import INetStream
+from libp2p.abc import INetConn, INetStream, INetwork, INotifee
 from libp2p.custom_types import TProtocol
 from libp2p.exceptions import BaseLibp2pError
 from libp2p.host.basic_host import BasicHost
@@ -24,8 +24,8 @@ from libp2p.network.stream.net_stream import NetStream
 from libp2p.peer.id import ID
 from libp2p.protocol_muxer.multiselect import Multiselect
 from libp2p.tools.anyio_service import background_trio_service
+from multiaddr import Multiaddr
 
-from p2pfl_torrent.overlay.access_policy import AccessPolicy, AllowAll
 from p2pfl_torrent.overlay.bounded_swarm import DISCONNECT_TIMEOUT, BoundedSwarm, path_of
 from p2pfl_torrent.overlay.connection.connector import Connector
 from p2pfl_torrent.overlay.connection.dialing import (
@@ -41,7 +41,6 @@ from p2pfl_torrent.overlay.connection.negotiation import (
 from p2pfl_torrent.overlay.connection.socket_bridge import bridge, socket_pair
 from p2pfl_torrent.overlay.connection.traffic_meter import TrafficMeter
 from p2pfl_torrent.overlay.connection.yamux import YamuxConn
-from p2pfl_torrent.overlay.connection_listener import ConnectionListener, PeerCallback
 from p2pfl_torrent.overlay.connection_path import ConnectionPath
 from p2pfl_torrent.overlay.identify import answer_identify
 from p2pfl_torrent.overlay.identity import Identity, is_peer_id
@@ -58,6 +57,8 @@ __all__ = ["Host", "HostError", "StreamHandler", "open_host"]
 log = logging.getLogger(__name__)
 
 StreamHandler = Callable[[Stream], Awaitable[None]]
+
+PeerCallback = Callable[[str], None]
 
 
 class Host:
@@ -434,3 +435,81 @@ class _Libp2pHost(BasicHost):
 async def _reset(net: INetStream) -> None:
     with trio.CancelScope(shield=True), trio.move_on_after(DISCONNECT_TIMEOUT):
         await net.reset()
+
+
+# Decides which peers may open streams with a host.
+
+
+class AccessPolicy(Protocol):
+    """Decides which peers may have streams with this host.
+
+    Other peers can connect, but find only the protocols that are public. The host opens no stream
+    to them by itself, not even for gossip.
+    """
+
+    def is_allowed(self, peer_id: str) -> bool:
+        """Whether this peer may have streams. Called for each stream, so it must be quick."""
+        ...
+
+    async def authorize(self, peer_id: str, protocol: str) -> None:
+        """Awaited before a stream is opened: makes sure that both sides allow each other.
+
+        Raises:
+            NotAdmittedError: one side does not allow the other.
+        """
+        ...
+
+    def stream_accepted(self, peer_id: str, protocol: str) -> None:
+        """Called when a peer has opened a stream for a protocol that is not public."""
+        ...
+
+
+class AllowAll:
+    """Allows every peer."""
+
+    def is_allowed(self, peer_id: str) -> bool:
+        """Return True."""
+        return True
+
+    async def authorize(self, peer_id: str, protocol: str) -> None:
+        """Do nothing, since every peer is allowed."""
+
+    def stream_accepted(self, peer_id: str, protocol: str) -> None:
+        """Do nothing."""
+
+
+class ConnectionListener(INotifee):
+    """Reports when the last connection to a peer closes."""
+
+    def __init__(self, network: BoundedSwarm) -> None:
+        self._network = network
+        self._peers: set[ID] = set()
+        self.disconnect_callbacks: list[PeerCallback] = []
+
+    async def connected(self, network: INetwork, conn: INetConn) -> None:
+        self._peers.add(conn.muxed_conn.peer_id)
+
+    async def disconnected(self, network: INetwork, conn: INetConn) -> None:
+        peer = conn.muxed_conn.peer_id
+        if peer in self._peers and not self._network.open_connections(peer):
+            self._peers.discard(peer)
+            # Else the address book grows with every stranger.
+            if peer in self._network.peerstore.peer_ids():
+                self._network.peerstore.clear_peerdata(peer)
+            for callback in self.disconnect_callbacks:
+                try:
+                    callback(str(peer))
+                except Exception:  # a bug in one callback must not affect the next
+                    log.exception("a connection callback failed for %s", peer)
+
+    async def opened_stream(self, network: INetwork, stream: INetStream) -> None:
+        pass
+
+    async def closed_stream(self, network: INetwork, stream: INetStream) -> None:
+        pass
+
+    async def listen(self, network: INetwork, multiaddr: Multiaddr) -> None:
+        pass
+
+    async def listen_close(self, network: INetwork, multiaddr: Multiaddr) -> None:
+        pass

@@ -31,7 +31,7 @@ from p2pfl_torrent.peer.admission_controller import (
     send_admission_request,
 )
 from p2pfl_torrent.peer.joining.swarm_discovery import members_handler
-from p2pfl_torrent.peer.kept_ports import open_host_with_kept_ports
+from p2pfl_torrent.peer.ports import open_host_with_kept_ports
 from p2pfl_torrent.peer.site_secret import node_secret
 from p2pfl_torrent.protocols.admission_protocol import PROTOCOL_ID as ADMISSION
 from p2pfl_torrent.protocols.admission_protocol import (

@@ -32,8 +32,7 @@ from p2pfl_torrent.peer.admission_controller import AdmissionController
 from p2pfl_torrent.peer.event_feed import EventFeed
 from p2pfl_torrent.peer.joining.lan_search import LanSearch
 from p2pfl_torrent.peer.joining.swarm_discovery import parse_nodes
-from p2pfl_torrent.peer.kept_ports import open_host_with_kept_ports
-from p2pfl_torrent.peer.router_port import open_router_port
+from p2pfl_torrent.peer.ports import open_host_with_kept_ports, open_router_port
 from p2pfl_torrent.peer.site_key import KEY_FILE, existing_key, warn_of_second_directory
 from p2pfl_torrent.peer.site_secret import SwarmSecret, site_secret
 from p2pfl_torrent.store import StoreError, check_format, locked

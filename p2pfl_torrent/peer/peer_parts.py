@@ -33,8 +33,12 @@ from p2pfl_torrent.peer.local.same_values import meanings, split_data_classes
 from p2pfl_torrent.peer.local.unfinished_training import UnfinishedTraining
 from p2pfl_torrent.peer.program_sensor import ProgramSensor
 from p2pfl_torrent.peer.progress_output import ProgressOutput
-from p2pfl_torrent.peer.stored_open_run import IS_OPEN, continues_open_run, with_stored_admission
-from p2pfl_torrent.peer.stored_settings import with_stored_settings
+from p2pfl_torrent.peer.stored_settings import (
+    IS_OPEN,
+    continues_open_run,
+    with_stored_admission,
+    with_stored_settings,
+)
 from p2pfl_torrent.runlog.sources.departures import describe_lone_end
 from p2pfl_torrent.runlog.sources.replaced_model import cancel_watch
 

@@ -15,12 +15,12 @@ from p2pfl_torrent.core.lifecycle.ending import Ending
 from p2pfl_torrent.core.resumption import KeptTraining
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.step_plan import PlanHistory
-from p2pfl_torrent.core.value_sums.origins import TrainerPhase
+from p2pfl_torrent.core.value_sums.places import TrainerPhase
 from p2pfl_torrent.learning.corrections.corrected_steps import CorrectedSteps
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.learning.weight_sample import WeightSample
-from p2pfl_torrent.peer.call_origins import CallOrigins
 from p2pfl_torrent.peer.peer_parts import PeerParts
+from p2pfl_torrent.peer.sum_result import CallOrigins
 from p2pfl_torrent.runlog.sources.replaced_model import ReplacementWatch
 from p2pfl_torrent.store import StoreError
 from p2pfl_torrent.store.restart_files import load_plans, save_plans

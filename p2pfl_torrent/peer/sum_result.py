@@ -1,21 +1,37 @@
-"""Converts the arguments of ``Peer.sum``, and holds its result."""
+"""Converts the arguments of ``Peer.sum``, finds where it was called, and holds its result."""
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator, Mapping
+import inspect
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from numbers import Real
+from types import CodeType, FrameType
 from typing import Any
 
+import numpy as np
 import numpy.typing as npt
 
 from p2pfl_torrent.config import PeerConfig, SiteNames
 from p2pfl_torrent.core.errors import SumError, quoted
 from p2pfl_torrent.core.number_conversion import as_float
 from p2pfl_torrent.core.value_sums.exact import check_size, unpack
-from p2pfl_torrent.core.value_sums.messages import MAX_NAME, MAX_SHOWN, Result
-from p2pfl_torrent.core.value_sums.origins import Origin
-from p2pfl_torrent.learning.summed_tensors import array_to_tensor, is_tensor
-from p2pfl_torrent.peer.summed_values import count_numbers, hash_labels, to_array
+from p2pfl_torrent.core.value_sums.messages import MAX_DIMENSIONS, MAX_NAME, MAX_SHOWN, Result
+from p2pfl_torrent.core.value_sums.places import (
+    HASH_BYTES,
+    MAX_CALL_NAME,
+    MAX_LINES,
+    Line,
+    Origin,
+    TrainerPhase,
+)
+from p2pfl_torrent.learning.summed_tensors import array_to_tensor, is_tensor, tensor_to_array
+
+# Their paths to one hook differ with their versions and settings.
+_LIBRARIES = frozenset(
+    {"p2pfl_torrent", "accelerate", "contextlib", "lightning", "torch", "transformers", "trio"}
+)
 
 
 class SumResult(Mapping[str, Any]):
@@ -118,3 +134,123 @@ def _shown(given: Mapping[str, Any]) -> dict[str, float]:
             f"of at most {MAX_NAME} characters."
         )
     return shown
+
+
+# Reads a value that is passed to ``sum``: its size, its numbers and its labels.
+
+
+def count_numbers(value: Any) -> int:
+    """Return how many numbers a value has, without copying it. Lists count as rectangular."""
+    count = 1
+    for _ in range(MAX_DIMENSIONS):
+        if isinstance(value, Sequence) and not isinstance(value, (str, bytes, memoryview)):
+            count, value = count * len(value), next(iter(value), 0)
+    try:
+        return count * int(math.prod(value.shape))
+    except (AttributeError, RuntimeError, TypeError, ValueError):
+        return count  # a number, or something that `to_array` refuses
+
+
+def to_array(name: str, value: Any) -> npt.NDArray[Any]:
+    """Return a copy of a value's numbers; SumError if it has anything else, or masked entries."""
+    try:
+        if _is_masked(value):
+            raise SumError(
+                f"{quoted(name)} has masked entries, which a sum would count: pass "
+                "value.filled(0), and ~value.mask under another name to count the valid entries."
+            )
+        array = np.array(tensor_to_array(value) if is_tensor(value) else value)
+        if array.dtype.kind == "O":  # as from a table whose columns have different types
+            array = np.array(array.tolist())
+        if array.dtype.kind in "biuf":
+            return array
+    except SumError:
+        raise
+    except (RuntimeError, TypeError, ValueError):
+        pass  # such as a ragged list, or a tensor without data
+    raise SumError(
+        f"{quoted(name)} is {quoted(value)}, which cannot be summed: pass a real number, a numpy "
+        "array or a tensor."
+    )
+
+
+def _is_masked(value: Any) -> bool:
+    if isinstance(value, (list, tuple)):
+        return any(map(_is_masked, value))
+    return isinstance(value, np.ma.MaskedArray) and bool(np.any(value.mask))
+
+
+def hash_labels(value: Any) -> bytes:
+    """Return a hash of a value's labels in their order; empty if it has none."""
+    labels = _labels(value)
+    return hashlib.sha256(ascii(labels).encode()).digest()[:HASH_BYTES] if labels else b""
+
+
+def _labels(value: Any) -> list[object]:
+    """Return the labels of each axis. No library is imported for that, since all are optional."""
+    if isinstance(value, (list, tuple)):
+        own = [_plain(value._fields)] if hasattr(value, "_fields") else []
+        return [*own, *filter(None, map(_labels, value))]
+    if isinstance(axes := getattr(value, "axes", None), list):  # pandas
+        return [_plain(tuple(axis)) for axis in axes]
+    if isinstance(indexes := getattr(value, "indexes", None), Mapping):  # xarray
+        return [_plain((name, *indexes.get(name, ()))) for name in value.dims]
+    for attribute in ("column_names", "columns", "names"):  # Arrow, Polars, named tensors
+        if isinstance(names := getattr(value, attribute, None), (list, tuple)) and any(names):
+            return [_plain(tuple(names))]
+    return []
+
+
+def _plain(label: object) -> object:
+    """Return a label as text. 1 equals 1.0, since one missing entry turns a column into floats."""
+    if isinstance(label, tuple):
+        return [_plain(part) for part in label]
+    if isinstance(label, (Real, np.bool_)) and float(label).is_integer():
+        return str(int(label))  # type: ignore[arg-type]
+    return str(label)
+
+
+class CallOrigins:
+    """Describes the calls that a program makes on one peer.
+
+    Attributes:
+        trainer: set by a trainer's callback.
+    """
+
+    def __init__(self) -> None:
+        self.trainer = TrainerPhase.NONE
+        self._outer: set[CodeType] = set()
+
+    def enter_block(self) -> None:
+        """Record where the ``with`` block is. How the program has come there does not matter."""
+        self._outer = {frame.f_code for frame in _user_frames()}
+
+    def current(self, name: object) -> Origin:
+        """Return the origin of the call that this thread makes; SumError if the name is invalid."""
+        if not isinstance(name, str) or len(name) > MAX_CALL_NAME or not name.isprintable():
+            raise SumError(
+                f"{quoted(name)} cannot name a sum: use a text of up to {MAX_CALL_NAME} characters."
+            )
+        lines = []
+        for frame in _user_frames():
+            lines.append(_line(frame))
+            if frame.f_code in self._outer or frame.f_code.co_name == "<module>":
+                break
+        return Origin(self.trainer, tuple(reversed(lines[-MAX_LINES:])), str.__str__(name))
+
+
+def _user_frames() -> Iterator[FrameType]:
+    frame = inspect.currentframe()
+    while frame is not None:
+        if str(frame.f_globals.get("__name__")).partition(".")[0] not in _LIBRARIES:
+            yield frame
+        frame = frame.f_back
+
+
+def _line(frame: FrameType) -> Line:
+    """Return a frame's line. It does not depend on comments, or on constants such as paths."""
+    code = frame.f_code
+    lines = [line or 0 for _, _, line in code.co_lines()]
+    numbers = {line: number for number, line in enumerate(sorted(set(lines)))}
+    outline = repr((code.co_code, code.co_names, [numbers[line] for line in lines]))
+    return hashlib.sha256(outline.encode()).digest()[:HASH_BYTES], numbers.get(frame.f_lineno, 0)

@@ -12,10 +12,9 @@ from p2pfl_torrent.core.record.earlier_runs import close_record, follow_chain
 from p2pfl_torrent.store.atomic_files import replace_file
 from p2pfl_torrent.store.checkpoints import checkpoint_files, read_checkpoint
 from p2pfl_torrent.store.database import check_format, recorded_hash
-from p2pfl_torrent.store.earlier_records import EarlierRecords
 from p2pfl_torrent.store.lock import locked
 from p2pfl_torrent.store.privacy_files import load_account, save_account
-from p2pfl_torrent.store.record_log import RecordLog
+from p2pfl_torrent.store.record_files import EarlierRecords, RecordLog
 from p2pfl_torrent.store.store_errors import StoreError, storage_error
 from p2pfl_torrent.store.stored_genesis import load_genesis
 from p2pfl_torrent.store.stored_model import load_spec, spec_of_file

@@ -11,7 +11,7 @@ import msgspec
 
 from p2pfl_torrent.core.decoding import MALFORMED
 from p2pfl_torrent.core.privacy.accounting import PrivacyAccount
-from p2pfl_torrent.store.checksums import read_checked_json, save_checked_json
+from p2pfl_torrent.store.atomic_files import read_checked_json, save_checked_json
 from p2pfl_torrent.store.store_errors import StoreError
 
 ACCOUNT_FILE = "privacy.json"

@@ -13,7 +13,7 @@ from typing import Literal
 import msgspec
 
 from p2pfl_torrent.core.decoding import MALFORMED
-from p2pfl_torrent.store.checksums import read_checked_json, save_checked_json
+from p2pfl_torrent.store.atomic_files import read_checked_json, save_checked_json
 from p2pfl_torrent.store.restart_files import load_defaults
 from p2pfl_torrent.store.update_store import Store
 

@@ -11,10 +11,10 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import cache
+from pathlib import Path, PurePosixPath
 from types import FrameType
 from typing import Any
-
-from p2pfl_torrent.system.cpu_quota import cpu_quota
 
 if sys.platform == "win32":
     from p2pfl_torrent.system import win32
@@ -32,6 +32,9 @@ OPEN_FILES = 1024  # a peer with 50 neighbours has about 200 open: streams, chun
 NICENESS = 10
 FEW_THREADS = 4
 PIPE_POLL = 0.02  # seconds between two looks at a pipe on Windows
+
+_QUOTA_FILES = {"": ("cpu.max",), "cpu": ("cpu.cfs_quota_us", "cpu.cfs_period_us")}
+"""The files with the quota and its period, by the controller's name: version 2 has none."""
 
 
 def after_fork_in_child(action: Callable[[], None]) -> None:
@@ -172,3 +175,27 @@ def allow_open_files(count: int = OPEN_FILES) -> int:
                 resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
             return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     return count
+
+
+@cache
+def cpu_quota(root: Path = Path("/")) -> float:
+    """Return the lowest quota of this process's control groups, in cores; infinity without one."""
+    quota = math.inf
+    with suppress(OSError, ValueError):  # only Linux has them
+        for line in (root / "proc/self/cgroup").read_text(encoding="utf-8").splitlines():
+            _, controllers, name = line.split(":", 2)
+            group = PurePosixPath(name.lstrip("/"))
+            for controller in _QUOTA_FILES.keys() & controllers.split(","):
+                for level in (group, *group.parents):  # a container sees its own group as the top
+                    folder = root / "sys/fs/cgroup" / controller / level
+                    quota = min(quota, _read_quota(folder, _QUOTA_FILES[controller]))
+    return quota
+
+
+def _read_quota(folder: Path, names: tuple[str, ...]) -> float:
+    try:
+        text = " ".join((folder / name).read_text(encoding="ascii") for name in names)
+        quota, period = map(int, text.split())
+    except (OSError, ValueError):  # no such group, or the word "max"
+        return math.inf
+    return quota / period if quota > 0 and period > 0 else math.inf

@@ -24,6 +24,7 @@ from p2pfl_torrent.core.genesis import decode_genesis, decode_terms, encode_term
 from p2pfl_torrent.core.model.aggregation import staleness_factor
 from p2pfl_torrent.core.model.averaging import average_slice
 from p2pfl_torrent.core.model.chunk_files import decode_chunk_file, encode_chunk_file
+from p2pfl_torrent.core.model.chunk_values import Changes, add_start
 from p2pfl_torrent.core.model.chunking import (
     Layout,
     cut_model,
@@ -38,7 +39,6 @@ from p2pfl_torrent.core.model.chunking_by_architecture import (
     cut_by_architecture,
 )
 from p2pfl_torrent.core.model.compression import Compression
-from p2pfl_torrent.core.model.sent_changes import Changes, add_start
 from p2pfl_torrent.core.model.tensors import NUMPY_DTYPES, Array, ModelSpec, TensorSpec, model_hash
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer import messages as m
@@ -51,7 +51,7 @@ from p2pfl_torrent.core.transfer.manifest import (
     encode_header_gossip,
     make_manifest,
 )
-from p2pfl_torrent.core.transfer.update_aliases import UpdateAliases
+from p2pfl_torrent.core.transfer.messages import UpdateAliases
 from p2pfl_torrent.overlay.identity import Identity, verify
 from tests.core.small_models import same_bits
 

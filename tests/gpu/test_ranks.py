@@ -18,7 +18,7 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from torch.nn.parallel import DistributedDataParallel
 
 from p2pfl_torrent import ConfigError, DistributedPeer, Peer, PeerConfig, UpdateError
-from p2pfl_torrent.learning.ranks import gloo_group, rank_group
+from p2pfl_torrent.learning.ranks import rank_group
 from tests.gpu.processes import alone, gpu, in_ranks, needs_the_device
 from tests.peer.sites import mean, weights
 
@@ -294,7 +294,7 @@ def test_ranks_connect_despite_old_keys():
 
 
 def time_limits_of_collectives():
-    group = Mock(wraps=gloo_group.connect_ranks())
+    group = Mock(wraps=rank_group.connect_ranks())
     with patch.object(rank_group, "connect_ranks", lambda: group):
         with DistributedPeer(alone(), network()) as peer:
             peer.exchange(1)

@@ -14,7 +14,7 @@ from torch.nn.functional import cross_entropy
 
 from p2pfl_torrent import PeerStoppedError, Scaffold, attach
 from p2pfl_torrent.cli import main
-from p2pfl_torrent.peer.local import stored_absences
+from p2pfl_torrent.peer.local import services
 from p2pfl_torrent.runlog.sources import error_output
 from tests.integrations.test_delivered_model import recorded_warnings
 from tests.integrations.test_site import QUIET, Counter
@@ -75,7 +75,7 @@ def test_a_loop_that_can_resume_gets_its_true_step_and_then_an_error(monkeypatch
 @pytest.mark.first_level
 @pytest.mark.parametrize("cause", ["left for good", "go-on"])
 def test_a_loop_that_is_left_on_purpose_runs_to_its_end_with_the_last_average(cause, monkeypatch):
-    monkeypatch.setattr(stored_absences, "INTERVAL", 0.1)
+    monkeypatch.setattr(services, "INTERVAL", 0.1)
     site = left_alone(model := Counter(), is_for_good=cause == "left for good", steps_done=0)
     if cause == "go-on":
         Path("state-a/go-on").touch()

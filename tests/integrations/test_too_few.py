@@ -18,7 +18,7 @@ from p2pfl_torrent import (
 )
 from p2pfl_torrent.core.exchange import pace, waiting
 from p2pfl_torrent.core.lifecycle import stranding
-from p2pfl_torrent.peer.local import stored_absences
+from p2pfl_torrent.peer.local import services
 from tests.integrations.test_delivered_model import recorded_warnings
 from tests.integrations.test_site import QUIET, Counter
 from tests.peer.consortium import config_of, init
@@ -36,7 +36,7 @@ SHORT = {"federate.wait_timeout": 3, "federate.absence_timeout": 3}
 @pytest.fixture(autouse=True)
 def folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(stored_absences, "INTERVAL", 0.1)
+    monkeypatch.setattr(services, "INTERVAL", 0.1)
     monkeypatch.setattr(waiting, "DESERTED_SECONDS", 0)
 
 

@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from p2pfl_torrent.protocols.download_rate import RateLimit
+from p2pfl_torrent.protocols.piece_protocol import RateLimit
 
 PART = 1000
 

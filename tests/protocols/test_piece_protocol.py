@@ -15,8 +15,14 @@ from p2pfl_torrent.core.transfer.checkpoint_pieces import PieceList, piece_offse
 from p2pfl_torrent.drivers.interfaces import EdgeClosedError
 from p2pfl_torrent.peer.weights.shared_files import SharedFiles
 from p2pfl_torrent.protocols import piece_protocol as protocol
-from p2pfl_torrent.protocols.download_rate import RateLimit
-from p2pfl_torrent.protocols.piece_protocol import Chain, FileInfo, GetPieces, Offered, OpenFile
+from p2pfl_torrent.protocols.piece_protocol import (
+    Chain,
+    FileInfo,
+    GetPieces,
+    Offered,
+    OpenFile,
+    RateLimit,
+)
 from p2pfl_torrent.protocols.state_protocol import FRAMING
 from p2pfl_torrent.store.patch_files import PatchFiles
 from tests.protocols.test_state_protocol import HASH, KEPT, OTHER, SWARM, pair

@@ -34,7 +34,7 @@ from p2pfl_torrent.core.model.codecs.progressive import Progressive
 from p2pfl_torrent.core.model.server_optimizers import ServerOptimizer
 from p2pfl_torrent.core.privacy import private_change
 from p2pfl_torrent.core.round import carry_over, overlapped_rounds
-from p2pfl_torrent.core.round.unsent import Unsent
+from p2pfl_torrent.core.round.encoders import Unsent
 from p2pfl_torrent.core.routes.reduce import jobs
 from p2pfl_torrent.core.routes.reduce.committee_route import CommitteeRoute
 from p2pfl_torrent.core.transfer.downloader import Downloader

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 
 import pytest
 
-from p2pfl_torrent.cli.site_files import SITE_TIMEOUTS
+from p2pfl_torrent.cli.named_sites import SITE_TIMEOUTS
 from p2pfl_torrent.core.exchange.exchange_events import Tick
 from p2pfl_torrent.core.membership.statements import Farewell
 from p2pfl_torrent.core.user_events import WaitingForAbsent

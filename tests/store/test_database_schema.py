@@ -9,8 +9,7 @@ from pathlib import Path
 import pytest
 
 from p2pfl_torrent.store import StoreError, check_format
-from p2pfl_torrent.store.database import Database
-from p2pfl_torrent.store.database_schema import MIGRATIONS
+from p2pfl_torrent.store.database import MIGRATIONS, Database
 from tests.compatibility.archives import FORMATS, unpack
 
 SWARM = b"\x01" * 32

@@ -2,7 +2,7 @@
 
 from contextlib import closing
 
-from p2pfl_torrent.store.record_archive import RecordArchive
+from p2pfl_torrent.store.record_files import RecordArchive
 
 
 def test_released_space_is_used_again(tmp_path):

@@ -23,7 +23,7 @@ from p2pfl_torrent.store.database import Database
 from p2pfl_torrent.store.mapped import write_all
 from p2pfl_torrent.store.temporary_state import TemporaryState
 from p2pfl_torrent.system import files, processes, sockets
-from p2pfl_torrent.system.cpu_quota import cpu_quota
+from p2pfl_torrent.system.processes import cpu_quota
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="it imitates others on Linux")
 

@@ -13,8 +13,16 @@ from pathlib import Path
 
 from p2pfl_torrent.cli.command_output import STDOUT, create_text_file, print_lines
 from p2pfl_torrent.cli.consortium_files import RunFiles, first_site_keys, member_keys
-from p2pfl_torrent.cli.named_sites import NamedSite, check_distinct, parse_site, with_local_keys
-from p2pfl_torrent.cli.site_files import FIRST_ADDRESS, SITE_TIMEOUTS, next_steps, site_files
+from p2pfl_torrent.cli.named_sites import (
+    FIRST_ADDRESS,
+    SITE_TIMEOUTS,
+    NamedSite,
+    check_distinct,
+    next_steps,
+    parse_site,
+    site_files,
+    with_local_keys,
+)
 from p2pfl_torrent.cli.training_task import configured_recipe
 from p2pfl_torrent.config import PeerConfig, annotated_yaml, combine_sources, list_keys
 from p2pfl_torrent.config.auto_mode import MOST_PEERS_WITHOUT_GROUPS, describe_choice

@@ -34,9 +34,12 @@ from collections.abc import Iterable, Sequence
 from p2pfl_torrent.core.errors import LocalProtocolError
 from p2pfl_torrent.core.membership.activity import Activity, Task, read_activity
 from p2pfl_torrent.core.membership.admission import Admission
-from p2pfl_torrent.core.membership.failure_detector import FailureDetector, FailureDetectorPolicy
+from p2pfl_torrent.core.membership.failure_detector import (
+    OVERLOADED,
+    FailureDetector,
+    FailureDetectorPolicy,
+)
 from p2pfl_torrent.core.membership.failure_votes import NUM_CONFIRMERS, FailureVotes, SuspicionState
-from p2pfl_torrent.core.membership.local_health import OVERLOADED
 from p2pfl_torrent.core.membership.member_table import MemberDelta, MemberTable
 from p2pfl_torrent.core.membership.membership_effects import (
     ActivityChanged,

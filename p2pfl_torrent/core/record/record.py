@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import hashlib
 import math
+from array import array
+from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import Callable, Container, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
 import msgspec
+import numpy as np
 
 from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.peers import PeerId, Verify
 from p2pfl_torrent.core.record.entries import Entry, Signature, SignedEntry, signed_bytes
-from p2pfl_torrent.core.record.round_index import DIGEST_BYTES, NOT_ARCHIVED, RoundIndex
 from p2pfl_torrent.core.transfer.manifest import MAX_ROUND
 
 MAX_ENTRIES = 4  # of one signer in a round: it may have taken over another model at the end
@@ -28,6 +30,9 @@ ROUNDS_IN_MEMORY = 32  # of a record with an archive: those that were used last
 MARK_BYTES = 4
 
 _decoder = msgspec.msgpack.Decoder(prepared(list[SignedEntry]))
+
+DIGEST_BYTES = 16
+NOT_ARCHIVED = -1
 
 
 class Archive(Protocol):
@@ -224,3 +229,44 @@ def check_entry(entry: Entry) -> None:
     is_sorted = list(entry.counted) == sorted(set(entry.counted)) and names == sorted(set(names))
     if not is_sorted or len(names) < len(entry.metrics) or len(entry.start_hash) not in (0, 32):
         raise RemoteProtocolError("a malformed entry in the record")
+
+
+class RoundIndex:
+    """The numbers of rounds in order, each with its digest and its position in an archive."""
+
+    def __init__(self) -> None:
+        self._rounds = array("q")
+        self._positions = array("q")
+        self._digests = bytearray()
+
+    def rounds(self, start: int, stop: int) -> Sequence[int]:
+        """Return the known rounds from ``start`` up to, but without, ``stop``."""
+        return self._rounds[bisect_left(self._rounds, start) : bisect_left(self._rounds, stop)]
+
+    def digest(self, start: int, stop: int) -> bytes:
+        """Return the XOR of the digests of those rounds."""
+        digests = np.frombuffer(self._digests, np.uint64).reshape(-1, 2)
+        span = digests[bisect_left(self._rounds, start) : bisect_left(self._rounds, stop)]
+        return bytes(np.bitwise_xor.reduce(span).tobytes())
+
+    def position(self, round: int) -> int:
+        """Return the position of a round in the archive, or ``NOT_ARCHIVED``."""
+        at = self._find(round)
+        return NOT_ARCHIVED if at is None else self._positions[at]
+
+    def put(self, round: int, digest: int, position: int) -> None:
+        """Add a round, or replace what is known of it."""
+        at = self._find(round)
+        data = digest.to_bytes(DIGEST_BYTES, "big")
+        if at is None:
+            at = bisect_left(self._rounds, round)
+            self._rounds.insert(at, round)
+            self._positions.insert(at, position)
+            self._digests[at * DIGEST_BYTES : at * DIGEST_BYTES] = data
+        else:
+            self._positions[at] = position
+            self._digests[at * DIGEST_BYTES : (at + 1) * DIGEST_BYTES] = data
+
+    def _find(self, round: int) -> int | None:
+        at = bisect_left(self._rounds, round)
+        return at if at < len(self._rounds) and self._rounds[at] == round else None

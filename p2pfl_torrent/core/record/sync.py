@@ -14,8 +14,7 @@ import msgspec
 
 from p2pfl_torrent.core.decoding import decode_remote, prepared
 from p2pfl_torrent.core.record.entries import SignedEntry
-from p2pfl_torrent.core.record.record import MARK_BYTES, Record
-from p2pfl_torrent.core.record.round_index import DIGEST_BYTES
+from p2pfl_torrent.core.record.record import DIGEST_BYTES, MARK_BYTES, Record
 
 PROTOCOL_ID = "/p2pfl-torrent/record/1.0.0"
 MAX_MESSAGE = 1 << 20  # bytes

@@ -1,29 +1,44 @@
 """The stage encode: turns the weights to share into the files of an update.
 
-There is one encoder for each kind of file. That for layers is in ``layer_encoder``.
+There is one encoder for each kind of file.
 """
 
 from __future__ import annotations
 
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
+from itertools import pairwise
+from statistics import median_low
 from typing import NamedTuple
+
+import numpy as np
 
 from p2pfl_torrent.core.errors import UpdateError
 from p2pfl_torrent.core.exchange.route import OfferedFiles
 from p2pfl_torrent.core.model.chunk_files import decode_chunk_file, encode_chunk_file
+from p2pfl_torrent.core.model.chunk_values import Changes
+from p2pfl_torrent.core.model.chunking import (
+    TensorSlice,
+    encode_plain_chunk_parts,
+    write_tensors,
+)
+from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.model.importance import squared_changes
-from p2pfl_torrent.core.model.sent_changes import Changes
-from p2pfl_torrent.core.model.slice_files import UnsentWriter
-from p2pfl_torrent.core.model.tensors import Array, Arrays
+from p2pfl_torrent.core.model.layered_files import LayeredFiles
+from p2pfl_torrent.core.model.slice_files import UnsentWriter, base_slices
+from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, TensorSpec
 from p2pfl_torrent.core.round.context import Context, FileParts, MeasureChanges
-from p2pfl_torrent.core.round.unsent import Unsent
 from p2pfl_torrent.core.transfer.manifest import NO_NEEDS, OwnerNeeds
 
 MakeFile = Callable[[int], FileParts]
 """Returns a file of an update, given its index. It may take long."""
+
+JUMP = 5.0  # times the usual change; from there on, layers would lose more than a usual change has
+RECENT_ROUNDS = 5
+_RECENT = ModelSpec((TensorSpec("norms", "F64", (RECENT_ROUNDS,)),))
 
 
 class Draft(NamedTuple):
@@ -149,3 +164,100 @@ class MaskEncoder(Encoder):
                 )
         files = await sums.mask(draft.arrays, start, draft.num_samples)
         return None if files is None else Files(files.__getitem__)
+
+
+class Unsent:
+    """A change for each parameter, by round, which is kept under a name."""
+
+    def __init__(self, context: Context, name: str) -> None:
+        spec = context.plan.layout.spec
+        trained = [k for k, tensor in enumerate(spec.tensors) if spec.is_trained(tensor)]
+        self._positions = {index: position for position, index in enumerate(trained)}
+        wide = tuple(
+            TensorSpec(t.name, "F64" if t.dtype == "F64" else "F32", t.shape)
+            for t in (spec.tensors[index] for index in trained)
+        )
+        self._kept = context.storage.kept(name, ModelSpec(wide))
+        self.last_before = self._kept.last_before
+
+    def load_before(self, round: int) -> Arrays | None:
+        """Return what the updates before ``round`` have left out; None if nothing.
+
+        Values that are not finite are replaced by 0: they would make every later update invalid.
+        """
+        left_out = self._kept.load_before(round)
+        if left_out is None:
+            return None
+        return {
+            name: array if np.isfinite(array).all() else np.where(np.isfinite(array), array, 0)
+            for name, array in left_out.items()
+        }
+
+    @contextmanager
+    def draft(self, round: int) -> Iterator[UnsentWriter]:
+        """Yield a function that stores what one slice of this round's update leaves out."""
+        with self._kept.draft(round) as write:
+            yield lambda part, rows: write(
+                TensorSlice(self._positions[part.tensor], part.start, part.stop), rows
+            )
+
+
+class LayerEncoder(Encoder):
+    """Makes the layers of each chunk that the route asks for, and its exact file."""
+
+    async def encode(self, draft: Draft) -> Files:
+        layout, count = self._layout, len(self._layout.chunks)
+        is_jump = await self._storage.write(partial(self._record_change, draft)) > JUMP
+        offer = draft.choose_offer(is_jump)
+        depths = [depth for depth in offer.depths if depth != EXACT]
+
+        def encode_chunk(chunk: int) -> list[bytes]:
+            slices, bases = (
+                layout.slices(draft.arrays, chunk),
+                base_slices(layout, chunk, draft.start),
+            )
+            return LayeredFiles(layout, chunk).encode_layers(
+                slices, bases, depths[-1], least=depths[0]
+            )
+
+        def encode_all() -> list[list[bytes]]:
+            return list(self._storage.map_chunks(encode_chunk, range(count)))
+
+        layers = await self._storage.compute(encode_all) if depths else []
+        parts = {end: slice(begin, end) for begin, end in pairwise([0, *depths])}
+
+        is_change = draft.prefers_change and not depths  # layers are changes in any case
+        exact = (await self._as_change(draft) if is_change else draft).arrays
+
+        def make_file(index: int) -> FileParts:
+            place, chunk = divmod(index, count)
+            if place == layout.num_layers and EXACT in offer.depths:
+                return list(encode_plain_chunk_parts(layout, chunk, exact))
+            part = parts.get(place + 1 if layout.num_layers else depths[-1])
+            return [] if part is None else list(layers[chunk][part])
+
+        return Files(make_file, offer.needs, is_change)
+
+    async def undelivered_changes(self, draft: Draft) -> MeasureChanges:
+        """Return the changes since this peer's last update, where that was a single file."""
+        if self._layout.num_layers:
+            return draft.changes
+        return await SliceEncoder(self._context).undelivered_changes(draft)
+
+    def _record_change(self, draft: Draft) -> float:
+        """Store the norm of a change. Returns its ratio to this peer's recent ones, or else 0.
+
+        The ratio is large if training has a spike, or if the user has loaded other weights.
+        """
+        weights = len(self._context.plan.model.tensors)  # control variates follow them
+        squares = (square for part, square in draft.changes().items() if part.tensor < weights)
+        norm = math.sqrt(sum(squares))
+        if not norm:
+            return 0.0
+        kept = self._storage.kept("changes", _RECENT)
+        stored = kept.load_before(draft.round)
+        norms = np.zeros(RECENT_ROUNDS) if stored is None else np.array(stored["norms"])
+        with kept.draft(draft.round) as write:
+            write_tensors(_RECENT, {"norms": np.append(norms[1:], norm)}, write)
+        recent = [float(each) for each in norms if each > 0]
+        return norm / median_low(recent) if recent else 0.0

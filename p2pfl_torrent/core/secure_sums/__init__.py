@@ -11,9 +11,8 @@ it. Review the modules in this order::
     fixed_point     changes of weights as 32-bit words
     sum_group       the members and the thresholds
     sum_messages    the messages and their encoding
-    pairing         members find the partners to mask with
     opening         a lead collects signatures and shares
-    sum_machine     connects the last two for one peer
+    sum_machine     finds the partners to mask with, and runs the openings of one peer
     secure_rounds   the steps that a peer takes in a round, and how long it waits
 
 The code is not constant in time, and does not wipe memory.

@@ -76,7 +76,7 @@ class ManifestHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknow
         table_hash: SHA-256 of the encoded chunk table.
         compression: ``Compression.name`` of the chunk files.
         is_change: whether the files hold the owner's change in place of its weights, although the
-            compression does not ask for that: see ``sent_changes``.
+            compression does not ask for that: see ``chunk_values``.
     """
 
     version: Annotated[int, msgspec.Meta(ge=VERSION, le=VERSION)]

@@ -28,7 +28,7 @@ from functools import partial as bind
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
-from p2pfl_torrent.core.transfer.chunk_order import ChunkHeaps, ChunkOrder, Risk
+from p2pfl_torrent.core.transfer.chunk_order import ChunkHeaps, ChunkOrder, Risk, Stripes
 from p2pfl_torrent.core.transfer.endgame import Endgame
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
 from p2pfl_torrent.core.transfer.messages import (
@@ -50,7 +50,6 @@ from p2pfl_torrent.core.transfer.request_pipeline import (
     summarize_rates,
 )
 from p2pfl_torrent.core.transfer.standing_requests import PieceRange
-from p2pfl_torrent.core.transfer.stripes import Stripes
 
 __all__ = ["BlockRequest", "Picker", "PickerPolicy", "VerifiedPiece"]
 

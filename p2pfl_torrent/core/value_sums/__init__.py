@@ -3,15 +3,12 @@
 One member, the lead, collects the values and sends the result to all. docs/specs/sums.md specifies
 it. Read the modules in this order::
 
-    places       numbers the sums of each stage of the program
-    origins      what tells two calls apart
+    places       numbers the sums of each stage of the program, and tells two calls apart
     messages     the messages and their encoding
     exact        values as integers of 192 bits, and back
     masking      hides each owner's values under secure sums; privacy rests on this
     matching     which offers belong to one sum, and which result belongs to a call
-    stage_sums   which results of a stage the program has received
-    problems     errors and warnings
     attendance   who calls, who leads, and how long the lead waits
     call         one call at one member: as owner, and as lead
-    value_sums   all calls of a peer, and their stored results
+    value_sums   all calls of a peer, their stored results, errors and warnings
 """

@@ -12,8 +12,7 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.poll import Poll
 from p2pfl_torrent.core.value_sums import exact
 from p2pfl_torrent.core.value_sums import messages as m
-from p2pfl_torrent.core.value_sums.origins import HASH_BYTES, Fingerprint, Origin
-from p2pfl_torrent.core.value_sums.places import Place
+from p2pfl_torrent.core.value_sums.places import HASH_BYTES, Fingerprint, Origin, Place
 
 Fingerprints = Mapping[PeerId, Fingerprint]
 

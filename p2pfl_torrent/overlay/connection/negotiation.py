@@ -1,4 +1,4 @@
-"""Agrees on the protocol of a stream by multistream-select, with limits on its messages.
+"""Agrees on a stream's protocol and a connection's multiplexer, with limits on the messages.
 
 py-libp2p reads messages of any length and number. If a protocol name is not UTF-8, it raises
 ``UnicodeDecodeError``, which ends the process if it happens on a stream.
@@ -7,7 +7,7 @@ py-libp2p reads messages of any length and number. If a protocol name is not UTF
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 import trio
 from libp2p.abc import IMultiselectCommunicator
@@ -24,12 +24,24 @@ from libp2p.protocol_muxer.multiselect import (
     MULTISELECT_PROTOCOL_ID,
     PROTOCOL_NOT_FOUND_MSG,
 )
+from libp2p.stream_muxer.muxer_multistream import MuxerMultistream
+from libp2p.stream_muxer.yamux.yamux import PROTOCOL_ID
 from libp2p.utils import encode_delim
 
+from p2pfl_torrent.drivers.buffer_pool import BufferPool
+from p2pfl_torrent.overlay.connection.receive_budget import ReceiveBudget
+from p2pfl_torrent.overlay.connection.yamux import StreamFilter, YamuxConn
 from p2pfl_torrent.overlay.libp2p_messages import read_length
 from p2pfl_torrent.overlay.limits import MAX_NEGOTIATION_MESSAGES, MAX_PROTOCOL_NAME
 
+if TYPE_CHECKING:
+    from libp2p.abc import IMuxedConn, ISecureConn
+    from libp2p.peer.id import ID
+
 T = TypeVar("T")
+
+FURTHER_ID = TProtocol("/p2pfl-torrent/further-connection/1.0.0")
+"""Takes the place of the multiplexer on a further connection, see ``overlay.parallel``."""
 
 
 class Pipe(Protocol):
@@ -147,3 +159,29 @@ async def select_protocol(
 
 NEGOTIATION_ERRORS = (MultiselectError, MultiselectClientError, MultiselectCommunicatorError)
 """All errors that a failed negotiation can raise."""
+
+
+class YamuxNegotiator(MuxerMultistream):
+    """Negotiates yamux, and uses :class:`YamuxConn` for it instead of py-libp2p's class."""
+
+    def __init__(self, stream_filter: StreamFilter, budget: ReceiveBudget) -> None:
+        super().__init__({TProtocol(PROTOCOL_ID): YamuxConn})
+        self._is_stream_allowed = stream_filter
+        self._buffer_pool = BufferPool()
+        self._budget = budget
+        self._outbound_selector = BoundedSelector({TProtocol(PROTOCOL_ID): None})
+        self._inbound_selector = BoundedSelector({TProtocol(PROTOCOL_ID): None, FURTHER_ID: None})
+
+    async def new_conn(self, conn: ISecureConn, peer_id: ID) -> IMuxedConn:
+        """Propose yamux on a connection that this side has dialled."""
+        await self._outbound_selector.select(conn, True, DEFAULT_NEGOTIATE_TIMEOUT)
+        return self._multiplex(conn, peer_id)
+
+    async def accept_conn(self, conn: ISecureConn) -> IMuxedConn | None:
+        """Accept yamux on an inbound connection. Returns None if that is a further connection."""
+        protocol, _ = await self._inbound_selector.select(conn, False, DEFAULT_NEGOTIATE_TIMEOUT)
+        return None if protocol == FURTHER_ID else self._multiplex(conn, conn.get_remote_peer())
+
+    def _multiplex(self, conn: ISecureConn, peer_id: ID) -> IMuxedConn:
+        muxed = YamuxConn(conn, peer_id, self._is_stream_allowed, self._buffer_pool, self._budget)
+        return self._annotate_connection(muxed, conn, TProtocol(PROTOCOL_ID))

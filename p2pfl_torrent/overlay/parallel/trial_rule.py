@@ -7,7 +7,7 @@ crowd out a single one.
 
 A circuit has two hops, and is only as fast as the slower one. So the trial of one hop may show no
 gain until the other has further connections too. A hop therefore needs a gain only on a very slow
-link. On other links, ``hop_limit`` keeps useless connections from costing much time.
+link. On other links, ``HopLimit`` keeps useless connections from costing much time.
 """
 
 from __future__ import annotations

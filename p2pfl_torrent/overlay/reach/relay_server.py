@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from weakref import WeakValueDictionary
 
 import trio
 from libp2p.peer.id import ID
@@ -19,6 +20,7 @@ from libp2p.relay.circuit_v2.pb import circuit_pb2 as pb
 from p2pfl_torrent.overlay.addresses import without_loopback
 from p2pfl_torrent.overlay.connection.dialing import is_dialable
 from p2pfl_torrent.overlay.connection.large_window import CircuitWindow
+from p2pfl_torrent.overlay.connection.yamux_stream import LARGE_WRITE
 from p2pfl_torrent.overlay.host import Host
 from p2pfl_torrent.overlay.identity import peer_id_from_bytes
 from p2pfl_torrent.overlay.libp2p_messages import (
@@ -28,7 +30,6 @@ from p2pfl_torrent.overlay.libp2p_messages import (
     resetting,
     write_message,
 )
-from p2pfl_torrent.overlay.reach.fair_rate import FairRate
 from p2pfl_torrent.overlay.stream import EndOfStream, Stream, StreamBroken
 
 HOP = "/libp2p/circuit/relay/0.2.0/hop"
@@ -44,6 +45,11 @@ MEMBER_CHECK_INTERVAL = 5.0  # seconds between two checks that the peers of a ci
 
 MayConnect = Callable[[str, str], bool]
 """Whether two peers are members of one swarm. For the same peer twice: whether it is a member."""
+
+MIN_QUANTUM, MAX_QUANTUM = 1 << 10, 64 << 10  # bytes
+TURN_SECONDS = 0.005  # a turn is short, since a ping waits for one turn of every other sender
+SPREADING_RATE = 1_000_000  # bytes per second from which a turn is long enough to be spread
+BURST_SECONDS = 0.05  # unused time that is made up for, because sleeping tasks wake late
 
 
 @dataclass(frozen=True)
@@ -241,3 +247,34 @@ def serve_relay(
     server = RelayServer(host, may_connect, limits or RelayLimits(), addrs)
     host.set_handler(HOP, server.handle)
     return server
+
+
+class FairRate:
+    """Lets senders take turns. What one does not use goes to the others.
+
+    Args:
+        rate: bytes per second, of all senders together.
+
+    Attributes:
+        quantum: bytes that a sender should send in one turn, at most.
+    """
+
+    def __init__(self, rate: float) -> None:
+        self.quantum = int(min(MAX_QUANTUM, max(MIN_QUANTUM, rate * TURN_SECONDS)))
+        if rate >= SPREADING_RATE:
+            self.quantum = max(self.quantum, LARGE_WRITE)
+        self._rate = rate
+        self._free_at = float("-inf")
+        self._queues: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
+
+    async def wait_for_turn(self, sender: str, size: int) -> None:
+        """Wait until ``size`` bytes may be sent.
+
+        Only one call of each sender is scheduled at a time, so more circuits gain it nothing.
+        """
+        queue = self._queues.setdefault(sender, trio.Lock())
+        async with queue:
+            start = max(self._free_at, trio.current_time() - BURST_SECONDS)
+            self._free_at = start + size / self._rate
+            if start > trio.current_time():
+                await trio.sleep_until(start)

@@ -49,7 +49,7 @@ from p2pfl_torrent.peer.peer_runner import check_main_guard
 from p2pfl_torrent.peer.progress_output import open_status_line
 from p2pfl_torrent.peer.ranks.site_ranks import SiteRanks
 from p2pfl_torrent.peer.site_return import choose_directory
-from p2pfl_torrent.peer.stored_open_run import with_stored_admission
+from p2pfl_torrent.peer.stored_settings import with_stored_admission
 from p2pfl_torrent.runlog.sources.user_warnings import warn_user
 
 RANK_VARIABLES = ("RANK", "LOCAL_RANK", "SLURM_PROCID")

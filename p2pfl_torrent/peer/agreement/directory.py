@@ -15,7 +15,7 @@ import trio
 from msgspec.structs import replace
 
 from p2pfl_torrent.config.swarm_terms import admission_terms
-from p2pfl_torrent.core.agreement.meeting_terms import meeting_terms
+from p2pfl_torrent.core.agreement.messages import meeting_terms
 from p2pfl_torrent.core.errors import JoinError, RemoteProtocolError
 from p2pfl_torrent.core.genesis import (
     Genesis,
@@ -37,8 +37,8 @@ from p2pfl_torrent.core.membership.member_table import MemberTable
 from p2pfl_torrent.core.membership.statements import LEFT
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.drivers.interfaces import EdgeClosedError
+from p2pfl_torrent.peer.joining.earlier_swarm import joining_request, read_members
 from p2pfl_torrent.peer.joining.refusals import NO_MODEL
-from p2pfl_torrent.peer.joining.registration import joining_request, read_members
 from p2pfl_torrent.peer.joining.swarm_discovery import (
     IS_AGREEING,
     JOIN_TIMEOUT,

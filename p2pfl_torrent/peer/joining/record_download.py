@@ -22,7 +22,7 @@ from p2pfl_torrent.core.record.earlier_runs import (
 from p2pfl_torrent.core.record.keeper import FIRST_PAUSE, REQUEST_SECONDS
 from p2pfl_torrent.core.requests import Requests
 from p2pfl_torrent.store import StoreError
-from p2pfl_torrent.store.earlier_records import EarlierRecords
+from p2pfl_torrent.store.record_files import EarlierRecords
 
 JOINING_SECONDS = 5.0  # that the first round waits for the download, which then goes on beside it
 

@@ -11,7 +11,7 @@ from p2pfl_torrent.core.model.chunking import MASKED_VALUE_BYTES, Layout
 from p2pfl_torrent.core.round.plan import Plan
 from p2pfl_torrent.core.routes import MODES
 from p2pfl_torrent.core.user_events import WarningIssued
-from p2pfl_torrent.store.spilled_arrays import MAX_COPIED_BYTES
+from p2pfl_torrent.store.kept_arrays import MAX_COPIED_BYTES
 from p2pfl_torrent.wording import size
 
 FOLDERS = ("checkpoints", "updates")  # of the state directory; the estimate is for their files

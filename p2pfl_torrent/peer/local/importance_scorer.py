@@ -19,6 +19,7 @@ from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.chunking_by_architecture import Architecture
 from p2pfl_torrent.core.model.importance import (
     GradientMoments,
+    TrainingPhaseDetector,
     change_scores,
     delta_scores,
     is_registered,
@@ -29,7 +30,6 @@ from p2pfl_torrent.core.model.importance import (
     registered_scores,
 )
 from p2pfl_torrent.core.model.tensors import Arrays
-from p2pfl_torrent.core.model.training_phase import TrainingPhaseDetector
 from p2pfl_torrent.core.round.context import MeasureChanges
 from p2pfl_torrent.store import replace_file
 from p2pfl_torrent.system.files import read_file

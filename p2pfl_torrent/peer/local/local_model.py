@@ -28,15 +28,17 @@ from p2pfl_torrent.learning.architecture import architecture_of
 from p2pfl_torrent.learning.class_labels import class_labels, has_private_head
 from p2pfl_torrent.learning.corrections.corrected_steps import CorrectedSteps
 from p2pfl_torrent.learning.corrections.scaffold import Scaffold
+from p2pfl_torrent.learning.forward_passes import InputChecksum
 from p2pfl_torrent.learning.frozen_parameters import frozen_tasks
-from p2pfl_torrent.learning.input_checksum import InputChecksum
-from p2pfl_torrent.learning.master_weights import Pair, find_master_weights, refresh_master_weights
 from p2pfl_torrent.learning.measuring import measure
-from p2pfl_torrent.learning.moving_averages import average_class_names
 from p2pfl_torrent.learning.norm_layers import RUNNING_STATISTICS, recalibrate, unset_ranges
-from p2pfl_torrent.learning.optimizer_reset import GraphWatch, reset_optimizers
-from p2pfl_torrent.learning.optimizers import Optimizers, all_optimizers
-from p2pfl_torrent.learning.program_watch import ProgramWatch
+from p2pfl_torrent.learning.optimizers import (
+    GraphWatch,
+    Optimizers,
+    all_optimizers,
+    reset_optimizers,
+)
+from p2pfl_torrent.learning.program_watch import ProgramWatch, average_class_names
 from p2pfl_torrent.learning.state import (
     FINAL_SHAPES,
     Module,
@@ -50,17 +52,21 @@ from p2pfl_torrent.learning.state import (
     unused_observers,
     weights_hash,
 )
+from p2pfl_torrent.learning.weight_copies import Pair, find_master_weights, refresh_master_weights
 from p2pfl_torrent.learning.wrappers import OPACUS_PREFIX, name_unwrapper, without_opacus
 from p2pfl_torrent.peer.inputs import check_evaluate, scores
 from p2pfl_torrent.peer.joining.start_weights import check_previous_base
-from p2pfl_torrent.peer.local.optimizer_checks import (
+from p2pfl_torrent.peer.local.program_checks import (
+    AverageCheck,
+    CopyCheck,
+    KeptWeightsCheck,
+    constant_warnings,
     kept_weights_warnings,
     optimizer_warnings,
     outside_warnings,
+    replaced_buffers,
     state_warnings,
 )
-from p2pfl_torrent.peer.local.program_checks import AverageCheck, CopyCheck, KeptWeightsCheck
-from p2pfl_torrent.peer.local.replaced_buffers import constant_warnings, replaced_buffers
 from p2pfl_torrent.peer.local.same_values import meanings, split_data_classes
 from p2pfl_torrent.peer.local.site_corrections import SiteCorrections
 from p2pfl_torrent.peer.local.statistics_check import StatisticsCheck
@@ -70,7 +76,7 @@ from p2pfl_torrent.peer.weak_calls import weakly
 from p2pfl_torrent.runlog.sources.event_logging import log_event
 from p2pfl_torrent.runlog.sources.user_warnings import warn_user
 from p2pfl_torrent.store import StoreError, load_genesis
-from p2pfl_torrent.store.spilled_arrays import copy_arrays
+from p2pfl_torrent.store.kept_arrays import copy_arrays
 from p2pfl_torrent.store.stored_model import load_spec
 from p2pfl_torrent.wording import some_of
 

@@ -1,42 +1,53 @@
-"""Refuses an update if the program's training would not end in the swarm's model.
+"""Checks that the program's training and optimizers lead to the swarm's model.
 
 Each check needs evidence from the `ProgramWatch`, since it may stop a run that has taken days.
 """
 
 from __future__ import annotations
 
+import gc
 import math
 import weakref
 from collections import Counter
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
-from p2pfl_torrent.core.errors import UpdateError
-from p2pfl_torrent.core.model.tensors import ModelSpec
-from p2pfl_torrent.learning.moving_averages import (
-    has_moved_towards,
-    is_average_of,
-    outside_averages,
-    tensors_of,
-)
-from p2pfl_torrent.learning.optimizer_reset import fails_after_reset
-from p2pfl_torrent.learning.optimizers import all_optimizers, has_state
+import numpy as np
+
+from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.core.errors import ConfigError, UpdateError
+from p2pfl_torrent.core.model.aggregators import make_aggregator
+from p2pfl_torrent.core.model.tensors import Arrays, ModelSpec
+from p2pfl_torrent.core.model.tiles import widened
+from p2pfl_torrent.core.user_events import WarningIssued
+from p2pfl_torrent.learning.norm_layers import RUNNING_STATISTICS
+from p2pfl_torrent.learning.optimizers import all_optimizers, fails_after_reset, has_state
 from p2pfl_torrent.learning.program_watch import (
     ProgramWatch,
     count_writes,
+    has_moved_towards,
     has_several_sites,
     instances_of,
+    is_average_of,
+    outside_averages,
     parameters_of,
+    tensors_of,
 )
 from p2pfl_torrent.learning.state import Module, Optimizer
 from p2pfl_torrent.learning.tensor_bytes import shapes_of
 from p2pfl_torrent.learning.weight_copies import (
+    copy_in_state,
     find_keeping_optimizers,
+    find_master_weights,
+    has_foreign_tensors,
     keeps_weights,
+    not_optimized,
     sample_state,
+    trains_foreign_tensors,
 )
 from p2pfl_torrent.learning.weight_sample import sample_values
 from p2pfl_torrent.learning.wrappers import parameters_by_name
+from p2pfl_torrent.wording import some_of
 
 DISCARDED_ROUNDS = 5  # for which a program may reject the copies that it makes of each average
 
@@ -52,6 +63,15 @@ OUTSIDE_AVERAGE = (
     "torch.nn.ModuleList([model, average]) at every site, in a new run; with a callback, make it "
     "a part of the module. If it is private, add {0} to chunk.exclude, and start this site again."
 )
+
+COPY_BACK = (
+    "If it writes its own copies into the model, its next step undoes each average, and this site "
+    "trains alone. After each exchange, copy the model's weights into them."
+)
+
+_ESTIMATES = (*RUNNING_STATISTICS, "_u", "_v", "min_val", "max_val")  # spectral norm, observers
+COMPARED = 1 << 20  # values of each buffer
+TOLERANCE = 1e-4  # machines compute tables, such as position encodings, slightly differently
 
 
 class CopyCheck:
@@ -205,3 +225,121 @@ def _describe_kept_weights(optimizer: object) -> str:
         f"{type(optimizer).__name__} keeps weights of its own, which the last average has not "
         f"reached. It moves the model back towards them, so this update was not shared. {advice}"
     )
+
+
+# Checks that the user's optimizers let an average take effect as the configuration says.
+
+
+def optimizer_warnings(
+    config: PeerConfig, given: object, model: Module, spec: ModelSpec
+) -> Iterator[str]:
+    """Yield the warnings about the optimizers that were passed to a peer.
+
+    Raises:
+        ConfigError: their state must be reset, and cannot be.
+    """
+    optimizers = all_optimizers(given)
+    federate = config.federate
+    if federate.on_merge == "reset" and not any(map(has_state, optimizers)):
+        raise ConfigError(
+            f"federate.on_merge is reset, but a {type(given).__name__} has no state that a peer "
+            "can clear: pass optimizers of torch, or reset yours after each exchange."
+        )
+    if federate.on_merge == "reset" and (failing := list(filter(fails_after_reset, optimizers))):
+        raise ConfigError(
+            f"federate.on_merge is reset, but {type(failing[0]).__name__} cannot step without the "
+            "state that its constructor has made: remove that setting and create the optimizer "
+            "anew after each exchange, or use another optimizer."
+        )
+    if not (names := not_optimized(optimizers, model, spec)):
+        return
+    if has_foreign_tensors(optimizers, model):
+        if not find_master_weights(optimizers, model):
+            yield f"The optimizer's parameters are not the model's. {COPY_BACK}"
+    elif federate.on_merge == "reset":
+        yield (
+            f"The optimizer does not train {some_of(names)}, so federate.on_merge: reset does not "
+            "apply there. If the model has several optimizers, pass all of them as a list."
+        )
+    elif make_aggregator(federate.aggregator).optimizer is not None:
+        yield (
+            f"The optimizer does not train {some_of(names)}, but {federate.aggregator} takes its "
+            "steps there. If that is a moving average, set requires_grad=False and chunk.frozen: "
+            "send. If the model has several optimizers, pass all of them as a list."
+        )
+
+
+def kept_weights_warnings(config: PeerConfig, given: object, model: Module) -> Iterator[str]:
+    """Yield a warning if an optimizer's own weights would outlast the averages.
+
+    Args:
+        given: the optimizers; with None, the program's are searched for.
+    """
+    if not config.bittorrent.enable or config.federate.on_merge == "reset":
+        return
+    if given is None and find_keeping_optimizers(model):
+        gc.collect()  # it may be left from an earlier training
+    optimizers = find_keeping_optimizers(model) if given is None else all_optimizers(given)
+    # The innermost one, since a wrapper such as Accelerate's offers its options as its own.
+    if (keeping := next(filter(keeps_weights, reversed(optimizers)), None)) is not None:
+        passing = "" if given is not None else ", and pass the optimizer as optimizer="
+        advice = f"Set federate.on_merge: reset{passing}."
+        # State from before the first step may be its constructor's, which no step would restore.
+        if not has_state(keeping) or keeping.state:
+            advice = "Create it anew after each exchange, or use another optimizer."
+        yield (
+            f"{type(keeping).__name__} keeps weights of its own, which no average reaches. It "
+            "moves the model back towards them, so the sites may save different and poor models. "
+            f"{advice}"
+        )
+
+
+def outside_warnings(given: object, model: Module, spec: ModelSpec) -> Iterator[WarningIssued]:
+    """Yield a warning if the optimizers train the model, and further tensors beside it."""
+    optimizers = all_optimizers(given)
+    if trains_foreign_tensors(optimizers, model) and not not_optimized(optimizers, model, spec):
+        message = (
+            "The optimizer also trains tensors outside the model, such as a head in the loss. "
+            "They are not exchanged, so they will differ between the sites. Give the peer a "
+            "module that contains them, and list those that are private in chunk.exclude."
+        )
+        yield WarningIssued("trained outside", message)
+
+
+def state_warnings(given: object) -> Iterator[WarningIssued]:
+    """Yield a warning if an optimizer's state would undo the average."""
+    for optimizer in filter(has_state, all_optimizers(given)):
+        if (key := copy_in_state(optimizer)) is not None:
+            message = f"The optimizer's state has a copy of the weights, {key!r}. {COPY_BACK}"
+            yield WarningIssued("copies of the weights", message)
+
+
+# Finds a site's own constants, such as class weights, that joining has replaced.
+
+
+def replaced_buffers(spec: ModelSpec, own: Arrays, swarm: Arrays) -> list[str]:
+    """Return the buffers that this site has filled with other values than the swarm's."""
+    names = []
+    for tensor in spec.tensors:
+        if tensor.name in spec.buffers and not tensor.name.endswith(_ESTIMATES):
+            ours, theirs = (
+                widened(each[tensor.name].reshape(-1)[:COMPARED]) for each in (own, swarm)
+            )
+            is_unfilled = not ours.any() or (ours == 1).all()
+            if not (is_unfilled or np.allclose(ours, theirs, TOLERANCE, TOLERANCE, equal_nan=True)):
+                names.append(tensor.name)
+    return names
+
+
+def constant_warnings(
+    replaced: list[str], start: Arrays, trained: Arrays
+) -> Iterator[WarningIssued]:
+    """Yield a warning if training has not changed a replaced buffer, which is then no statistic."""
+    if names := [name for name in replaced if np.array_equal(start[name], trained[name])]:
+        message = (
+            f"Joining has replaced this site's values of {some_of(names)} by another site's. If "
+            "each site needs its own, as for class weights, list them in chunk.exclude at every "
+            "site. Otherwise give all sites the same seed, or the same values: "
+            "p2pfl_torrent.agree computes common means and scales from their data."
+        )
+        yield WarningIssued("replaced buffers", message)

@@ -10,14 +10,14 @@ from dataclasses import dataclass
 
 import trio
 
-from p2pfl_torrent.core.membership.local_health import OVERLOADED
+from p2pfl_torrent.core.membership.failure_detector import OVERLOADED
 from p2pfl_torrent.core.membership.statements import LEFT, MemberRecord
 from p2pfl_torrent.core.peers import PeerId, is_hidden
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver
 from p2pfl_torrent.drivers.membership_driver import MembershipDriver
 from p2pfl_torrent.overlay.connection.dialing import DIAL_TIMEOUT, DialError
-from p2pfl_torrent.overlay.silent_connections import SilentConnections
+from p2pfl_torrent.overlay.idle_connections import SilentConnections
 from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.wording import some_of
 

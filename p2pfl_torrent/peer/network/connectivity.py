@@ -17,8 +17,8 @@ from p2pfl_torrent.core.user_events import (
 from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver
 from p2pfl_torrent.drivers.membership_driver import MembershipDriver
 from p2pfl_torrent.overlay.connection.dialing import OTHER_KEY
+from p2pfl_torrent.overlay.idle_connections import ConnectionTrimmer
 from p2pfl_torrent.overlay.reach.relay_server import HOP, serve_relay
-from p2pfl_torrent.overlay.unused_connections import ConnectionTrimmer
 from p2pfl_torrent.peer.adapters import HostDialer
 from p2pfl_torrent.peer.joining.swarm_discovery import parse_nodes
 from p2pfl_torrent.peer.local_peer import LocalPeer

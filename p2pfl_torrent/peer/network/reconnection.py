@@ -13,9 +13,9 @@ from p2pfl_torrent.core.peers import CIRCUIT, PeerId, is_hidden
 from p2pfl_torrent.drivers.membership_driver import MembershipDriver
 from p2pfl_torrent.overlay.connection.dialing import DIAL_TIMEOUT, DialError
 from p2pfl_torrent.overlay.host import Host
+from p2pfl_torrent.overlay.idle_connections import SilentConnections
 from p2pfl_torrent.overlay.peer_ids import libp2p_id
 from p2pfl_torrent.overlay.reach.nat_traversal import NatTraversal
-from p2pfl_torrent.overlay.silent_connections import SilentConnections
 
 POLL_INTERVAL = 0.1  # seconds between two checks whether a silent neighbour is back
 

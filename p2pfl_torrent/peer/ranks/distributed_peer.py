@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -20,19 +21,18 @@ from p2pfl_torrent.learning.ranks.rank_group import RankGroup, count_ranks
 from p2pfl_torrent.learning.ranks.sharding import SpreadModel
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer.blocking_peer import PeerStoppedError
-from p2pfl_torrent.peer.call_origins import CallOrigins
 from p2pfl_torrent.peer.event_feed import DEFAULT_BACKLOG, Subscription
 from p2pfl_torrent.peer.inputs import read_config
 from p2pfl_torrent.peer.local.local_model import Evaluate
-from p2pfl_torrent.peer.ranks.due_checks import DueChecks
 from p2pfl_torrent.peer.ranks.first_rank import FirstRankPeer, WrappedPeer, check_config, rank_tasks
-from p2pfl_torrent.peer.ranks.rank_steps import RankSteps
-from p2pfl_torrent.peer.ranks.site_ranks import SiteRanks
+from p2pfl_torrent.peer.ranks.site_ranks import RankSteps, SiteRanks
 from p2pfl_torrent.peer.schedule_link import ScheduleLink
-from p2pfl_torrent.peer.sum_result import SumArguments, SumResult
+from p2pfl_torrent.peer.sum_result import CallOrigins, SumArguments, SumResult
 from p2pfl_torrent.peer.weak_calls import weakly
 
 T = TypeVar("T")
+
+CHECKS = 20  # in a round, so a site trains on for a twentieth of its steps at most
 
 
 class DistributedPeer:
@@ -296,3 +296,24 @@ class DistributedPeer:
         empty = Subscription(backlog)
         empty.end()
         return empty
+
+
+class DueChecks:
+    """Counts one round's reads of ``is_due``, and consults rank 0 at some of them.
+
+    It counts reads and not steps, because the other ranks need not report their progress.
+    """
+
+    def __init__(self) -> None:
+        self._reads = 0
+        self._next_check = 1
+        self._is_due = False
+
+    def read(self, ask_first_rank: Callable[[], tuple[bool, Steps]]) -> bool:
+        """Return whether the round is due. Every rank must call this equally often."""
+        self._reads += 1
+        if self._reads >= self._next_check and not self._is_due:
+            self._is_due, steps = ask_first_rank()
+            reads_per_round = self._reads * steps.planned / max(1, steps.done)
+            self._next_check = self._reads + math.ceil(reads_per_round / CHECKS)
+        return self._is_due

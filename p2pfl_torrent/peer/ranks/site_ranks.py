@@ -1,8 +1,8 @@
-"""Lets rank 0 of a site run the peer, while the other ranks carry out its requests."""
+"""Lets rank 0 of a site run the peer, while the other ranks carry out its requests and steps."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, TypeVar, cast
 
@@ -19,7 +19,9 @@ from p2pfl_torrent.core.errors import (
     UpdateError,
 )
 from p2pfl_torrent.core.membership.credentials import CredentialError
+from p2pfl_torrent.learning.corrections.corrected_steps import Adjustments, CorrectedSteps
 from p2pfl_torrent.learning.ranks.rank_group import RankError, RankGroup
+from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer.blocking_peer import PeerStoppedError
 
 T = TypeVar("T")
@@ -134,3 +136,48 @@ class SiteRanks:
     def _receive(self) -> _Request | _Result | _Failure:
         kinds: Any = _Request | _Result | _Failure
         return cast("_Request", msgspec.msgpack.decode(self._group.share(), type=prepared(kinds)))
+
+
+class RankSteps(CorrectedSteps):
+    """Every rank creates one. Rank 0 calls ``begin`` and ``drop_offsets`` for all of them.
+
+    Args:
+        run: runs one of ``tasks`` at every rank.
+    """
+
+    def __init__(
+        self, model: Module, optimizer: object, group: RankGroup, run: Callable[[str], object]
+    ) -> None:
+        super().__init__(model, optimizer)
+        self._group = group
+        self._run = run
+        self._adjustments: Adjustments = ()
+        self._arguments = b""
+
+    def tasks(self) -> dict[str, Task]:
+        """Return the tasks that rank 0 requests."""
+        return {"begin steps": self._begin_here, "drop offsets": self._drop_offsets_here}
+
+    def begin(self, adjustments: Adjustments, measured: Collection[str], is_resumed: bool) -> None:
+        self._adjustments = adjustments
+        self._arguments = msgspec.msgpack.encode([list(measured), is_resumed, self.is_closed])
+        self._run("begin steps")
+
+    def _begin_here(self, _: Sequence[str]) -> None:
+        measured, is_resumed, is_closed = msgspec.msgpack.decode(self._group.share(self._arguments))
+        if is_closed:
+            self.close()
+            return
+        has_obstacle, lacks_one = self._group.at_any_rank(
+            [bool(self.obstacle), not self.optimizers]
+        )
+        if (has_obstacle or lacks_one) and self.optimizers:
+            self._release_optimizers()
+        adjustments = () if has_obstacle else self._group.share_arrays(self._adjustments)
+        super().begin(adjustments, measured, is_resumed)
+
+    def drop_offsets(self) -> None:
+        self._run("drop offsets")
+
+    def _drop_offsets_here(self, _: Sequence[str]) -> None:
+        super().drop_offsets()

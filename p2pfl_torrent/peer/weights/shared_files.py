@@ -27,7 +27,7 @@ from p2pfl_torrent.core.transfer.checkpoint_pieces import (
     piece_hash,
     piece_offsets,
 )
-from p2pfl_torrent.protocols.download_rate import MAX_TAKERS
+from p2pfl_torrent.protocols.piece_protocol import MAX_TAKERS
 from p2pfl_torrent.store.patch_files import PatchFiles
 from p2pfl_torrent.system.files import open_file, read_at
 

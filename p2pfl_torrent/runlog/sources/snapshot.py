@@ -4,25 +4,31 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from heapq import nlargest
+from operator import attrgetter
+from typing import Literal
 
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.config.key_texts import written_keys
 from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
+from p2pfl_torrent.core.membership import member_messages
 from p2pfl_torrent.core.peer_statistics import (
     MAX_BANS,
     Ban,
+    BytesByPurpose,
     NeighbourStatistics,
     PeerStatistics,
     SiteTable,
     UpdateProgress,
 )
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.record import earlier_runs, sync
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
 from p2pfl_torrent.drivers.edges import Edge
 from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver
 from p2pfl_torrent.overlay.connection.traffic_meter import TrafficMeter
+from p2pfl_torrent.overlay.idle_connections import GOSSIP_PREFIXES
 from p2pfl_torrent.overlay.parallel.parallel_connections import ParallelConnections
-from p2pfl_torrent.runlog.sources.traffic import bytes_by_purpose
+from p2pfl_torrent.protocols import admission_protocol, piece_protocol
 
 # Reports are passed on, so they get no addresses, paths or credentials.
 REPORTED_SECTIONS = ("federate.", "topology.", "bittorrent.", "chunk.", "privacy.")
@@ -166,3 +172,27 @@ def _progress(known: KnownUpdate, machine: ExchangeMachine) -> UpdateProgress:
         bytes_total=total,
         ranks=manifest.ranks,
     )
+
+
+def bytes_by_purpose(
+    meter: TrafficMeter, edges: Collection[Edge], direction: Literal["down", "up"]
+) -> BytesByPurpose:
+    """Return the traffic in one direction. The edges tell blocks from other chunk messages."""
+    in_direction = attrgetter(direction)
+
+    def bytes_of(*prefixes: str) -> int:
+        counts = (count for name, count in meter.protocols.items() if name.startswith(prefixes))
+        return sum(map(in_direction, counts))
+
+    blocks = sum(in_direction(edge).payload for edge in edges)
+    named = {
+        "weights": blocks + bytes_of(piece_protocol.PROTOCOL_ID),
+        "announcements": sum(in_direction(edge).control for edge in edges),
+        "membership": bytes_of(member_messages.PROTOCOL_ID, admission_protocol.PROTOCOL_ID),
+        "record": bytes_of(sync.PROTOCOL_ID, earlier_runs.PROTOCOL_ID),
+        "gossip": bytes_of(*GOSSIP_PREFIXES),
+    }
+    total = in_direction(meter.sockets)
+    # Data for a circuit or a WebSocket may still wait in a buffer on its way to the socket.
+    other = max(0, total - sum(named.values()))
+    return BytesByPurpose(total=total, other=other, **named)

@@ -12,8 +12,15 @@ from p2pfl_torrent.core.site_table import FAULT_STATES
 from p2pfl_torrent.runlog.graph_layout import Edge
 from p2pfl_torrent.runlog.history.live_run import LiveRun
 from p2pfl_torrent.runlog.history.tables import site_cells
-from p2pfl_torrent.runlog.view.canvas import Canvas, node_positions
-from p2pfl_torrent.runlog.view.drawing import BUSY, PHASE_STYLES, GlyphSet, Line, fitted
+from p2pfl_torrent.runlog.view.drawing import (
+    BUSY,
+    PHASE_STYLES,
+    Canvas,
+    GlyphSet,
+    Line,
+    fitted,
+    node_positions,
+)
 
 GAP = 2  # columns between two columns in the table of sites
 LEAST_WIDTHS = {"state": 11, "for": 7}  # so that this table stands still

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from p2pfl_torrent.core.routes.reduce.complaints import MAX_MESSAGES, ComplaintBook
+from p2pfl_torrent.core.routes.reduce.lead_watch import MAX_MESSAGES, ComplaintBook
 from p2pfl_torrent.core.transfer.messages import Complaints, decode_body, encode_message
 
 

@@ -5,7 +5,7 @@ import itertools
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pfl_torrent.core.model.training_phase import TrainingPhaseDetector
+from p2pfl_torrent.core.model.importance import TrainingPhaseDetector
 
 
 def test_flat_loss_is_late_and_a_falling_one_early_again() -> None:

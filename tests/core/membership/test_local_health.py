@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pfl_torrent.core.membership.local_health import (
+from p2pfl_torrent.core.membership.failure_detector import (
     MAX_MULTIPLIER,
     NUM_RECENT_REQUESTS,
     LocalHealth,

@@ -10,9 +10,9 @@ from safetensors import deserialize
 
 from p2pfl_torrent.core.model.aggregation import AggregationPlan
 from p2pfl_torrent.core.model.chunk_files import encode_chunk_file
+from p2pfl_torrent.core.model.chunk_values import Changes
 from p2pfl_torrent.core.model.chunking import cut_model, encode_plain_chunk
 from p2pfl_torrent.core.model.compression import Compression
-from p2pfl_torrent.core.model.sent_changes import Changes
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 
 NAMES = ("weight", "frozen", "variance")

@@ -16,8 +16,7 @@ from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.record import sync
 from p2pfl_torrent.core.record.record import MAX_ENTRIES, MAX_STRANGERS, Record
 from p2pfl_torrent.overlay.identity import Identity, verify
-from p2pfl_torrent.store.record_archive import RecordArchive
-from p2pfl_torrent.store.record_log import RecordLog
+from p2pfl_torrent.store.record_files import RecordArchive, RecordLog
 from tests.core.record.signed_runs import (
     GENESIS,
     MESSAGES,

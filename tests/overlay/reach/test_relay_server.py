@@ -10,8 +10,7 @@ from trio.testing import MockClock
 
 from p2pfl_torrent.overlay.libp2p_messages import MAX_MESSAGE, read_message, write_message
 from p2pfl_torrent.overlay.reach.circuits import RelayRefusedError
-from p2pfl_torrent.overlay.reach.fair_rate import FairRate
-from p2pfl_torrent.overlay.reach.relay_server import CIRCUIT_WINDOW, HOP, RelayLimits
+from p2pfl_torrent.overlay.reach.relay_server import CIRCUIT_WINDOW, HOP, FairRate, RelayLimits
 from p2pfl_torrent.overlay.stream import Stream, StreamBroken, StreamTimeout
 from tests.overlay.hosts import PATIENCE, until
 from tests.overlay.relays import RESERVE, a_hidden_peer, a_relay

@@ -9,11 +9,11 @@ from msgspec.structs import replace
 from p2pfl_torrent import Joined, JoinRefused, PeerConfig
 from p2pfl_torrent.config.own_values import remember
 from p2pfl_torrent.config.swarm_terms import admission_terms
-from p2pfl_torrent.core.agreement.meeting_terms import meeting_terms
+from p2pfl_torrent.core.agreement.messages import meeting_terms
 from p2pfl_torrent.core.genesis import Genesis, encode_terms
 from p2pfl_torrent.core.membership.member_messages import Join
 from p2pfl_torrent.overlay.identity import Identity
-from p2pfl_torrent.peer.agreement.wait_notices import WaitNotices
+from p2pfl_torrent.peer.agreement.meeting import WaitNotices
 from p2pfl_torrent.peer.joining.refusals import Refusals
 from tests.peer.agreement.studies import open_study
 from tests.peer.swarms import ANY_SECRET

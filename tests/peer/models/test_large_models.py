@@ -9,7 +9,7 @@ from p2pfl_torrent.config.chunk_plan import RunRules, plan_layout
 from p2pfl_torrent.core.model import chunking
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from p2pfl_torrent.peer.joining.swarm_setup import adapt_setup, make_setup
-from p2pfl_torrent.store import atomic_files, spilled_arrays
+from p2pfl_torrent.store import atomic_files, kept_arrays
 from tests.peer.swarms import LAYERS, all_done, config, swarm
 
 
@@ -110,7 +110,7 @@ async def test_checkpoints_wait_for_the_disk_only_with_a_state_dir(
 
 
 async def test_a_large_models_start_weights_are_copied_to_the_disk(tmp_path, monkeypatch):
-    monkeypatch.setattr(spilled_arrays, "MAX_COPIED_BYTES", 0)
+    monkeypatch.setattr(kept_arrays, "MAX_COPIED_BYTES", 0)
     model = nn.BatchNorm1d(4)
     peer = AsyncPeer(config(1, [], str(tmp_path / "new"), {}), model)
     assert not peer._inner._search.setup.start.weights["weight"].flags.owndata

@@ -8,7 +8,7 @@ import trio
 from p2pfl_torrent.overlay.connection.tcp_transport import CONNECT_RETRY, open_tcp_socket
 from p2pfl_torrent.overlay.host import open_host
 from p2pfl_torrent.overlay.identity import Identity
-from p2pfl_torrent.overlay.silent_connections import SILENT_CHECKS, SilentConnections
+from p2pfl_torrent.overlay.idle_connections import SILENT_CHECKS, SilentConnections
 from tests.overlay.links import sockets
 from tests.peer.swarms import swarm, until
 

@@ -11,8 +11,8 @@ from p2pfl_torrent.overlay.connection_path import Endpoint
 from p2pfl_torrent.overlay.reach.nat_traversal import open_nat_traversal
 from p2pfl_torrent.overlay.reach.port_mapping import LEASE_SECONDS, PortMappingError
 from p2pfl_torrent.overlay.reach.reachability_check import Verdict
-from p2pfl_torrent.peer import router_port
-from p2pfl_torrent.peer.router_port import RENEW_INTERVAL, open_router_port
+from p2pfl_torrent.peer import ports
+from p2pfl_torrent.peer.ports import RENEW_INTERVAL, open_router_port
 from tests.overlay.hosts import a_host
 
 
@@ -37,7 +37,7 @@ async def test_each_new_public_address_is_announced(
 ) -> None:
     assert 2 * RENEW_INTERVAL < LEASE_SECONDS
     router, announced = ChangingRouter(), []
-    monkeypatch.setattr(router_port, "PortMapping", lambda ports: router)
+    monkeypatch.setattr(ports, "PortMapping", lambda ports: router)
     with pytest.warns(UserWarning, match="no port was opened, since the router is off"):
         async with open_router_port(["/ip4/198.19.0.75/tcp/4001"], announced.append):
             await trio.sleep(4.5 * RENEW_INTERVAL)
@@ -57,7 +57,7 @@ async def test_the_old_address_of_a_router_is_no_longer_announced() -> None:
 @pytest.mark.parametrize("external", ["", "0.0.0.0", "100.64.7.7"])
 async def test_a_router_without_a_public_address_is_explained(external: str, monkeypatch) -> None:
     router = SimpleNamespace(lanaddr="198.19.0.75", externalipaddress=lambda: external)
-    monkeypatch.setattr(router_port.PortMapping, "_find_router", lambda _: router)
+    monkeypatch.setattr(ports.PortMapping, "_find_router", lambda _: router)
     with pytest.warns(UserWarning, match="has no public address: .* such as a carrier's"):
         async with open_router_port(["/ip4/198.19.0.75/tcp/4001"], print):
             pass

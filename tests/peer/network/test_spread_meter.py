@@ -5,7 +5,7 @@ import math
 import pytest
 import trio
 
-from p2pfl_torrent.peer.network.spread_meter import SpreadMeter
+from p2pfl_torrent.peer.network.link_meters import SpreadMeter
 from tests.peer.network.distant_sites import Site, briefly, world_of
 from tests.peer.swarms import has_layers, until
 

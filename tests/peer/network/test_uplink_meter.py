@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2pfl_torrent.peer.network import uplink_meter
+from p2pfl_torrent.peer.network import link_meters
 from p2pfl_torrent.protocols import probe_protocol
 from tests.peer.swarms import LAYERS, all_done, swarm
 
@@ -22,8 +22,8 @@ def probes(monkeypatch):
         found.append(len(streams))
         return 1_000_000 * len(found)
 
-    monkeypatch.setattr(uplink_meter, "SHORT_PROBE_BYTES", SHORT)
-    monkeypatch.setattr(uplink_meter, "LONG_PROBE_MODEL_BYTES", 0)
+    monkeypatch.setattr(link_meters, "SHORT_PROBE_BYTES", SHORT)
+    monkeypatch.setattr(link_meters, "LONG_PROBE_MODEL_BYTES", 0)
     monkeypatch.setattr(probe_protocol, "measure_uplink", measure_uplink)
     return found
 
@@ -31,7 +31,7 @@ def probes(monkeypatch):
 async def test_all_members_know_the_measured_uplinks_before_their_first_update(
     probes, monkeypatch, processor_clock
 ):
-    monkeypatch.setattr(uplink_meter, "MIN_MODEL_BYTES", 0)
+    monkeypatch.setattr(link_meters, "MIN_MODEL_BYTES", 0)
     weights = []
 
     async def note_weights(member, round):
@@ -54,7 +54,7 @@ async def test_all_members_know_the_measured_uplinks_before_their_first_update(
     ids=["a given uplink", "the mode swarm"],
 )
 async def test_nothing_is_sent_where_it_is_of_no_use(probes, monkeypatch, sections):
-    monkeypatch.setattr(uplink_meter, "MIN_MODEL_BYTES", 0)
+    monkeypatch.setattr(link_meters, "MIN_MODEL_BYTES", 0)
 
     async with swarm(2, **sections) as members:
         await all_done(members)

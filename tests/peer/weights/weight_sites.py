@@ -17,7 +17,7 @@ from p2pfl_torrent.drivers.interfaces import EdgeClosedError
 from p2pfl_torrent.peer.weights.shared_files import SharedFiles
 from p2pfl_torrent.peer.weights.state_fetcher import Patching, StateFetcher
 from p2pfl_torrent.protocols import piece_protocol
-from p2pfl_torrent.protocols.download_rate import RateLimit
+from p2pfl_torrent.protocols.piece_protocol import RateLimit
 from p2pfl_torrent.protocols.state_protocol import serve_state
 from p2pfl_torrent.store import Checkpoints
 from p2pfl_torrent.store.patch_files import PatchFiles

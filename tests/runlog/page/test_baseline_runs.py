@@ -8,9 +8,13 @@ from p2pfl_torrent import Joined, RoundFinished, RoundStarted
 from p2pfl_torrent.runlog import RunLogWriter
 from p2pfl_torrent.runlog.history.findings import Findings
 from p2pfl_torrent.runlog.history.live_run import LiveRun
-from p2pfl_torrent.runlog.page.plots import create_plots, plot_round_times, plot_score
+from p2pfl_torrent.runlog.page.plots import (
+    create_plots,
+    plot_round_times,
+    plot_score,
+    plot_timeline,
+)
 from p2pfl_torrent.runlog.page.run_page import html_page
-from p2pfl_torrent.runlog.page.timeline_plot import plot_timeline
 from p2pfl_torrent.runlog.run_reader import load_run
 from p2pfl_torrent.runlog.view.terminal_tables import rounds_table
 from tests.runlog.view.swarms import IDS, drawn, report, run_of

@@ -16,7 +16,7 @@ clock runs.
 
 With a deadline and a plain mean, each chunk has one author: members then act in place of a silent
 checker, but not of a silent lead. Its average would compete with theirs, and peers would take
-different ones. ``complaints`` deals with a lead that stays silent.
+different ones. ``lead_watch`` deals with a lead that stays silent.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Keeps a port of the router forwarded to this peer, for ``network.upnp``."""
+"""Keeps a peer's ports: those that the system has chosen, and one that the router forwards."""
 
 from __future__ import annotations
 
@@ -6,15 +6,70 @@ import logging
 import warnings
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
+from pathlib import Path
 
 import trio
 
 from p2pfl_torrent.overlay.addresses import endpoint_of, is_loopback, tcp_address
+from p2pfl_torrent.overlay.connection.listening import HostError, bind_all
+from p2pfl_torrent.overlay.host import AccessPolicy, Host, open_host
+from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.overlay.reach.port_mapping import PortMapping, PortMappingError
+from p2pfl_torrent.store.restart_files import load_ports, save_ports
+from p2pfl_torrent.store.store_errors import StoreError
+
+ANY_PORT = "/tcp/0"
 
 log = logging.getLogger(__name__)
 
 RENEW_INTERVAL = 600.0  # seconds; far below the lease, since a router forgets it in a restart
+
+
+@asynccontextmanager
+async def open_host_with_kept_ports(
+    identity: Identity,
+    listen: Sequence[str],
+    state_dir: Path,
+    warn: Callable[[str], None],
+    setting: str,
+    access_policy: AccessPolicy | None = None,
+) -> AsyncIterator[Host]:
+    """Open a host that replaces port 0 by the port that it had before, or keeps the new one.
+
+    Args:
+        setting: the option or key with which a user names a port.
+    """
+    stored = load_ports(state_dir)
+    addresses = [await _with_free_port(address, stored.get(address, 0)) for address in listen]
+    async with open_host(identity, addresses, access_policy=access_policy) as host:
+        bound = zip(listen, host.ports(), strict=False)
+        ports = stored | {address: port for address, port in bound if address.endswith(ANY_PORT)}
+        for address, port in stored.items():
+            if ports[address] != port:
+                warn(
+                    f"Port {port}, which this node had before, is taken. It now has port "
+                    f"{ports[address]}: give the peers its new address, or free the old port and "
+                    f"name it in {setting}."
+                )
+        if ports != stored:
+            try:
+                save_ports(state_dir, ports)
+            except StoreError as error:
+                warn(f"{error} So the next start gets another port, unless {setting} names one.")
+        yield host
+
+
+async def _with_free_port(address: str, port: int) -> str:
+    """Return the address with a port in place of 0, unless that port is taken."""
+    if not port:
+        return address
+    wanted = f"{address.removesuffix('0')}{port}"
+    try:
+        [(listener, _)] = await bind_all([wanted])
+    except HostError:
+        return address
+    await listener.close()
+    return wanted
 
 
 @asynccontextmanager
