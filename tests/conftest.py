@@ -72,7 +72,7 @@ def processor_clock() -> SkippingClock:
 def _own_user_directory(tmp_path_factory: pytest.TempPathFactory) -> Generator[None]:
     """Keep the user's secret out of the tests, and give rehearsals the same keys in every run."""
     from p2pfl_torrent.overlay.identity import Identity
-    from p2pfl_torrent.peer.rehearsal_keys import SECRET_FILE
+    from p2pfl_torrent.peer.setup.rehearsal_keys import SECRET_FILE
     from p2pfl_torrent.system.user_directory import user_directory
 
     with pytest.MonkeyPatch.context() as patch:

@@ -141,6 +141,12 @@ CORE_LAYERS = (
 All may import the modules directly in core, such as ``core.peers``.
 """
 
+PEER_LAYERS = ("node", "network", "weights", "joining", "member", "model")
+"""The lower folders of peer, the lowest first. Each may import only those below it.
+
+The modules directly in peer build on them, and the other folders build on those modules.
+"""
+
 CORE_EXCEPTIONS = frozenset(
     {f"{PACKAGE}.core.transfer.manifest.UpdateId"}  # a type by which all packages refer to updates
 )
@@ -186,6 +192,9 @@ def package_violations(root: Path, rules: dict[str, PackageRules] = RULES) -> li
             found.append(Violation(where, line, what))
         if name == "core" and len(parts) > 2:
             for line, what in _core_violations(source, containing, parts[1]):
+                found.append(Violation(where, line, what))
+        if name == "peer" and parts[1] in PEER_LAYERS:
+            for line, what in _peer_violations(source, containing, parts[1]):
                 found.append(Violation(where, line, what))
     return sorted(found, key=lambda violation: (violation.path, violation.line))
 
@@ -312,6 +321,17 @@ def _core_violations(
         is_above = parts[:2] == [PACKAGE, "core"] and parts[2:] and parts[2] in above
         if is_above and full not in CORE_EXCEPTIONS:
             yield item.line, f"core.{package} may not import core.{parts[2]}, which is above it"
+
+
+def _peer_violations(
+    source: str, containing: tuple[str, ...], folder: str
+) -> Iterator[tuple[int, str]]:
+    """Yield the line and a description of each import of a higher part of peer."""
+    allowed = PEER_LAYERS[: PEER_LAYERS.index(folder) + 1]
+    for item in imports(source, containing):
+        parts = f"{item.module}.{item.name}".split(".")
+        if parts[:2] == [PACKAGE, "peer"] and parts[2] not in allowed:
+            yield item.line, f"peer.{folder} may not import peer.{parts[2]}, which is above it"
 
 
 def _own_import(

@@ -224,3 +224,10 @@ def test_unsafe_code_is_found(tmp_path: Path, path: str, source: str, what: str)
 def test_a_models_eval_and_numpys_safe_load_are_allowed(tmp_path: Path) -> None:
     plant(tmp_path, "testnet/a.py", "model.eval()\nnp.load('x', allow_pickle=False)\n")
     assert everywhere_violations(tmp_path, ("testnet",)) == []
+
+
+def test_a_folder_of_peer_may_not_import_a_higher_one(tmp_path: Path) -> None:
+    source = "from p2pfl_torrent.peer.node import ports\nfrom p2pfl_torrent.peer.model import x\n"
+    plant(tmp_path, "p2pfl_torrent/peer/member/rounds.py", source)
+    [violation] = package_violations(tmp_path)
+    assert violation.what == "peer.member may not import peer.model, which is above it"

@@ -45,7 +45,7 @@ from p2pfl_torrent.overlay.host import Host, open_host
 from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.overlay.pubsub.gossip import open_gossip
 from p2pfl_torrent.overlay.stream import Stream, StreamBroken
-from p2pfl_torrent.peer.adapters import StreamAdapter
+from p2pfl_torrent.peer.node.adapters import StreamAdapter
 from p2pfl_torrent.protocols.chunk_protocol import ChunkChannel
 from p2pfl_torrent.protocols.state_protocol import PROTOCOL_ID as STATE
 from p2pfl_torrent.protocols.state_protocol import GetState

@@ -28,7 +28,7 @@ from p2pfl_torrent.core.model.tensors import Array, ModelSpec, TensorSpec
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.user_events import EdgeChanged, PeerDropped
 from p2pfl_torrent.peer.array_peer import ArrayPeer
-from p2pfl_torrent.peer.event_feed import Subscription
+from p2pfl_torrent.peer.node.event_feed import Subscription
 from p2pfl_torrent.peer.peer_runner import run_peer
 
 PEERS = 3

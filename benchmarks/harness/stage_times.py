@@ -10,7 +10,7 @@ from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.round.encoders import LayerEncoder, MaskEncoder
 from p2pfl_torrent.core.round.round_runner import RoundRunner
 from p2pfl_torrent.core.round.update_maker import UpdateMaker
-from p2pfl_torrent.peer.local.peer_storage import PeerStorage
+from p2pfl_torrent.peer.member.peer_storage import PeerStorage
 
 STAGES = {
     "check the start and the update": (RoundRunner, "_check"),

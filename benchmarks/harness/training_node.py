@@ -24,7 +24,7 @@ from benchmarks.systems.child import cpu_seconds, print_json
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.user_events import ChunkReceived, ManifestSeen, PeerEvent
 from p2pfl_torrent.peer.array_peer import ArrayPeer
-from p2pfl_torrent.peer.event_feed import Subscription
+from p2pfl_torrent.peer.node.event_feed import Subscription
 from p2pfl_torrent.peer.peer_runner import run_peer
 
 SO_MAX_PACING_RATE = 47  # on Linux; Python does not define it

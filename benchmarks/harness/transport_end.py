@@ -39,7 +39,7 @@ from p2pfl_torrent.core.transfer.messages import Piece, Pong
 from p2pfl_torrent.drivers.interfaces import MessageStream
 from p2pfl_torrent.overlay.host import open_host
 from p2pfl_torrent.overlay.identity import Identity
-from p2pfl_torrent.peer.adapters import HostDialer, StreamAdapter
+from p2pfl_torrent.peer.node.adapters import HostDialer, StreamAdapter
 from p2pfl_torrent.protocols.chunk_protocol import PROTOCOL_ID, ChunkChannel
 
 LOOPBACK = "/ip4/127.0.0.1/tcp/0"

@@ -18,7 +18,7 @@ from p2pfl_torrent.learning.demo.sgd import SGD
 from p2pfl_torrent.learning.gradient_stats import GradientStats
 from p2pfl_torrent.learning.proximal import proximal_term
 from p2pfl_torrent.learning.state import describe, load_arrays, snapshot
-from p2pfl_torrent.peer.local.importance_scorer import ImportanceScorer, choose_method
+from p2pfl_torrent.peer.member.importance_scorer import ImportanceScorer, choose_method
 from simulation import MeasureChanges
 
 ROTATIONS = ("rotation", "rotation in step")

@@ -14,7 +14,7 @@ from torch import nn
 
 from benchmarks.harness.results_output import REPEATS, create_parser, format_table, write
 from p2pfl_torrent import PeerConfig
-from p2pfl_torrent.peer.local.local_model import LocalModel
+from p2pfl_torrent.peer.model.local_model import LocalModel
 
 WIDTH = 1024  # a layer has 2.1 MB in bfloat16
 

@@ -105,7 +105,7 @@ class RunFiles:
         Raises:
             P2PFLError: the text says why nothing was written.
         """
-        from p2pfl_torrent.peer.authority import Authority, describe_lifting  # imports libp2p
+        from p2pfl_torrent.peer.setup.authority import Authority, describe_lifting  # imports libp2p
 
         config = PeerConfig.from_mapping(self.common)
         texts = {self.path: yaml_with_comments(HEADER, self.common, commented)}

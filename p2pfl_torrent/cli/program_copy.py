@@ -59,7 +59,9 @@ def store_keys(states: Mapping[str, Path], warn: Callable[[str], None]) -> dict[
         states: each copy's state directory by its name, in the order of their numbers.
         warn: is called if later runs will not have the same keys.
     """
-    from p2pfl_torrent.peer.rehearsal_keys import RehearsalKeys  # libp2p takes a second to load
+    from p2pfl_torrent.peer.setup.rehearsal_keys import (
+        RehearsalKeys,  # libp2p takes a second to load
+    )
 
     keys = RehearsalKeys.load()
     if keys.warning:

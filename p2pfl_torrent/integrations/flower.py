@@ -21,8 +21,8 @@ from p2pfl_torrent.integrations.caller_advice import FOR_FLOWER
 from p2pfl_torrent.learning.tensor_module import Tensors, as_module, may_have_unnamed_variances
 from p2pfl_torrent.peer import DistributedPeer, Peer
 from p2pfl_torrent.peer.entry_point import given_arguments, join, plan_peer
-from p2pfl_torrent.peer.inputs import list_sources
-from p2pfl_torrent.peer.local.program_state import (
+from p2pfl_torrent.peer.member.inputs import list_sources
+from p2pfl_torrent.peer.model.program_state import (
     has_run_with_codec,
     load_program_state,
     save_program_state,

@@ -26,7 +26,7 @@ from p2pfl_torrent.learning.lr_schedules import advance_scheduler, follows_metri
 from p2pfl_torrent.learning.state import Module, has_same_weights
 from p2pfl_torrent.peer import DistributedPeer, Peer
 from p2pfl_torrent.peer.entry_point import Addresses, Deadline, given_arguments
-from p2pfl_torrent.peer.local.local_model import Evaluate
+from p2pfl_torrent.peer.model.local_model import Evaluate
 from p2pfl_torrent.runlog.sources.user_warnings import warn_user
 
 _TIMINGS = ("_runtime", "_per_second", "_preparation_time", "_compilation_time")

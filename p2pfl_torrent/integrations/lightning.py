@@ -25,7 +25,7 @@ from p2pfl_torrent.learning.class_labels import classes_of_data
 from p2pfl_torrent.learning.running_loss import RunningLoss
 from p2pfl_torrent.peer import DistributedPeer, Peer
 from p2pfl_torrent.peer.entry_point import Addresses, Deadline, given_arguments
-from p2pfl_torrent.peer.local.local_model import Evaluate
+from p2pfl_torrent.peer.model.local_model import Evaluate
 from p2pfl_torrent.runlog.sources.user_warnings import warn_user
 
 RAISE_MAX_TIME = (

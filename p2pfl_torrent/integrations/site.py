@@ -22,8 +22,8 @@ from p2pfl_torrent.learning.running_loss import RunningLoss
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer import DistributedPeer, Peer
 from p2pfl_torrent.peer.entry_point import Addresses, Deadline, PeerPlan, given_arguments, plan_peer
-from p2pfl_torrent.peer.inputs import metric_values
-from p2pfl_torrent.peer.local.local_model import Evaluate
+from p2pfl_torrent.peer.member.inputs import metric_values
+from p2pfl_torrent.peer.model.local_model import Evaluate
 from p2pfl_torrent.runlog.sources.error_output import print_errors_briefly
 
 

@@ -26,7 +26,7 @@ from p2pfl_torrent.integrations.round_counts import (
     with_default_rounds,
 )
 from p2pfl_torrent.peer import DistributedPeer, Peer
-from p2pfl_torrent.peer.stored_settings import has_unrecorded_defaults
+from p2pfl_torrent.peer.node.stored_settings import has_unrecorded_defaults
 from p2pfl_torrent.runlog.sources.departures import STOP_TOGETHER
 from p2pfl_torrent.runlog.sources.user_warnings import warn_user
 from p2pfl_torrent.wording import joined

@@ -32,19 +32,19 @@ from p2pfl_torrent.core.value_sums.exact import NamedArrays
 from p2pfl_torrent.core.value_sums.messages import Result
 from p2pfl_torrent.core.value_sums.places import Origin, Stage
 from p2pfl_torrent.overlay.addresses import is_loopback
-from p2pfl_torrent.peer.event_feed import EventFeed
 from p2pfl_torrent.peer.joining.start_weights import continue_previous_run, describe_start
-from p2pfl_torrent.peer.joining.swarm_discovery import SwarmInfo
 from p2pfl_torrent.peer.joining.swarm_search import SwarmSearch
 from p2pfl_torrent.peer.joining.swarm_setup import make_setup
-from p2pfl_torrent.peer.local.class_check import ClassCheck
-from p2pfl_torrent.peer.local.disk_room import DiskRoom
-from p2pfl_torrent.peer.local.importance_scorer import GradientSource, choose_method
-from p2pfl_torrent.peer.local.loss_check import LossCheck
-from p2pfl_torrent.peer.local.round_work import SUM_BEFORE_EXCHANGE, RoundWork
-from p2pfl_torrent.peer.local_peer import LocalPeer
+from p2pfl_torrent.peer.member.class_check import ClassCheck
+from p2pfl_torrent.peer.member.disk_room import DiskRoom
+from p2pfl_torrent.peer.member.importance_scorer import GradientSource, choose_method
+from p2pfl_torrent.peer.member.loss_check import LossCheck
+from p2pfl_torrent.peer.member.round_work import SUM_BEFORE_EXCHANGE, RoundWork
+from p2pfl_torrent.peer.member.swarm_member import FinalWeights, SwarmMember
 from p2pfl_torrent.peer.network.connectivity import describe_unreachable
-from p2pfl_torrent.peer.swarm_member import FinalWeights, SwarmMember
+from p2pfl_torrent.peer.node.event_feed import EventFeed
+from p2pfl_torrent.peer.node.local_peer import LocalPeer
+from p2pfl_torrent.peer.node.swarm_discovery import SwarmInfo
 from p2pfl_torrent.runlog.sources.departures import describe_farewell
 from p2pfl_torrent.runlog.sources.error_output import note_farewell
 from p2pfl_torrent.runlog.sources.user_warnings import warn_user

@@ -19,14 +19,19 @@ from p2pfl_torrent.learning.gradient_stats import GradientStats
 from p2pfl_torrent.learning.optimizers import Optimizers
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.learning.subnormals import keeping_subnormals
-from p2pfl_torrent.peer.event_feed import DEFAULT_BACKLOG, Subscription
-from p2pfl_torrent.peer.inputs import explains_settings, metric_values, sample_count, training_steps
-from p2pfl_torrent.peer.local.local_model import Evaluate
+from p2pfl_torrent.peer.member.inputs import (
+    explains_settings,
+    metric_values,
+    sample_count,
+    training_steps,
+)
+from p2pfl_torrent.peer.model.local_model import Evaluate
+from p2pfl_torrent.peer.model.weak_calls import weakly
+from p2pfl_torrent.peer.node.event_feed import DEFAULT_BACKLOG, Subscription
 from p2pfl_torrent.peer.peer_parts import PeerParts
 from p2pfl_torrent.peer.peer_runner import run_peer
 from p2pfl_torrent.peer.progress_output import EXCHANGING, JOINING, LEAVING, SUMMING
 from p2pfl_torrent.peer.sum_result import CallOrigins, SumArguments, SumResult
-from p2pfl_torrent.peer.weak_calls import weakly
 
 
 class AsyncPeer:

@@ -26,15 +26,20 @@ from p2pfl_torrent.learning.corrections.scaffold import Scaffold
 from p2pfl_torrent.learning.gradient_stats import GradientStats
 from p2pfl_torrent.learning.optimizers import Optimizers
 from p2pfl_torrent.learning.state import Module
-from p2pfl_torrent.peer.event_feed import DEFAULT_BACKLOG, Subscription
-from p2pfl_torrent.peer.inputs import explains_settings, metric_values, sample_count, training_steps
-from p2pfl_torrent.peer.local.local_model import Evaluate, LocalModel
+from p2pfl_torrent.peer.member.inputs import (
+    explains_settings,
+    metric_values,
+    sample_count,
+    training_steps,
+)
+from p2pfl_torrent.peer.model.local_model import Evaluate, LocalModel
+from p2pfl_torrent.peer.model.weak_calls import weakly
+from p2pfl_torrent.peer.node.event_feed import DEFAULT_BACKLOG, Subscription
 from p2pfl_torrent.peer.peer_parts import PeerParts
 from p2pfl_torrent.peer.peer_runner import run_peer
 from p2pfl_torrent.peer.progress_output import EXCHANGING, JOINING, LEAVING, SUMMING
 from p2pfl_torrent.peer.schedule_link import ScheduleLink
 from p2pfl_torrent.peer.sum_result import CallOrigins, SumArguments, SumResult
-from p2pfl_torrent.peer.weak_calls import weakly
 from p2pfl_torrent.runlog.sources.user_warnings import warn_user
 from p2pfl_torrent.store import StoreError
 

@@ -25,14 +25,14 @@ from p2pfl_torrent.overlay.parallel.parallel_connections import ParallelConnecti
 from p2pfl_torrent.overlay.reach.autonat import serve_autonat
 from p2pfl_torrent.overlay.reach.relay_server import RelayLimits, serve_relay
 from p2pfl_torrent.overlay.swarm_registry import SwarmRegistry
-from p2pfl_torrent.peer.admission_controller import (
+from p2pfl_torrent.peer.node.admission_controller import (
     admission_handler,
     exchange_revocations,
     send_admission_request,
 )
-from p2pfl_torrent.peer.joining.swarm_discovery import members_handler
-from p2pfl_torrent.peer.ports import open_host_with_kept_ports
-from p2pfl_torrent.peer.site_secret import node_secret
+from p2pfl_torrent.peer.node.ports import open_host_with_kept_ports
+from p2pfl_torrent.peer.node.site_secret import node_secret
+from p2pfl_torrent.peer.node.swarm_discovery import members_handler
 from p2pfl_torrent.protocols.admission_protocol import PROTOCOL_ID as ADMISSION
 from p2pfl_torrent.protocols.admission_protocol import (
     AdmissionRequest,

@@ -22,8 +22,8 @@ from p2pfl_torrent.learning.gradient_stats import GradientStats
 from p2pfl_torrent.learning.ranks.rank_group import count_ranks
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer.blocking_peer import Peer
-from p2pfl_torrent.peer.inputs import list_sources
-from p2pfl_torrent.peer.local.local_model import Evaluate
+from p2pfl_torrent.peer.member.inputs import list_sources
+from p2pfl_torrent.peer.model.local_model import Evaluate
 from p2pfl_torrent.peer.ranks.distributed_peer import DistributedPeer
 from p2pfl_torrent.runlog.sources.error_output import print_errors_briefly
 

@@ -25,20 +25,20 @@ from p2pfl_torrent.learning.corrections.scaffold import Scaffold
 from p2pfl_torrent.learning.gradient_stats import GradientStats
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer.array_peer import ArrayPeer
-from p2pfl_torrent.peer.event_feed import EventFeed
-from p2pfl_torrent.peer.inputs import read_config
-from p2pfl_torrent.peer.interruption import Interruption
-from p2pfl_torrent.peer.local.local_model import LocalModel
-from p2pfl_torrent.peer.local.same_values import meanings, split_data_classes
-from p2pfl_torrent.peer.local.unfinished_training import UnfinishedTraining
-from p2pfl_torrent.peer.program_sensor import ProgramSensor
-from p2pfl_torrent.peer.progress_output import ProgressOutput
-from p2pfl_torrent.peer.stored_settings import (
+from p2pfl_torrent.peer.member.inputs import read_config
+from p2pfl_torrent.peer.model.interruption import Interruption
+from p2pfl_torrent.peer.model.local_model import LocalModel
+from p2pfl_torrent.peer.model.program_sensor import ProgramSensor
+from p2pfl_torrent.peer.model.same_values import meanings, split_data_classes
+from p2pfl_torrent.peer.model.unfinished_training import UnfinishedTraining
+from p2pfl_torrent.peer.node.event_feed import EventFeed
+from p2pfl_torrent.peer.node.stored_settings import (
     IS_OPEN,
     continues_open_run,
     with_stored_admission,
     with_stored_settings,
 )
+from p2pfl_torrent.peer.progress_output import ProgressOutput
 from p2pfl_torrent.runlog.sources.departures import describe_lone_end
 from p2pfl_torrent.runlog.sources.replaced_model import cancel_watch
 

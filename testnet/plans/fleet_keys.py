@@ -21,7 +21,7 @@ def peer_ids(count: int, *, has_virtual_keys: bool) -> list[PeerId]:
     numbers = range(1, count + 1)
     if has_virtual_keys:
         return [PeerId(Identity(virtual_seed(number)).peer_id) for number in numbers]
-    from p2pfl_torrent.peer.rehearsal_keys import RehearsalKeys  # slow to import
+    from p2pfl_torrent.peer.setup.rehearsal_keys import RehearsalKeys  # slow to import
 
     return list(map(RehearsalKeys.load().peer_id, numbers))
 

@@ -67,7 +67,9 @@ class RayWorker:
     """
 
     def __init__(self, arguments: Sequence[str], memory: int) -> None:
-        from p2pfl_torrent.peer.rehearsal_keys import RehearsalKeys  # libp2p takes a second to load
+        from p2pfl_torrent.peer.setup.rehearsal_keys import (
+            RehearsalKeys,  # libp2p takes a second to load
+        )
 
         self._ray = ray_cluster.import_ray()
         task = self._ray.remote(num_cpus=1, memory=memory, max_retries=0)(run_on_cluster)
@@ -95,7 +97,7 @@ def run_on_cluster(arguments: Sequence[str], directory: str, runs: str, secret: 
         secret: that of the user's rehearsal keys, so that a seed has the same graph everywhere.
     """
     from p2pfl_torrent.overlay.identity import Identity
-    from p2pfl_torrent.peer.rehearsal_keys import SECRET_FILE
+    from p2pfl_torrent.peer.setup.rehearsal_keys import SECRET_FILE
 
     for folder in (directory, runs):
         if not os.path.isdir(folder):

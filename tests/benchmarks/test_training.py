@@ -13,7 +13,7 @@ from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.config.chunk_plan import plan_layout
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import ChunkReceived, ManifestSeen
-from p2pfl_torrent.peer.local.local_model import LocalModel
+from p2pfl_torrent.peer.model.local_model import LocalModel
 
 HERE, THERE = PeerId("here"), PeerId("there")
 

@@ -11,7 +11,7 @@ from p2pfl_torrent.cli import main
 from p2pfl_torrent.config import config_warnings
 from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.peer.peer_identity import identity_of
-from p2pfl_torrent.peer.site_check import check_admission
+from p2pfl_torrent.peer.setup.site_check import check_admission
 
 A, B, C, D = (Identity(bytes([seed]) * 32).peer_id for seed in (1, 2, 3, 4))
 FOUR = "--site north --site south --site east --site harbour"

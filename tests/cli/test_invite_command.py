@@ -17,8 +17,8 @@ from p2pfl_torrent.config.swarm_terms import admission_terms
 from p2pfl_torrent.core.membership.credentials import invitation_from_text, verify_credential
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.overlay.identity import verify
-from p2pfl_torrent.peer.admission_controller import load_credential
-from p2pfl_torrent.peer.authority import Authority
+from p2pfl_torrent.peer.node.admission_controller import load_credential
+from p2pfl_torrent.peer.setup.authority import Authority
 
 OTHER = "12D3KooWK99VoVxNE7XzyBwXEzW7xhK7Gpv85r9F3V3fyKSUKPH5"
 
@@ -164,7 +164,9 @@ def test_invite_says_that_it_lifts_a_revocation(consortium, capsys):
 
 def test_a_revocation_points_to_the_invitation_for_the_next_run(consortium, capsys, monkeypatch):
     run_command(capsys, "next", "swarm.yaml", "--authority=keys")
-    monkeypatch.setattr("p2pfl_torrent.peer.authority.publish_revocation", lambda *_: ["north"])
+    monkeypatch.setattr(
+        "p2pfl_torrent.peer.setup.authority.publish_revocation", lambda *_: ["north"]
+    )
     assert main(["invite", "swarm.yaml", "east", "--authority=keys", "--revoke"]) == 0
     next_name = PeerConfig.load("swarm-2.yaml").swarm.name
     assert f"invitation to {next_name} is still valid" in capsys.readouterr().err

@@ -14,7 +14,7 @@ from benchmarks.learning.pooled.swarm_rounds import compute
 from p2pfl_torrent.cli import main
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.learning.state import load_arrays
-from p2pfl_torrent.peer.local.local_model import LocalModel
+from p2pfl_torrent.peer.model.local_model import LocalModel
 from tests.defaults.site_data import SITES
 
 SEEDS = range(3)

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from p2pfl_torrent import attach, join
-from p2pfl_torrent.peer.local.loss_check import LossCheck
+from p2pfl_torrent.peer.member.loss_check import LossCheck
 from p2pfl_torrent.runlog.history.findings import Findings
 from p2pfl_torrent.runlog.run_reader import load_run
 from tests.integrations.test_delivered_model import recorded_warnings

@@ -11,7 +11,7 @@ from torch.optim import SGD
 
 from p2pfl_torrent import PeerStoppedError
 from p2pfl_torrent.cli import main
-from p2pfl_torrent.peer.temporary_directories import directories
+from p2pfl_torrent.peer.node.temporary_directories import directories
 from tests.integrations.entry_points import ENTRY_POINTS, descend, federate, network, values
 from tests.integrations.test_site import together
 from tests.peer.swarms import TEST_TIMEOUT

@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader
 
 import p2pfl_torrent
 from p2pfl_torrent import PeerConfig, attach, join
-from p2pfl_torrent.peer.program_sensor import ProgramSensor
+from p2pfl_torrent.peer.model.program_sensor import ProgramSensor
 from tests.integrations.test_site import QUIET
 from tests.learning.test_input_checksum import saves_our_code
 from tests.peer.swarms import TEST_TIMEOUT

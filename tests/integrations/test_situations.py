@@ -13,7 +13,7 @@ import pytest
 
 from p2pfl_torrent import ConfigError, PeerConfig, PeerStoppedError, join
 from p2pfl_torrent.core.exchange import waiting
-from p2pfl_torrent.peer import interruption
+from p2pfl_torrent.peer.model import interruption
 from p2pfl_torrent.runlog.sources import error_output
 from tests.integrations.test_delivered_model import recorded_warnings
 from tests.integrations.test_site import ALONE, QUIET

@@ -11,7 +11,7 @@ from p2pfl_torrent import ConfigError, P2PFLWarning, attach
 from p2pfl_torrent.core.round.short_rounds import SwarmProgress
 from p2pfl_torrent.core.step_plan import StepPlan
 from p2pfl_torrent.integrations.loop_schedulers import LoopScheduler
-from p2pfl_torrent.peer.local import round_work
+from p2pfl_torrent.peer.member import round_work
 from tests.integrations.test_site import Counter, alone, together
 
 EPOCH = 12

@@ -18,7 +18,7 @@ from p2pfl_torrent import (
 )
 from p2pfl_torrent.core.exchange import pace, waiting
 from p2pfl_torrent.core.lifecycle import stranding
-from p2pfl_torrent.peer.local import services
+from p2pfl_torrent.peer.member import services
 from tests.integrations.test_delivered_model import recorded_warnings
 from tests.integrations.test_site import QUIET, Counter
 from tests.peer.consortium import config_of, init

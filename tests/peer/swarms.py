@@ -18,7 +18,7 @@ from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver
 from p2pfl_torrent.learning.demo.sgd import SGD
 from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.peer.array_peer import ArrayPeer
-from p2pfl_torrent.peer.swarm_member import SwarmMember
+from p2pfl_torrent.peer.member.swarm_member import SwarmMember
 
 TEST_TIMEOUT = 60.0  # seconds for any step, also on a busy machine
 NUM_CHUNKS = 8

@@ -14,7 +14,7 @@ from p2pfl_torrent.core.model.layered_files import LayeredFiles
 from p2pfl_torrent.core.model.server_optimizers import first_state, state_spec
 from p2pfl_torrent.core.model.slice_files import base_slices
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
-from p2pfl_torrent.peer.local.peer_storage import map_in_threads
+from p2pfl_torrent.peer.member.peer_storage import map_in_threads
 
 SPEC = ModelSpec(tuple(TensorSpec(name, "F32", (60, 100)) for name in ("trained", "mask")))
 LAYOUT = replace(

@@ -17,8 +17,8 @@ from p2pfl_torrent.config.swarm_secret import without_secret
 from p2pfl_torrent.core.errors import ConfigError, GenesisMismatchError, JoinError
 from p2pfl_torrent.overlay.host import HostError
 from p2pfl_torrent.overlay.identity import IdentityError
+from p2pfl_torrent.peer.node.temporary_directories import directories
 from p2pfl_torrent.peer.peer_identity import identity_of
-from p2pfl_torrent.peer.temporary_directories import directories
 from p2pfl_torrent.store import StoreError
 from tests.peer.disks import write_private
 from tests.peer.swarms import ANY_SECRET, SECRET

@@ -8,7 +8,7 @@ import time
 import pytest
 import torch
 
-from p2pfl_torrent.peer.program_sensor import ProgramSensor
+from p2pfl_torrent.peer.model.program_sensor import ProgramSensor
 from p2pfl_torrent.system.processes import processor_seconds_elsewhere
 
 

@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from p2pfl_torrent.peer.peer_identity import identity_of
-from p2pfl_torrent.peer.rehearsal_keys import RehearsalKeys
+from p2pfl_torrent.peer.setup.rehearsal_keys import RehearsalKeys
 
 
 def keys_of(user, monkeypatch):

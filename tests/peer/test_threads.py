@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from p2pfl_torrent.peer.local.local_model import LocalModel
+from p2pfl_torrent.peer.model.local_model import LocalModel
 from p2pfl_torrent.peer.peer_runner import run_peer
 from p2pfl_torrent.store import Checkpoints, Store
 from tests.peer.faults.test_restart import one_round, restarted

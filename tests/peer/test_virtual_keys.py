@@ -14,9 +14,9 @@ from p2pfl_torrent.overlay.identity import (
     verify,
     virtual_seed,
 )
-from p2pfl_torrent.peer.admission_controller import AdmissionController
-from p2pfl_torrent.peer.authority import Authority
+from p2pfl_torrent.peer.node.admission_controller import AdmissionController
 from p2pfl_torrent.peer.peer_identity import identity_of
+from p2pfl_torrent.peer.setup.authority import Authority
 
 VIRTUAL = Identity(virtual_seed(7))
 REAL = Identity(bytes(32)).peer_id

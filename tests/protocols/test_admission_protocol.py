@@ -16,7 +16,7 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.revision import REVISION, other_revision
 from p2pfl_torrent.drivers.interfaces import EdgeClosedError
 from p2pfl_torrent.overlay.identity import verify
-from p2pfl_torrent.peer.site_secret import SwarmSecret
+from p2pfl_torrent.peer.node.site_secret import SwarmSecret
 from p2pfl_torrent.protocols import admission_protocol as protocol
 from p2pfl_torrent.protocols.admission_protocol import (
     MAX_NON_MEMBER_BYTES,

@@ -34,7 +34,7 @@ from p2pfl_torrent.drivers.interfaces import EdgeClosedError
 from p2pfl_torrent.overlay.host import Host, open_host
 from p2pfl_torrent.overlay.identity import Identity, verify
 from p2pfl_torrent.overlay.stream import Stream
-from p2pfl_torrent.peer.adapters import StreamAdapter
+from p2pfl_torrent.peer.node.adapters import StreamAdapter
 from p2pfl_torrent.protocols.framing import LENGTH
 from p2pfl_torrent.protocols.member_protocol import (
     IDLE_SECONDS,

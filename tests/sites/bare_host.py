@@ -22,7 +22,7 @@ from p2pfl_torrent.overlay.reach import circuits, hole_punching
 from p2pfl_torrent.overlay.reach.autonat import serve_autonat
 from p2pfl_torrent.overlay.reach.nat_traversal import NatTraversal, open_nat_traversal
 from p2pfl_torrent.overlay.reach.relay_server import serve_relay
-from p2pfl_torrent.peer.joining.swarm_discovery import parse_bootstrap
+from p2pfl_torrent.peer.node.swarm_discovery import parse_bootstrap
 from tests.overlay.hosts import ECHO, ask_echo, echo
 
 PATIENCE = 60.0

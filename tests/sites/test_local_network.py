@@ -30,8 +30,8 @@ PORT = 4001
 LOCAL_PEER = f"""
 import json, pathlib, sys, tempfile, trio, warnings
 from p2pfl_torrent import PeerConfig
-from p2pfl_torrent.peer.event_feed import EventFeed
-from p2pfl_torrent.peer.local_peer import open_local_peer
+from p2pfl_torrent.peer.node.event_feed import EventFeed
+from p2pfl_torrent.peer.node.local_peer import open_local_peer
 
 async def main():
     network = dict(listen=["/ip4/0.0.0.0/tcp/{PORT}"], upnp=sys.argv[1])

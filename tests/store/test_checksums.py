@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from p2pfl_torrent.core.privacy.accounting import PrivacyAccount
-from p2pfl_torrent.peer.local.program_state import load_program_state, save_program_state
+from p2pfl_torrent.peer.model.program_state import load_program_state, save_program_state
 from p2pfl_torrent.store import (
     StoreError,
     load_account,

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl_torrent.peer.local.importance_scorer import GradientHistory
+from p2pfl_torrent.peer.member.importance_scorer import GradientHistory
 from p2pfl_torrent.store import StoreError, load_genesis
 from p2pfl_torrent.store.partial_download import open_download
 from p2pfl_torrent.store.privacy_files import load_account, load_dealt_round

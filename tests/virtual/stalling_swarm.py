@@ -14,7 +14,8 @@ from sklearn.datasets import load_digits
 from torch import nn
 
 from p2pfl_torrent import attach
-from p2pfl_torrent.peer import peer_parts, program_sensor
+from p2pfl_torrent.peer import peer_parts
+from p2pfl_torrent.peer.model import program_sensor
 from p2pfl_torrent.peer.peer_identity import identity_of
 from tests.virtual import threads
 from tests.virtual.cases import Outcome

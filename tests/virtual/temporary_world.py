@@ -19,8 +19,8 @@ import trio
 
 from p2pfl_torrent.core.user_events import ChunkReceived, PeerEvent
 from p2pfl_torrent.overlay.swarm_registry import SwarmRegistry
-from p2pfl_torrent.peer.event_feed import EventFeed
-from p2pfl_torrent.peer.program_sensor import ProgramSensor
+from p2pfl_torrent.peer.model.program_sensor import ProgramSensor
+from p2pfl_torrent.peer.node.event_feed import EventFeed
 from p2pfl_torrent.protocols.member_protocol import RequestLimit
 from p2pfl_torrent.runlog import recorder
 from tests.virtual.network import Machine

@@ -122,7 +122,8 @@ class _Run:
 
 def install() -> None:
     """Make the blocking `Peer` use these threads, and the one trio run of the virtual world."""
-    from p2pfl_torrent.peer import blocking_peer, interruption
+    from p2pfl_torrent.peer import blocking_peer
+    from p2pfl_torrent.peer.model import interruption
 
     blocking_peer.threading = interruption.threading = SimpleNamespace(Thread=Thread, Lock=Lock)
     blocking_peer.trio = own = SimpleNamespace(**vars(trio))

@@ -18,8 +18,9 @@ from p2pfl_torrent import P2PFLWarning, Peer, PeerStoppedError, WarningIssued, a
 from p2pfl_torrent import Site as AttachedSite
 from p2pfl_torrent.integrations.exchange_schedule import Training
 from p2pfl_torrent.integrations.trainer_schedule import TrainerSchedule
-from p2pfl_torrent.peer import peer_parts, program_sensor
+from p2pfl_torrent.peer import peer_parts
 from p2pfl_torrent.peer.array_peer import ArrayPeer
+from p2pfl_torrent.peer.model import program_sensor
 from tests.virtual import threads
 from tests.virtual.ledger import Weights, samples_of
 from tests.virtual.sites import START_ALL, STEPS, ProgramError, Site

@@ -95,7 +95,7 @@ class Witness:
         from p2pfl_torrent.core.round_report import with_scores_after
         from p2pfl_torrent.peer import peer_runner
         from p2pfl_torrent.peer.array_peer import ArrayPeer
-        from p2pfl_torrent.peer.event_feed import EventFeed
+        from p2pfl_torrent.peer.node.event_feed import EventFeed
         from testnet.virtual.links import Lane
         from tests.virtual.scene_task import MarkedTask
         from tests.virtual.world import network

@@ -89,7 +89,7 @@ def _print_group(console: Console, title: str, findings: Iterable[CheckResult]) 
 def is_site_running(config: PeerConfig) -> bool:
     """Whether a peer uses the site's state directory now."""
     try:
-        from p2pfl_torrent.peer import site_check
+        from p2pfl_torrent.peer.setup import site_check
     except (ImportError, OSError):
         return False  # without libp2p, no peer runs
     return site_check.is_running(config)
@@ -98,7 +98,8 @@ def is_site_running(config: PeerConfig) -> bool:
 def check_site(config: PeerConfig) -> Iterator[CheckResult]:
     """Check the key, the invitation and the stored runs, and compare settings with members."""
     try:
-        from p2pfl_torrent.peer import site_check, stored_settings
+        from p2pfl_torrent.peer.node import stored_settings
+        from p2pfl_torrent.peer.setup import site_check
     except (ImportError, OSError):
         return  # libp2p cannot be imported; ``check_system`` reports that
     for warning in config_warnings(config):
@@ -140,7 +141,7 @@ def check_site(config: PeerConfig) -> Iterator[CheckResult]:
 
 
 def _check_invitation(end: int) -> CheckResult:
-    from p2pfl_torrent.peer.admission_controller import NOTICE_DAYS, describe_own_end
+    from p2pfl_torrent.peer.node.admission_controller import NOTICE_DAYS, describe_own_end
 
     if end - time.time() <= max(NOTICE_DAYS) * DAY:
         return CheckResult("invitation", "missing", describe_own_end(end))

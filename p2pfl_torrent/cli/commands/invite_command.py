@@ -15,7 +15,7 @@ from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.wording import some_of
 
 if TYPE_CHECKING:
-    from p2pfl_torrent.peer.authority import Invitee
+    from p2pfl_torrent.peer.setup.authority import Invitee
 
 
 def show_id(arguments: Namespace) -> int:
@@ -36,12 +36,12 @@ def show_id(arguments: Namespace) -> int:
 
 def run(arguments: Namespace) -> int:
     """Invite a peer, revoke its invitation, or list the peers that this key has invited."""
-    from p2pfl_torrent.peer.authority import (  # imports libp2p, which is slow
+    from p2pfl_torrent.peer.node.swarm_discovery import parse_bootstrap
+    from p2pfl_torrent.peer.setup.authority import (  # imports libp2p, which is slow
         Authority,
         describe_lifting,
         publish_revocation,
     )
-    from p2pfl_torrent.peer.joining.swarm_discovery import parse_bootstrap
 
     config = PeerConfig.load(arguments.config)
     authority = Authority(config, Path(arguments.authority))

@@ -170,7 +170,7 @@ def train_rounds(
 
 def check_key(config: PeerConfig) -> None:
     """Raise ConfigError before any directory is made if the site's key is missing or wrong."""
-    from p2pfl_torrent.peer.site_key import existing_key  # imports libp2p, which is slow
+    from p2pfl_torrent.peer.node.site_key import existing_key  # imports libp2p, which is slow
 
     existing_key(config)
 

@@ -32,7 +32,6 @@ from p2pfl_torrent.learning.ranks.rank_group import RankGroup, count_ranks
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.learning.summed_tensors import array_to_tensor, is_tensor
 from p2pfl_torrent.peer.agreement.collecting import result_alone
-from p2pfl_torrent.peer.agreement.handover import note_call, stored_result
 from p2pfl_torrent.peer.agreement.site_input import Booleans, SiteInput
 from p2pfl_torrent.peer.agreement.site_result import check_fit, obtain_result, review
 from p2pfl_torrent.peer.blocking_peer import SIGNAL_LATENCY
@@ -44,12 +43,13 @@ from p2pfl_torrent.peer.entry_point import (
     is_configuration,
     plan_peer,
 )
-from p2pfl_torrent.peer.event_feed import EventFeed
+from p2pfl_torrent.peer.joining.agreed_result import note_call, stored_result
+from p2pfl_torrent.peer.joining.site_return import choose_directory
+from p2pfl_torrent.peer.node.event_feed import EventFeed
+from p2pfl_torrent.peer.node.stored_settings import with_stored_admission
 from p2pfl_torrent.peer.peer_runner import check_main_guard
 from p2pfl_torrent.peer.progress_output import open_status_line
 from p2pfl_torrent.peer.ranks.site_ranks import SiteRanks
-from p2pfl_torrent.peer.site_return import choose_directory
-from p2pfl_torrent.peer.stored_settings import with_stored_admission
 from p2pfl_torrent.runlog.sources.user_warnings import warn_user
 
 RANK_VARIABLES = ("RANK", "LOCAL_RANK", "SLURM_PROCID")

@@ -23,7 +23,7 @@ from p2pfl_torrent.core.value_sums.masking import MaskedSum, Masker, Masking
 from p2pfl_torrent.core.value_sums.messages import Key, Pads, Values, shapes_of
 from p2pfl_torrent.overlay.identity import verify
 from p2pfl_torrent.peer.agreement.site_input import NONCE_BYTES, SiteInput
-from p2pfl_torrent.peer.local_peer import LocalPeer
+from p2pfl_torrent.peer.node.local_peer import LocalPeer
 from p2pfl_torrent.store.stored_agreement import load_owners, save_fingerprint, save_owners
 from p2pfl_torrent.wording import some_of
 

@@ -38,15 +38,15 @@ from p2pfl_torrent.core.membership.statements import LEFT
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.drivers.interfaces import EdgeClosedError
 from p2pfl_torrent.peer.joining.earlier_swarm import joining_request, read_members
-from p2pfl_torrent.peer.joining.refusals import NO_MODEL
-from p2pfl_torrent.peer.joining.swarm_discovery import (
+from p2pfl_torrent.peer.node.local_peer import LocalPeer
+from p2pfl_torrent.peer.node.refusals import NO_MODEL
+from p2pfl_torrent.peer.node.swarm_discovery import (
     IS_AGREEING,
     JOIN_TIMEOUT,
     ask_all,
     ask_peer,
     parse_nodes,
 )
-from p2pfl_torrent.peer.local_peer import LocalPeer
 
 # Requests of a registered site keep a node from forgetting a run whose members have died.
 RUN_CONTACT_SECONDS = 20.0

@@ -19,18 +19,18 @@ from p2pfl_torrent.core.membership.member_table import MAX_MEMBERS
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.overlay.identity import is_peer_id
 from p2pfl_torrent.overlay.reach.relay_server import serve_relay
-from p2pfl_torrent.peer.agreement import requests
 from p2pfl_torrent.peer.agreement.collecting import Attempt, Contribution
 from p2pfl_torrent.peer.agreement.directory import CALL_AGREE, Directory
 from p2pfl_torrent.peer.agreement.meeting_log import MeetingLog
-from p2pfl_torrent.peer.joining.refusals import MAX_REASON, MAX_REPORTS, other_swarm_reason
-from p2pfl_torrent.peer.joining.swarm_discovery import (
+from p2pfl_torrent.peer.node import agreement_requests
+from p2pfl_torrent.peer.node.local_peer import LocalPeer
+from p2pfl_torrent.peer.node.refusals import MAX_REASON, MAX_REPORTS, other_swarm_reason
+from p2pfl_torrent.peer.node.swarm_discovery import (
     IS_AGREEING,
     load_known_members,
     members_handler,
     parse_nodes,
 )
-from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.store import StoreError
 from p2pfl_torrent.store.stored_agreement import save_agreement
 from p2pfl_torrent.wording import duration, printable, some_of
@@ -126,7 +126,7 @@ class Meeting:
 
     def _serve(self) -> None:
         local = self._local
-        requests.serve(local.host, self._answer)
+        agreement_requests.serve(local.host, self._answer)
         handler = members_handler(local.host, self._answer_member)
         local.host.set_handler(member_messages.PROTOCOL_ID, handler)
         local.traversal.circuits.introduce = self._directory.introduce
@@ -310,7 +310,7 @@ class Meeting:
         if site == self._local.id:
             return await self._answer(site, request)
         addresses = self._contacts[site].addresses if site in self._contacts else ()
-        return await requests.send(self._local.host, site, addresses, request)
+        return await agreement_requests.send(self._local.host, site, addresses, request)
 
     # --- responses ---------------------------------------------------------------------------
 

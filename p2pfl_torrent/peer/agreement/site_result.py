@@ -20,13 +20,13 @@ from p2pfl_torrent.core.meanings import AGREED, START_AGAIN
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.peer.agreement.collecting import Contribution
-from p2pfl_torrent.peer.agreement.handover import stored_result, study_directories
 from p2pfl_torrent.peer.agreement.meeting import Meeting
 from p2pfl_torrent.peer.agreement.site_input import NONCE_BYTES, SiteInput
-from p2pfl_torrent.peer.event_feed import EventFeed
-from p2pfl_torrent.peer.local_peer import LocalPeer, open_local_peer
+from p2pfl_torrent.peer.joining.agreed_result import stored_result, study_directories
+from p2pfl_torrent.peer.node.event_feed import EventFeed
+from p2pfl_torrent.peer.node.local_peer import LocalPeer, open_local_peer
+from p2pfl_torrent.peer.node.site_key import existing_key
 from p2pfl_torrent.peer.peer_runner import only_error
-from p2pfl_torrent.peer.site_key import existing_key
 from p2pfl_torrent.store import has_finished_round, load_genesis
 from p2pfl_torrent.store.stored_agreement import load_fingerprint
 from p2pfl_torrent.wording import counted

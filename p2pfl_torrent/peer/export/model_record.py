@@ -29,7 +29,7 @@ from p2pfl_torrent.core.record.record_file import (
     verify_model,
 )
 from p2pfl_torrent.overlay.identity import Identity, is_signed_by
-from p2pfl_torrent.peer.site_key import KEY_FILE
+from p2pfl_torrent.peer.node.site_key import KEY_FILE
 from p2pfl_torrent.store.record_files import EarlierRecords, RecordLog
 from p2pfl_torrent.wording import short_id
 

@@ -30,14 +30,14 @@ from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.drivers.interfaces import EdgeClosedError, NotAdmittedError
 from p2pfl_torrent.overlay.addresses import is_loopback
 from p2pfl_torrent.overlay.identity import verify
-from p2pfl_torrent.peer.joining.swarm_discovery import (
+from p2pfl_torrent.peer.node.local_peer import LocalPeer
+from p2pfl_torrent.peer.node.swarm_discovery import (
     JOIN_TIMEOUT,
     ask_peer,
     load_known_members,
     members_handler,
     parse_nodes,
 )
-from p2pfl_torrent.peer.local_peer import LocalPeer
 
 SEARCH_SECONDS = 40.0  # a member behind NAT contacts the peer that it was given within 30 s
 PAUSE = 0.5  # seconds between two looks at the connected peers

@@ -12,7 +12,7 @@ from p2pfl_torrent.core.errors import JoinError
 from p2pfl_torrent.core.genesis import RoundTerms
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import PeerEvent, WaitingForMembers
-from p2pfl_torrent.peer.joining.swarm_discovery import (
+from p2pfl_torrent.peer.node.swarm_discovery import (
     LONGEST_PAUSE,
     BootstrapUnreachableError,
     OtherRunError,

@@ -38,17 +38,24 @@ from p2pfl_torrent.core.round.plan import frozen_bits
 from p2pfl_torrent.core.user_events import StorageChanged, WarningIssued
 from p2pfl_torrent.drivers.interfaces import EdgeClosedError
 from p2pfl_torrent.overlay.host import Host
-from p2pfl_torrent.peer.agreement.handover import result_for_run, take_over, with_result
+from p2pfl_torrent.peer.joining.agreed_result import result_for_run, take_over, with_result
 from p2pfl_torrent.peer.joining.early_start import NEWCOMER_WAITS, EarlyStart
-from p2pfl_torrent.peer.joining.lan_search import LanSearch
-from p2pfl_torrent.peer.joining.refusals import Refusals
 from p2pfl_torrent.peer.joining.start_weights import (
     is_first_listed,
     link_previous_run,
     start_weights_error,
     warn_of_other_start,
 )
-from p2pfl_torrent.peer.joining.swarm_discovery import (
+from p2pfl_torrent.peer.joining.swarm_setup import (
+    SwarmSetup,
+    adapt_setup,
+    terms_as_adopted,
+    terms_with_earlier_cut,
+)
+from p2pfl_torrent.peer.node.lan_search import LanSearch
+from p2pfl_torrent.peer.node.local_peer import LocalPeer
+from p2pfl_torrent.peer.node.refusals import Refusals
+from p2pfl_torrent.peer.node.swarm_discovery import (
     JOIN_TIMEOUT,
     NOT_STARTED,
     BootstrapUnreachableError,
@@ -66,13 +73,6 @@ from p2pfl_torrent.peer.joining.swarm_discovery import (
     parse_bootstrap,
     sample_addresses,
 )
-from p2pfl_torrent.peer.joining.swarm_setup import (
-    SwarmSetup,
-    adapt_setup,
-    terms_as_adopted,
-    terms_with_earlier_cut,
-)
-from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.protocols.member_protocol import PROTOCOL_ID
 from p2pfl_torrent.store import StoreError, delete_swarm, has_finished_round, load_genesis
 from p2pfl_torrent.store.reduce_migration import upgrade_directory, upgrade_genesis

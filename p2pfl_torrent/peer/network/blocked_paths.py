@@ -18,7 +18,7 @@ from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver
 from p2pfl_torrent.drivers.membership_driver import MembershipDriver
 from p2pfl_torrent.overlay.connection.dialing import DIAL_TIMEOUT, DialError
 from p2pfl_torrent.overlay.idle_connections import SilentConnections
-from p2pfl_torrent.peer.local_peer import LocalPeer
+from p2pfl_torrent.peer.node.local_peer import LocalPeer
 from p2pfl_torrent.wording import some_of
 
 CHECK_INTERVAL = 1.0  # seconds. Checks are counted, so that a pause of this process adds no time.

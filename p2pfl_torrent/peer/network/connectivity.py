@@ -19,9 +19,9 @@ from p2pfl_torrent.drivers.membership_driver import MembershipDriver
 from p2pfl_torrent.overlay.connection.dialing import OTHER_KEY
 from p2pfl_torrent.overlay.idle_connections import ConnectionTrimmer
 from p2pfl_torrent.overlay.reach.relay_server import HOP, serve_relay
-from p2pfl_torrent.peer.adapters import HostDialer
-from p2pfl_torrent.peer.joining.swarm_discovery import parse_nodes
-from p2pfl_torrent.peer.local_peer import LocalPeer
+from p2pfl_torrent.peer.node.adapters import HostDialer
+from p2pfl_torrent.peer.node.local_peer import LocalPeer
+from p2pfl_torrent.peer.node.swarm_discovery import parse_nodes
 
 CHECK_INTERVAL = 0.5  # seconds between two looks at the edges
 TRIM_INTERVAL = 5.0  # seconds between two looks for unused connections

@@ -13,8 +13,8 @@ from p2pfl_torrent.core.requests import Answer, OnResponse
 from p2pfl_torrent.drivers.interfaces import ByteStream, EdgeClosedError
 from p2pfl_torrent.overlay.host import Host
 from p2pfl_torrent.overlay.stream import Stream
-from p2pfl_torrent.peer.adapters import StreamAdapter, open_stream
 from p2pfl_torrent.peer.network.swarm_connection import SwarmConnection
+from p2pfl_torrent.peer.node.adapters import StreamAdapter, open_stream
 from p2pfl_torrent.protocols.request_protocol import send_request, serve_requests
 
 

@@ -15,8 +15,8 @@ from p2pfl_torrent.core.membership.overlay_topology import (
 from p2pfl_torrent.core.peers import PeerId, is_hidden
 from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver
 from p2pfl_torrent.drivers.membership_driver import MembershipDriver
-from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.peer.network.gossip_topics import GossipTopics
+from p2pfl_torrent.peer.node.local_peer import LocalPeer
 from p2pfl_torrent.store import StoreError, save_addresses
 
 SETTLING_SECONDS = 2.0  # without a change of the roster

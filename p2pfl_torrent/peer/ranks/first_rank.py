@@ -24,12 +24,12 @@ from p2pfl_torrent.learning.ranks.sharding import SpreadModel
 from p2pfl_torrent.learning.state import Module, Optimizer
 from p2pfl_torrent.learning.weight_copies import Pair, find_master_weights, refresh_master_weights
 from p2pfl_torrent.peer.blocking_peer import Peer
-from p2pfl_torrent.peer.inputs import scores
-from p2pfl_torrent.peer.local.local_model import Evaluate, LocalModel
+from p2pfl_torrent.peer.member.inputs import scores
+from p2pfl_torrent.peer.member.swarm_member import FinalWeights
+from p2pfl_torrent.peer.model.local_model import Evaluate, LocalModel
 from p2pfl_torrent.peer.peer_parts import PeerParts
 from p2pfl_torrent.peer.ranks.site_ranks import RankSteps, SiteRanks, Task
 from p2pfl_torrent.peer.sum_result import SumArguments
-from p2pfl_torrent.peer.swarm_member import FinalWeights
 from p2pfl_torrent.runlog.sources.user_warnings import warn_user
 from p2pfl_torrent.wording import some_of
 

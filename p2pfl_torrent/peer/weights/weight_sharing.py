@@ -17,8 +17,8 @@ from p2pfl_torrent.core.round.patches import apply_patch, encode_patch
 from p2pfl_torrent.core.round.plan import Plan
 from p2pfl_torrent.core.round.round_merger import SMALL_BYTES, MergedRound
 from p2pfl_torrent.core.round.round_runner import RoundRunner
-from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.peer.network.swarm_connection import SwarmConnection
+from p2pfl_torrent.peer.node.local_peer import LocalPeer
 from p2pfl_torrent.peer.weights.download_progress import MAX_SENDERS
 from p2pfl_torrent.peer.weights.shared_files import SharedFiles
 from p2pfl_torrent.peer.weights.state_fetcher import Patching, StateFetcher

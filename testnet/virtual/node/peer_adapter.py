@@ -87,14 +87,13 @@ def adapt_training(sockets: Sockets, processor: Processor) -> None:
     from p2pfl_torrent.peer import (
         async_peer,
         blocking_peer,
-        interruption,
         peer_parts,
         peer_runner,
-        program_sensor,
         progress_output,
-        site_key,
     )
     from p2pfl_torrent.peer.agreement import call as agree_call
+    from p2pfl_torrent.peer.model import interruption, program_sensor
+    from p2pfl_torrent.peer.node import site_key
 
     for module in (agree_call, blocking_peer, interruption, progress_output, live_view):
         replace(module, "threading", THREADING)
@@ -138,8 +137,9 @@ def _is_recursive(frame: FrameType) -> bool:
 
 def adapt_logs(date: Callable[[], float], processor: Processor, *, will_be_killed: bool) -> None:
     """Write a peer's logs with the simulation's date, even if that of its device is wrong."""
-    from p2pfl_torrent.peer import event_feed, peer_runner
+    from p2pfl_torrent.peer import peer_runner
     from p2pfl_torrent.peer.agreement import meeting_log
+    from p2pfl_torrent.peer.node import event_feed
     from p2pfl_torrent.runlog import resource_samples
     from p2pfl_torrent.runlog.sources import site_tracker
     from testnet.virtual.node import run_log

@@ -17,7 +17,7 @@ from p2pfl_torrent.config import combine_sources
 from p2pfl_torrent.peer.agreement.site_input import SiteInput
 from p2pfl_torrent.peer.agreement.site_result import check_fit, obtain_result, review
 from p2pfl_torrent.peer.bootstrap_node import serve_bootstrap
-from p2pfl_torrent.peer.event_feed import EventFeed
+from p2pfl_torrent.peer.node.event_feed import EventFeed
 from p2pfl_torrent.peer.peer_identity import identity_of
 from tests.virtual.network import Machine
 from tests.virtual.plugin import WORLD

@@ -14,11 +14,11 @@ from p2pfl_torrent.cli import main
 from p2pfl_torrent.core.agreement import messages
 from p2pfl_torrent.core.agreement.table import Statistics
 from p2pfl_torrent.core.value_sums.messages import Pads, Values
-from p2pfl_torrent.peer.agreement import requests
 from p2pfl_torrent.peer.agreement.collecting import Contribution
 from p2pfl_torrent.peer.agreement.site_input import SiteInput
-from p2pfl_torrent.peer.event_feed import EventFeed
-from p2pfl_torrent.peer.local_peer import open_local_peer
+from p2pfl_torrent.peer.node import agreement_requests
+from p2pfl_torrent.peer.node.event_feed import EventFeed
+from p2pfl_torrent.peer.node.local_peer import open_local_peer
 from p2pfl_torrent.runlog.run_reader import load_run
 from tests.peer.agreement.studies import KINDS, open_study, until
 from tests.peer.consortium import config_of, init
@@ -35,13 +35,13 @@ def in_folder(tmp_path, monkeypatch):
 def responses(monkeypatch):
     """Records all responses that sites receive."""
     received = []
-    send = requests.send
+    send = agreement_requests.send
 
     async def send_and_record(*arguments):
         received.append(response := await send(*arguments))
         return response
 
-    monkeypatch.setattr(requests, "send", send_and_record)
+    monkeypatch.setattr(agreement_requests, "send", send_and_record)
     return received
 
 
@@ -121,7 +121,7 @@ async def test_more_sites_than_expected_get_one_result(request):
 async def test_two_latecomers_agree_anew_only_if_the_run_has_died(
     request, monkeypatch, kind, has_died
 ):
-    send = requests.send
+    send = agreement_requests.send
 
     async def fetch_slowly(host, site, addresses, message):
         await trio.sleep(5 * isinstance(message, messages.Fetch))
@@ -137,7 +137,7 @@ async def test_two_latecomers_agree_anew_only_if_the_run_has_died(
         if has_died:
             await a.kill()
             await b.kill()
-        monkeypatch.setattr(requests, "send", fetch_slowly)
+        monkeypatch.setattr(agreement_requests, "send", fetch_slowly)
         await study.start(c, d)
         with trio.fail_after(120):
             await until(lambda: c.result and d.result)

@@ -21,7 +21,7 @@ from p2pfl_torrent.core.user_events import (
     RoundStarted,
     StorageChanged,
 )
-from p2pfl_torrent.peer import components
+from p2pfl_torrent.peer.member import components
 from p2pfl_torrent.store import Checkpoints, Store, StoreError, locked, save_genesis
 from tests.peer.disks import overwrite
 from tests.peer.faults.test_damaged_checkpoint import StoppedPeer

@@ -25,7 +25,7 @@ from p2pfl_torrent.core.transfer.manifest import (
 from p2pfl_torrent.learning.state import describe, to_arrays
 from p2pfl_torrent.overlay.identity import Identity, verify
 from p2pfl_torrent.peer.array_peer import ArrayPeer
-from p2pfl_torrent.peer.joining.swarm_discovery import SwarmInfo
+from p2pfl_torrent.peer.node.swarm_discovery import SwarmInfo
 from p2pfl_torrent.peer.peer_runner import run_peer
 from p2pfl_torrent.store import Store, StoreError
 from tests.peer.disks import overwrite

@@ -40,8 +40,8 @@ from p2pfl_torrent.overlay.host import Host, open_host
 from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.overlay.pubsub.gossip import Gossip, open_gossip
 from p2pfl_torrent.overlay.stream import StreamBroken
-from p2pfl_torrent.peer import admission_controller
-from p2pfl_torrent.peer.admission_controller import send_admission_request
+from p2pfl_torrent.peer.node import admission_controller
+from p2pfl_torrent.peer.node.admission_controller import send_admission_request
 from p2pfl_torrent.protocols.admission_protocol import (
     AdmissionResponse,
     Admitted,

@@ -6,7 +6,7 @@ from torch import nn
 
 from p2pfl_torrent import GenesisMismatchError, Joined
 from p2pfl_torrent.config import auto_mode
-from p2pfl_torrent.peer import swarm_member
+from p2pfl_torrent.peer.member import swarm_member
 from p2pfl_torrent.runlog.history.event_text import describe_event
 from tests.peer.sites import Sites, are_equal
 

@@ -20,8 +20,8 @@ from p2pfl_torrent.drivers.interfaces import EdgeClosedError
 from p2pfl_torrent.overlay.host import open_host
 from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.peer.bootstrap_node import serve_bootstrap
-from p2pfl_torrent.peer.joining import swarm_discovery
-from p2pfl_torrent.peer.joining.swarm_discovery import parse_bootstrap
+from p2pfl_torrent.peer.node import swarm_discovery
+from p2pfl_torrent.peer.node.swarm_discovery import parse_bootstrap
 from p2pfl_torrent.protocols.admission_protocol import PROTOCOL_ID as ADMISSION
 from tests.peer.strangers import counted
 from tests.peer.swarms import TEST_TIMEOUT, Member, all_done, at_once, config, identities, until

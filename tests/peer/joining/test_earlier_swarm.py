@@ -3,9 +3,9 @@
 import pytest
 import trio
 
-from p2pfl_torrent.peer.event_feed import EventFeed
 from p2pfl_torrent.peer.joining.earlier_swarm import SEARCH_SECONDS, EarlierSwarm
-from p2pfl_torrent.peer.local_peer import open_local_peer
+from p2pfl_torrent.peer.node.event_feed import EventFeed
+from p2pfl_torrent.peer.node.local_peer import open_local_peer
 from p2pfl_torrent.store import load_genesis
 from tests.peer.network.test_hidden_members import bootstrap_nodes, hidden_member
 from tests.peer.swarms import Member, config, until

@@ -11,7 +11,7 @@ from p2pfl_torrent.cli import main
 from p2pfl_torrent.config import combine_sources
 from p2pfl_torrent.overlay.host import open_host
 from p2pfl_torrent.overlay.identity import Identity
-from p2pfl_torrent.peer.joining.refusals import ADAPTING_SECONDS
+from p2pfl_torrent.peer.node.refusals import ADAPTING_SECONDS
 from p2pfl_torrent.peer.peer_identity import identity_of
 from tests.peer.consortium import config_of, init, on_free_ports, running, site
 from tests.peer.swarms import Member, all_done, at_once, until

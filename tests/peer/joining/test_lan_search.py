@@ -15,9 +15,8 @@ import trio
 from p2pfl_torrent.core.user_events import EdgeChanged, Joined, PeerDiscovered, PeerEvent
 from p2pfl_torrent.overlay.connection.dialing import DialError
 from p2pfl_torrent.overlay.identity import Identity
-from p2pfl_torrent.peer import local_peer
-from p2pfl_torrent.peer.joining import lan_search
-from p2pfl_torrent.peer.joining.lan_search import MAX_LAN_CONTACTS, LanSearch
+from p2pfl_torrent.peer.node import lan_search, local_peer
+from p2pfl_torrent.peer.node.lan_search import MAX_LAN_CONTACTS, LanSearch
 from tests.peer.agreement.studies import open_study
 from tests.peer.swarms import SECRET, Member, all_done, at_once, config, identities, until
 

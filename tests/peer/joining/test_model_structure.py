@@ -19,8 +19,8 @@ from p2pfl_torrent.core.meanings import adopt_meanings
 from p2pfl_torrent.integrations.exchange_schedule import Training
 from p2pfl_torrent.integrations.trainer_schedule import TrainerSchedule
 from p2pfl_torrent.peer.joining import swarm_search
-from p2pfl_torrent.peer.local.local_model import LocalModel
-from p2pfl_torrent.peer.local.unshared_part import UnsharedPart
+from p2pfl_torrent.peer.model.local_model import LocalModel
+from p2pfl_torrent.peer.model.unshared_part import UnsharedPart
 from tests.integrations.entry_points import at_two_sites
 from tests.peer.sites import Sites, are_equal, merged, nudge
 from tests.peer.swarms import until
@@ -240,7 +240,7 @@ async def test_a_run_that_began_without_these_rules_continues(tmp_path, monkeypa
     sites = Sites(tmp_path, 2)
     with monkeypatch.context() as earlier:
         earlier.setattr(UnsharedPart, "structure", lambda *_, **__: ())
-        earlier.setattr("p2pfl_torrent.peer.local.unshared_part.loss_buffers", lambda _: set())
+        earlier.setattr("p2pfl_torrent.peer.model.unshared_part.loss_buffers", lambda _: set())
         await sites.run(lambda number: with_loss(0, 1 + number))
     sites.settings["federate"]["total_round_num"] = 3
     first, second = await sites.run(lambda number: with_loss(0, 1 + number))

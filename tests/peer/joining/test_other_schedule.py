@@ -19,8 +19,8 @@ from p2pfl_torrent.drivers.interfaces import EdgeClosedError
 from p2pfl_torrent.overlay.host import Host
 from p2pfl_torrent.overlay.identity import Identity, verify
 from p2pfl_torrent.overlay.swarm_registry import CONTACT_TIMEOUT, SwarmRegistry
-from p2pfl_torrent.peer.joining import swarm_discovery
-from p2pfl_torrent.peer.joining.swarm_discovery import find_other_schedule, find_swarm
+from p2pfl_torrent.peer.node import swarm_discovery
+from p2pfl_torrent.peer.node.swarm_discovery import find_other_schedule, find_swarm
 from tests.peer.joining.test_several_bootstraps import terms
 
 

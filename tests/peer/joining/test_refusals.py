@@ -14,7 +14,7 @@ from p2pfl_torrent.core.genesis import Genesis, encode_terms
 from p2pfl_torrent.core.membership.member_messages import Join
 from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.peer.agreement.meeting import WaitNotices
-from p2pfl_torrent.peer.joining.refusals import Refusals
+from p2pfl_torrent.peer.node.refusals import Refusals
 from tests.peer.agreement.studies import open_study
 from tests.peer.swarms import ANY_SECRET
 

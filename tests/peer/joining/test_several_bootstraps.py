@@ -24,12 +24,12 @@ from p2pfl_torrent.overlay.host import Host, open_host
 from p2pfl_torrent.overlay.identity import Identity, verify
 from p2pfl_torrent.overlay.stream import Stream
 from p2pfl_torrent.overlay.swarm_registry import SwarmRegistry
-from p2pfl_torrent.peer.adapters import StreamAdapter
-from p2pfl_torrent.peer.admission_controller import admission_handler
 from p2pfl_torrent.peer.bootstrap_node import BootstrapAdmission
-from p2pfl_torrent.peer.joining.swarm_discovery import BootstrapUnreachableError, find_swarm
+from p2pfl_torrent.peer.member.swarm_member import SwarmMember
+from p2pfl_torrent.peer.node.adapters import StreamAdapter
+from p2pfl_torrent.peer.node.admission_controller import admission_handler
+from p2pfl_torrent.peer.node.swarm_discovery import BootstrapUnreachableError, find_swarm
 from p2pfl_torrent.peer.peer_identity import identity_of
-from p2pfl_torrent.peer.swarm_member import SwarmMember
 from p2pfl_torrent.protocols import admission_protocol
 from p2pfl_torrent.protocols.admission_protocol import PROTOCOL_ID as ADMISSION
 from p2pfl_torrent.protocols.member_protocol import PROTOCOL_ID, serve_members

@@ -8,7 +8,7 @@ from torch import nn
 
 from p2pfl_torrent import GenesisMismatchError, P2PFLWarning, Peer, PeerConfig
 from p2pfl_torrent.learning.adapter_settings import adapter_settings
-from p2pfl_torrent.peer.local import unshared_part
+from p2pfl_torrent.peer.model import unshared_part
 from tests.peer.sites import Sites, are_equal, mean, nudge, stopping_in
 from tests.peer.swarms import until
 

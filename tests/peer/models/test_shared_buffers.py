@@ -6,7 +6,7 @@ from torch import nn
 
 from p2pfl_torrent import Peer, PeerConfig
 from p2pfl_torrent.learning.state import describe, describe_by_storage
-from p2pfl_torrent.peer.local import local_model
+from p2pfl_torrent.peer.model import local_model
 from tests.peer.sites import Sites, are_equal, nudge, stopping_in
 
 

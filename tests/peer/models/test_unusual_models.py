@@ -13,7 +13,7 @@ from torch import nn
 
 from p2pfl_torrent import GradientStats, Peer, PeerConfig, Scaffold
 from p2pfl_torrent.core.errors import ConfigError
-from p2pfl_torrent.peer.local.local_model import LocalModel
+from p2pfl_torrent.peer.model.local_model import LocalModel
 
 
 def with_buffer(value: torch.Tensor) -> nn.Module:

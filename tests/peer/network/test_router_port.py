@@ -11,8 +11,8 @@ from p2pfl_torrent.overlay.connection_path import Endpoint
 from p2pfl_torrent.overlay.reach.nat_traversal import open_nat_traversal
 from p2pfl_torrent.overlay.reach.port_mapping import LEASE_SECONDS, PortMappingError
 from p2pfl_torrent.overlay.reach.reachability_check import Verdict
-from p2pfl_torrent.peer import ports
-from p2pfl_torrent.peer.ports import RENEW_INTERVAL, open_router_port
+from p2pfl_torrent.peer.node import ports
+from p2pfl_torrent.peer.node.ports import RENEW_INTERVAL, open_router_port
 from tests.overlay.hosts import a_host
 
 

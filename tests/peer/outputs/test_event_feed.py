@@ -6,7 +6,7 @@ import pytest
 
 from p2pfl_torrent import P2PFLWarning, WarningIssued
 from p2pfl_torrent.core.user_events import ChunkReceived, Left, RoundClosed, WaitingForMembers
-from p2pfl_torrent.peer.event_feed import EventFeed
+from p2pfl_torrent.peer.node.event_feed import EventFeed
 from scripts.event_reference import EXAMPLES
 
 

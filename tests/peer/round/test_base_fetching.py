@@ -16,7 +16,7 @@ from p2pfl_torrent.core.model.compression import Compression
 from p2pfl_torrent.core.model.tensors import Array, ModelSpec, TensorSpec
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.manifest import Manifest, make_manifest
-from p2pfl_torrent.peer.local.peer_storage import MAX_FETCHED, BaseModels
+from p2pfl_torrent.peer.member.peer_storage import MAX_FETCHED, BaseModels
 from p2pfl_torrent.peer.weights.state_fetcher import StateFetcher
 from p2pfl_torrent.store import Checkpoints, Store
 from simulation.simulated_network import sign_as

@@ -11,7 +11,7 @@ from torch import nn
 
 from p2pfl_torrent import AsyncPeer, GradientStats, PeerConfig
 from p2pfl_torrent.core.model.importance import GradientMoments
-from p2pfl_torrent.peer.local.importance_scorer import GradientHistory
+from p2pfl_torrent.peer.member.importance_scorer import GradientHistory
 
 SWARM = b"s" * 32
 HISTORY = {

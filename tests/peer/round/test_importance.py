@@ -23,7 +23,7 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.user_events import ImportanceSwitched
 from p2pfl_torrent.learning.state import describe
-from p2pfl_torrent.peer.local.importance_scorer import ImportanceScorer, choose_method
+from p2pfl_torrent.peer.member.importance_scorer import ImportanceScorer, choose_method
 from tests.peer.swarms import NUM_CHUNKS, Member, all_done, config, identities, swarm, until
 
 

@@ -33,7 +33,7 @@ from p2pfl_torrent.core.secure_sums.sum_messages import (
 )
 from p2pfl_torrent.core.user_events import ManifestSeen, PeerDropped
 from p2pfl_torrent.drivers.interfaces import ByteStream, EdgeClosedError
-from p2pfl_torrent.peer.adapters import open_stream
+from p2pfl_torrent.peer.node.adapters import open_stream
 from p2pfl_torrent.protocols.sum_protocol import request_sums
 from p2pfl_torrent.store import Store, StoreError, load_dealt_round, save_dealt_round
 from tests.peer.round.test_differential_privacy import clipped, start_of

@@ -5,7 +5,7 @@ import pytest
 from p2pfl_torrent import PeerConfig
 from p2pfl_torrent.config.site_settings import SiteNames
 from p2pfl_torrent.core.user_events import WarningIssued
-from p2pfl_torrent.peer.event_feed import EventFeed
+from p2pfl_torrent.peer.node.event_feed import EventFeed
 from p2pfl_torrent.runlog.page.run_page import html_page
 from p2pfl_torrent.runlog.run_reader import load_run
 from p2pfl_torrent.runlog.sources.snapshot import changed_settings

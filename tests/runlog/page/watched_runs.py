@@ -17,7 +17,7 @@ import torch
 import trio
 
 from p2pfl_torrent import AsyncPeer
-from p2pfl_torrent.peer.local import secure_sums
+from p2pfl_torrent.peer.member import secure_sums
 from p2pfl_torrent.peer.peer_identity import identity_of
 from p2pfl_torrent.store import checkpoints, update_files
 from p2pfl_torrent.store.store_errors import StoreFullError

@@ -11,7 +11,7 @@ import yaml
 from p2pfl_torrent import PeerConfig, cli
 from p2pfl_torrent.config import OVERRIDES_VARIABLE
 from p2pfl_torrent.peer.peer_identity import identity_of
-from p2pfl_torrent.peer.rehearsal_keys import RehearsalKeys
+from p2pfl_torrent.peer.setup.rehearsal_keys import RehearsalKeys
 from testnet.arguments import parse
 from testnet.entry import main
 from testnet.runs import run_directory

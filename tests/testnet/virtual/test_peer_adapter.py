@@ -12,14 +12,14 @@ TAKE_TURNS = {
     "peer/agreement/call.py",
     "cli/live_view.py",
     "peer/blocking_peer.py",
-    "peer/interruption.py",
+    "peer/model/interruption.py",
     "peer/progress_output.py",
 }
 REPLACED = {"runlog/recorder.py", "kernels/loading.py"}
 WITHOUT_INFLUENCE = {
     "cli/exit_with_parent.py",
     "kernels/compiler.py",
-    "peer/local/peer_storage.py",  # the peer waits for these
+    "peer/member/peer_storage.py",  # the peer waits for these
     "runlog/sources/run_outputs.py",  # only reads events
     "system/files.py",  # only closes files that are deleted
 }

@@ -34,17 +34,17 @@ from p2pfl_torrent.core.transfer.upload_queue import UploadPolicy
 from p2pfl_torrent.core.user_events import StorageChanged
 from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver
 from p2pfl_torrent.overlay.identity import verify
-from p2pfl_torrent.peer.event_feed import EventFeed
-from p2pfl_torrent.peer.joining.swarm_discovery import parse_nodes
 from p2pfl_torrent.peer.joining.swarm_setup import SwarmSetup
-from p2pfl_torrent.peer.local.importance_scorer import (
+from p2pfl_torrent.peer.member.importance_scorer import (
     GradientHistory,
     GradientSource,
     ImportanceScorer,
 )
-from p2pfl_torrent.peer.local_peer import LocalPeer
+from p2pfl_torrent.peer.member.peer_runtime import PeerRuntime
 from p2pfl_torrent.peer.network.swarm_connection import SwarmConnection
-from p2pfl_torrent.peer.peer_runtime import PeerRuntime
+from p2pfl_torrent.peer.node.event_feed import EventFeed
+from p2pfl_torrent.peer.node.local_peer import LocalPeer
+from p2pfl_torrent.peer.node.swarm_discovery import parse_nodes
 from p2pfl_torrent.store import (
     Checkpoints,
     DamagedError,

@@ -54,9 +54,10 @@ from p2pfl_torrent.learning.state import (
 )
 from p2pfl_torrent.learning.weight_copies import Pair, find_master_weights, refresh_master_weights
 from p2pfl_torrent.learning.wrappers import OPACUS_PREFIX, name_unwrapper, without_opacus
-from p2pfl_torrent.peer.inputs import check_evaluate, scores
 from p2pfl_torrent.peer.joining.start_weights import check_previous_base
-from p2pfl_torrent.peer.local.program_checks import (
+from p2pfl_torrent.peer.member.inputs import check_evaluate, scores
+from p2pfl_torrent.peer.member.swarm_member import FinalWeights
+from p2pfl_torrent.peer.model.program_checks import (
     AverageCheck,
     CopyCheck,
     KeptWeightsCheck,
@@ -67,12 +68,11 @@ from p2pfl_torrent.peer.local.program_checks import (
     replaced_buffers,
     state_warnings,
 )
-from p2pfl_torrent.peer.local.same_values import meanings, split_data_classes
-from p2pfl_torrent.peer.local.site_corrections import SiteCorrections
-from p2pfl_torrent.peer.local.statistics_check import StatisticsCheck
-from p2pfl_torrent.peer.local.unshared_part import UnsharedPart
-from p2pfl_torrent.peer.swarm_member import FinalWeights
-from p2pfl_torrent.peer.weak_calls import weakly
+from p2pfl_torrent.peer.model.same_values import meanings, split_data_classes
+from p2pfl_torrent.peer.model.site_corrections import SiteCorrections
+from p2pfl_torrent.peer.model.statistics_check import StatisticsCheck
+from p2pfl_torrent.peer.model.unshared_part import UnsharedPart
+from p2pfl_torrent.peer.model.weak_calls import weakly
 from p2pfl_torrent.runlog.sources.event_logging import log_event
 from p2pfl_torrent.runlog.sources.user_warnings import warn_user
 from p2pfl_torrent.store import StoreError, load_genesis

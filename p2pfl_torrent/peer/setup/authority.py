@@ -31,8 +31,8 @@ from p2pfl_torrent.drivers.interfaces import EdgeClosedError
 from p2pfl_torrent.overlay.connection.dialing import DialError
 from p2pfl_torrent.overlay.host import Host, open_host
 from p2pfl_torrent.overlay.identity import Identity, is_peer_id, refuse_virtual_keys
-from p2pfl_torrent.peer.adapters import CONNECT_TIMEOUT
-from p2pfl_torrent.peer.admission_controller import send_admission_request
+from p2pfl_torrent.peer.node.adapters import CONNECT_TIMEOUT
+from p2pfl_torrent.peer.node.admission_controller import send_admission_request
 from p2pfl_torrent.protocols.admission_protocol import Revoked
 from p2pfl_torrent.system.files import read_file
 

@@ -15,7 +15,7 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.drivers.interfaces import EdgeClosedError
 from p2pfl_torrent.overlay.host import Host
 from p2pfl_torrent.overlay.stream import Stream
-from p2pfl_torrent.peer.adapters import StreamAdapter, open_stream
+from p2pfl_torrent.peer.node.adapters import StreamAdapter, open_stream
 from p2pfl_torrent.protocols.framing import Framing
 from p2pfl_torrent.protocols.request_protocol import PART_BYTES, PART_SECONDS, serve_requests
 

@@ -53,8 +53,8 @@ from p2pfl_torrent.overlay.host import Host, StreamHandler
 from p2pfl_torrent.overlay.identity import verify
 from p2pfl_torrent.overlay.pubsub.gossip import Gossip
 from p2pfl_torrent.overlay.stream import Stream
-from p2pfl_torrent.peer.adapters import StreamAdapter, open_stream
-from p2pfl_torrent.peer.admission_controller import ask_refusal_reason
+from p2pfl_torrent.peer.node.adapters import StreamAdapter, open_stream
+from p2pfl_torrent.peer.node.admission_controller import ask_refusal_reason
 from p2pfl_torrent.protocols.member_protocol import (
     PROTOCOL_ID,
     MemberRequestHandler,

@@ -45,7 +45,9 @@ from p2pfl_torrent.core.user_events import (
     WarningIssued,
 )
 from p2pfl_torrent.kernels.savings import KernelAdvice
-from p2pfl_torrent.peer.components import (
+from p2pfl_torrent.peer.joining.start_weights import warn_of_start_weights
+from p2pfl_torrent.peer.joining.swarm_search import SwarmSearch
+from p2pfl_torrent.peer.member.components import (
     make_exchange_machine,
     make_lifecycle,
     make_membership_machine,
@@ -53,24 +55,22 @@ from p2pfl_torrent.peer.components import (
     open_store,
     restore_updates,
 )
-from p2pfl_torrent.peer.joining.start_weights import warn_of_start_weights
-from p2pfl_torrent.peer.joining.swarm_discovery import SwarmInfo, read_welcome
-from p2pfl_torrent.peer.joining.swarm_search import SwarmSearch
-from p2pfl_torrent.peer.local.importance_scorer import GradientSource
-from p2pfl_torrent.peer.local.joint_decisions import JointDecisions
-from p2pfl_torrent.peer.local.outlier_check import OutlierCheck
-from p2pfl_torrent.peer.local.peer_storage import BaseModels, PeerStorage
-from p2pfl_torrent.peer.local.privacy_accountant import PrivacyAccountant
-from p2pfl_torrent.peer.local.secure_sums import SecureSums
-from p2pfl_torrent.peer.local.services import (
+from p2pfl_torrent.peer.member.importance_scorer import GradientSource
+from p2pfl_torrent.peer.member.joint_decisions import JointDecisions
+from p2pfl_torrent.peer.member.outlier_check import OutlierCheck
+from p2pfl_torrent.peer.member.peer_runtime import PeerRuntime
+from p2pfl_torrent.peer.member.peer_storage import BaseModels, PeerStorage
+from p2pfl_torrent.peer.member.privacy_accountant import PrivacyAccountant
+from p2pfl_torrent.peer.member.secure_sums import SecureSums
+from p2pfl_torrent.peer.member.services import (
     start_absences,
     start_record,
     start_record_download,
     start_value_sums,
 )
-from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.peer.network.swarm_connection import SwarmConnection
-from p2pfl_torrent.peer.peer_runtime import PeerRuntime
+from p2pfl_torrent.peer.node.local_peer import LocalPeer
+from p2pfl_torrent.peer.node.swarm_discovery import SwarmInfo, read_welcome
 from p2pfl_torrent.peer.weights.weight_sharing import CheckpointSource, WeightSharing
 from p2pfl_torrent.runlog.sources.departures import Departures, describe_open_round, farewell_after
 from p2pfl_torrent.runlog.sources.participation import participation

@@ -26,9 +26,9 @@ from p2pfl_torrent.core.value_sums.value_sums import ValueSums
 from p2pfl_torrent.drivers.disk_writer import DiskWriter
 from p2pfl_torrent.overlay.identity import verify
 from p2pfl_torrent.peer.joining.record_download import RecordDownload
-from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.peer.network.member_requests import MemberRequests
 from p2pfl_torrent.peer.network.swarm_connection import SwarmConnection
+from p2pfl_torrent.peer.node.local_peer import LocalPeer
 from p2pfl_torrent.store import StoreError
 from p2pfl_torrent.store.go_on_file import go_on_path, take_go_on
 from p2pfl_torrent.store.record_files import EarlierRecords, RecordArchive, RecordLog

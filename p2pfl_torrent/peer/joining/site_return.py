@@ -11,12 +11,12 @@ from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.overlay.identity import IdentityError
-from p2pfl_torrent.peer.event_feed import EventFeed
 from p2pfl_torrent.peer.joining.earlier_swarm import EarlierSwarm
-from p2pfl_torrent.peer.local_peer import open_local_peer
-from p2pfl_torrent.peer.site_key import KEY_FILE
-from p2pfl_torrent.peer.site_secret import site_secret
-from p2pfl_torrent.peer.temporary_directories import SiteDirectory, directories
+from p2pfl_torrent.peer.node.event_feed import EventFeed
+from p2pfl_torrent.peer.node.local_peer import open_local_peer
+from p2pfl_torrent.peer.node.site_key import KEY_FILE
+from p2pfl_torrent.peer.node.site_secret import site_secret
+from p2pfl_torrent.peer.node.temporary_directories import SiteDirectory, directories
 from p2pfl_torrent.store import StoreError, load_genesis
 from p2pfl_torrent.store.identity_files import SECRET_FILE
 from p2pfl_torrent.store.restart_files import MEMBERS_FILE, PORTS_FILE, load_addresses

@@ -15,7 +15,7 @@ from p2pfl_torrent.core.membership.statements import CLASSES
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.drivers.membership_driver import MembershipDriver
-from p2pfl_torrent.peer.event_feed import EventFeed
+from p2pfl_torrent.peer.node.event_feed import EventFeed
 from p2pfl_torrent.wording import named
 
 INTERVAL = 10.0  # seconds, so that the warning does not wait for the end of a long round

@@ -46,9 +46,9 @@ from p2pfl_torrent.overlay.host import Host, StreamHandler
 from p2pfl_torrent.overlay.identity import is_refused, refuse_virtual_keys, verify
 from p2pfl_torrent.overlay.pubsub.gossip import Gossip
 from p2pfl_torrent.overlay.stream import Stream
-from p2pfl_torrent.peer.adapters import STREAM_TIMEOUT, StreamAdapter
-from p2pfl_torrent.peer.joining.refusals import other_swarm_reason
-from p2pfl_torrent.peer.site_secret import SwarmSecret
+from p2pfl_torrent.peer.node.adapters import STREAM_TIMEOUT, StreamAdapter
+from p2pfl_torrent.peer.node.refusals import other_swarm_reason
+from p2pfl_torrent.peer.node.site_secret import SwarmSecret
 from p2pfl_torrent.protocols.admission_protocol import (
     MAX_REASON,
     PROTOCOL_ID,

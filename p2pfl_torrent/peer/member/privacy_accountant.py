@@ -12,7 +12,7 @@ from p2pfl_torrent.core.round.plan import Plan
 from p2pfl_torrent.core.round_report import TAKEN, PrivacyLoss, RoundReport
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.drivers.disk_writer import DiskWriter
-from p2pfl_torrent.peer.local_peer import LocalPeer
+from p2pfl_torrent.peer.node.local_peer import LocalPeer
 from p2pfl_torrent.store import load_account, save_account
 from p2pfl_torrent.wording import in_rounds
 

@@ -26,9 +26,9 @@ from p2pfl_torrent.drivers.sum_driver import SumDriver
 from p2pfl_torrent.learning.subnormals import call_with_subnormals
 from p2pfl_torrent.overlay.identity import verify
 from p2pfl_torrent.overlay.stream import Stream
-from p2pfl_torrent.peer.adapters import StreamAdapter, open_stream
-from p2pfl_torrent.peer.local_peer import LocalPeer
 from p2pfl_torrent.peer.network.swarm_connection import SwarmConnection
+from p2pfl_torrent.peer.node.adapters import StreamAdapter, open_stream
+from p2pfl_torrent.peer.node.local_peer import LocalPeer
 from p2pfl_torrent.protocols.member_protocol import RequestLimit
 from p2pfl_torrent.protocols.sum_protocol import request_sums, serve_sums
 from p2pfl_torrent.runlog.sources.round_warnings import secure_sum_warnings

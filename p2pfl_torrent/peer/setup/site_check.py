@@ -26,17 +26,17 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.overlay.host import open_host
 from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.overlay.pubsub.gossip import open_gossip
-from p2pfl_torrent.peer.admission_controller import AdmissionController
-from p2pfl_torrent.peer.joining.refusals import NO_MODEL
-from p2pfl_torrent.peer.joining.swarm_discovery import (
+from p2pfl_torrent.peer.node.admission_controller import AdmissionController
+from p2pfl_torrent.peer.node.refusals import NO_MODEL
+from p2pfl_torrent.peer.node.site_key import existing_key
+from p2pfl_torrent.peer.node.site_secret import site_secret
+from p2pfl_torrent.peer.node.stored_settings import with_stored_settings
+from p2pfl_torrent.peer.node.swarm_discovery import (
     NOT_STARTED,
     ask_all,
     mismatch_error,
     parse_nodes,
 )
-from p2pfl_torrent.peer.site_key import existing_key
-from p2pfl_torrent.peer.site_secret import site_secret
-from p2pfl_torrent.peer.stored_settings import with_stored_settings
 from p2pfl_torrent.store import StoreError, has_finished_round, load_genesis, locked
 from p2pfl_torrent.store.previous_run import previous_models
 

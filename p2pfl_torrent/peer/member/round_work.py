@@ -14,7 +14,7 @@ from p2pfl_torrent.core.round.short_rounds import (
 )
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver
-from p2pfl_torrent.peer.inputs import training_steps
+from p2pfl_torrent.peer.member.inputs import training_steps
 from p2pfl_torrent.wording import counted
 
 NO_CHECK = (

@@ -20,7 +20,7 @@ from p2pfl_torrent.core.membership.member_messages import Join
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import JoinRefused, PeerEvent, WaitingForMembers, WarningIssued
 from p2pfl_torrent.overlay.connection.dialing import OTHER_KEY
-from p2pfl_torrent.peer.event_feed import EventFeed
+from p2pfl_torrent.peer.node.event_feed import EventFeed
 from p2pfl_torrent.wording import some_of
 
 ADAPTING_SECONDS = 3.0  # a peer that adopts the swarm's terms asks again within this time

@@ -13,7 +13,7 @@ from p2pfl_torrent.core.round.plan import Plan
 from p2pfl_torrent.core.round.round_runner import ExchangeResult
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.user_events import WarningIssued
-from p2pfl_torrent.peer.local_peer import LocalPeer
+from p2pfl_torrent.peer.node.local_peer import LocalPeer
 from p2pfl_torrent.store import Checkpoints, StoreError
 from p2pfl_torrent.store.previous_run import saved_before
 from p2pfl_torrent.store.stored_model import save_with_hash

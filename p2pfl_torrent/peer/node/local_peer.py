@@ -28,13 +28,13 @@ from p2pfl_torrent.overlay.pubsub.gossip import Gossip, open_gossip
 from p2pfl_torrent.overlay.reach.autonat import serve_autonat
 from p2pfl_torrent.overlay.reach.lan_discovery import open_lan_discovery
 from p2pfl_torrent.overlay.reach.nat_traversal import NatTraversal, open_nat_traversal
-from p2pfl_torrent.peer.admission_controller import AdmissionController
-from p2pfl_torrent.peer.event_feed import EventFeed
-from p2pfl_torrent.peer.joining.lan_search import LanSearch
-from p2pfl_torrent.peer.joining.swarm_discovery import parse_nodes
-from p2pfl_torrent.peer.ports import open_host_with_kept_ports, open_router_port
-from p2pfl_torrent.peer.site_key import KEY_FILE, existing_key, warn_of_second_directory
-from p2pfl_torrent.peer.site_secret import SwarmSecret, site_secret
+from p2pfl_torrent.peer.node.admission_controller import AdmissionController
+from p2pfl_torrent.peer.node.event_feed import EventFeed
+from p2pfl_torrent.peer.node.lan_search import LanSearch
+from p2pfl_torrent.peer.node.ports import open_host_with_kept_ports, open_router_port
+from p2pfl_torrent.peer.node.site_key import KEY_FILE, existing_key, warn_of_second_directory
+from p2pfl_torrent.peer.node.site_secret import SwarmSecret, site_secret
+from p2pfl_torrent.peer.node.swarm_discovery import parse_nodes
 from p2pfl_torrent.store import StoreError, check_format, locked
 from p2pfl_torrent.store.identity_files import bind_to_key
 from p2pfl_torrent.store.previous_run import inherit_account

@@ -13,9 +13,9 @@ from p2pfl_torrent.core.meanings import AGREED
 from p2pfl_torrent.core.model.tensors import ModelSpec
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import WarningIssued
-from p2pfl_torrent.peer.agreement.requests import serve
-from p2pfl_torrent.peer.local_peer import LocalPeer
-from p2pfl_torrent.peer.temporary_directories import directories
+from p2pfl_torrent.peer.node.agreement_requests import serve
+from p2pfl_torrent.peer.node.local_peer import LocalPeer
+from p2pfl_torrent.peer.node.temporary_directories import directories
 from p2pfl_torrent.store.stored_agreement import has_agreement, load_agreement, save_agreement
 
 NOT_CALLED = (

@@ -1,0 +1,1 @@
+"""What the commands need before a run: keys, invitations, and checks of a site."""
