@@ -41,12 +41,17 @@ def _parser() -> CommandParser:
         formatter_class=RawDescriptionHelpFormatter,
     )
     add = parser.add_argument
-    add("scenario", metavar="SCENARIO", choices=SCENARIOS, help="which faults happen; listed below")
+    add(
+        "scenario",
+        metavar="SCENARIO",
+        choices=list(SCENARIOS),
+        help="which faults happen; see below",
+    )
     add("--peers", type=whole_number(2, MAX_PEERS), default=12, metavar="N",
         help="number of peers at the start (12)")  # fmt: skip
     add("--rounds", type=whole_number(1), default=4, metavar="R", help="number of rounds (4)")
     add("--mode", choices=[AUTO, *MODES], help="exchange mode, as federate.mode (auto)")
-    add("--compression", choices=CODECS, metavar="CODEC",
+    add("--compression", choices=list(CODECS), metavar="CODEC",
         help="codec, as chunk.compression (as the mode has by default)")  # fmt: skip
     add("--group-size", type=whole_number(2), default=0, metavar="N",
         help="with --mode auto or reduce: average in groups, as topology.group_size")  # fmt: skip

@@ -193,7 +193,7 @@ def package_violations(root: Path, rules: dict[str, PackageRules] = RULES) -> li
         if name == "core" and len(parts) > 2:
             for line, what in _core_violations(source, containing, parts[1]):
                 found.append(Violation(where, line, what))
-        if name == "peer" and parts[1] in PEER_LAYERS:
+        if name == "peer" and len(parts) > 2 and parts[1] in PEER_LAYERS:
             for line, what in _peer_violations(source, containing, parts[1]):
                 found.append(Violation(where, line, what))
     return sorted(found, key=lambda violation: (violation.path, violation.line))

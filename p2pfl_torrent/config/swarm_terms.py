@@ -23,6 +23,7 @@ from p2pfl_torrent.core.genesis import (
     RoundTerms,
     Terms,
     coarse_cut_of,
+    uses_thresholds,
 )
 from p2pfl_torrent.core.membership.credentials import AdmissionTerms, merkle_root
 from p2pfl_torrent.core.membership.overlay_topology import hash_first_graphs
@@ -97,7 +98,7 @@ def rules_of(
     rules = RunRules(
         is_even=theirs.architecture == EVEN_CUT,
         coarse_cut=coarse_cut_of(theirs),
-        has_thresholds=THRESHOLDS in theirs.compression,
+        has_thresholds=uses_thresholds(theirs),
     )
     layout = plan_layout(config, model, architecture, rules)
     needs_buffers = bool(model.float_buffers) and _must_agree_on_buffers(config, layout)

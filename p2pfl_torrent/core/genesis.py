@@ -334,6 +334,11 @@ def coarse_cut_of(terms: Terms) -> int:
     return next((version for version, ending in endings if terms.compression.endswith(ending)), 0)
 
 
+def uses_thresholds(terms: Terms) -> bool:
+    """Whether a swarm rounds averages by thresholds; see ``Layout.has_thresholds``."""
+    return THRESHOLDS in terms.compression
+
+
 def encode_terms(terms: Terms) -> bytes:
     """Encode terms canonically.
 

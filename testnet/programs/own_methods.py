@@ -61,8 +61,8 @@ def check_own_methods(program: str, keys: Keys) -> None:
                     break
             else:
                 raise ConfigError(
-                    f"{key} may not be {quoted(name)}: {suggest(name, known)} Register your own "
-                    f"in {Path(program).name} ({function})."
+                    f"{key} may not be {quoted(name)}: {suggest(name, known)} If it is your "
+                    f"own, register it in {Path(program).name} ({function})."
                 )
         except _UnknownNamesError:
             continue

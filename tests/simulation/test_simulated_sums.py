@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import pytest
-from p2pfl_torrent.cli.commands.simulate_command import repeat_command
 
 from p2pfl_torrent import ConfigError
 from p2pfl_torrent.core.secure_sums.masked_files import OpenedList
+from simulation.__main__ import repeat_command
 from simulation.fault_injector import Fault
 from simulation.simulated_run import CHUNKS, Case, SimulatedRun
 

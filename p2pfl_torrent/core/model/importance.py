@@ -87,8 +87,8 @@ def check_importance_method(name: str) -> None:
     known = importance_methods()
     if name not in known:
         raise ConfigError(
-            f"chunk.importance_method may not be {name!r}: {suggest(name, known)} Register a "
-            "method of your own first (register_importance)."
+            f"chunk.importance_method may not be {name!r}: {suggest(name, known)} If it is "
+            "your own, register it first (register_importance)."
         )
 
 

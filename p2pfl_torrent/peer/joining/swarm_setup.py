@@ -11,7 +11,7 @@ from p2pfl_torrent.config.auto_mode import adopt_choice
 from p2pfl_torrent.config.chunk_plan import NEW_RUN, RunRules, plan_layout
 from p2pfl_torrent.config.metric_settings import with_direction_of
 from p2pfl_torrent.config.swarm_terms import rules_of, swarm_terms
-from p2pfl_torrent.core.genesis import THRESHOLDS, Terms, coarse_cut_of
+from p2pfl_torrent.core.genesis import Terms, coarse_cut_of, uses_thresholds
 from p2pfl_torrent.core.meanings import adopt_meanings
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunking import Layout
@@ -110,9 +110,7 @@ def terms_as_adopted(config: PeerConfig, setup: SwarmSetup, theirs: Terms) -> Te
     if (setup.terms.aggregator, setup.terms.clip_norm) != (theirs.aggregator, theirs.clip_norm):
         return setup.terms
     adopted = adopt_choice(config, theirs)
-    rules = RunRules(
-        coarse_cut=coarse_cut_of(theirs), has_thresholds=THRESHOLDS in theirs.compression
-    )
+    rules = RunRules(coarse_cut=coarse_cut_of(theirs), has_thresholds=uses_thresholds(theirs))
     has_same_rules = (rules.coarse_cut, rules.has_thresholds) == (
         setup.layout.coarse_cut,
         setup.layout.has_thresholds,

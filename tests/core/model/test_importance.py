@@ -211,5 +211,7 @@ def test_invalid_method_names_are_refused(name: str) -> None:
 
 
 def test_unknown_method_is_reported_with_a_suggestion() -> None:
-    with pytest.raises(ConfigError, match=r"may not be 'fischer': did you mean fisher\? .* random"):
+    with pytest.raises(
+        ConfigError, match=r"may not be 'fischer': did you mean fisher\? .*register it"
+    ):
         check_importance_method("fischer")

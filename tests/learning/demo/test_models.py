@@ -53,7 +53,7 @@ def test_start_weights_have_the_documented_variance() -> None:
 
 
 def test_unknown_names_are_explained() -> None:
-    with pytest.raises(ConfigError, match="did you mean 'small_cnn'"):
+    with pytest.raises(ConfigError, match="did you mean small_cnn"):
         build_model("smal_cnn", (1, 8, 8), 10, seed=0)
     with pytest.raises(ConfigError, match="use small_cnn,"):
         build_model("transformer", (1, 8, 8), 10, seed=0)

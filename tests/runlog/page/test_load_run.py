@@ -356,7 +356,9 @@ def test_traffic_by_purpose_adds_up_over_peers_and_restarts(tmp_path: Path) -> N
                         BEGAN + second, 1, 0, 0, 0, 0, 0.5, traffic_down=received, traffic_up=sent
                     )
                 )
-    assert ("record", "8 kB", "25.0%", "6 kB", "2 kB") in traffic_table(load_run(tmp_path)).rows
+    assert ("record", "8.0 kB", "25.0%", "6.0 kB", "2.0 kB") in traffic_table(
+        load_run(tmp_path)
+    ).rows
 
 
 def test_logs_without_traffic_by_purpose_get_no_such_table(tmp_path: Path) -> None:
