@@ -115,7 +115,7 @@ ALONE = "{who} {was} alone {when}: no other update was merged"
 VALUES_CUT = "Changes of {who} were cut {when}: raise federate.secure_range"
 ROUNDED_TO_ZERO = "Most changes of {who} were rounded to 0 {when}: lower federate.secure_range"
 LATE = "{who} {was} too late {when} and caught up with the others"
-ABSENT = "{who} {was} absent {when} and caught up with the others"
+ABSENT = "{who} had been away, and {was} not waited for {when}"
 """Sentences for ``describe_rounds``."""
 
 NO_DEADLINE = 86_400.0

@@ -129,8 +129,8 @@ def test_those_that_wait_learn_for_whom_and_how_long():
     assert [describe_event(event, "site {}".format) for event in waits] == [
         "round 1: waits up to 24 h for site 1 (still training); a slow machine can lower "
         "federate.min_work (docs/how-to/deadline.md)",
-        "round 2: waits up to 23 h 59 min for site 1 (usually 30 min); a slow machine can lower "
-        "federate.min_work (docs/how-to/deadline.md)",
+        "round 2: waits up to 23 h 59 min for site 1 (has trained for up to 30 min); a slow "
+        "machine can lower federate.min_work (docs/how-to/deadline.md)",
     ]
 
 

@@ -177,7 +177,7 @@ def _describe_work(event: events.WaitingForWork, name_of: NameOf) -> str:
 
 
 def _usual_time(seconds: float) -> str:
-    return f"usually {duration(seconds)}" if seconds else "still training"
+    return f"has trained for up to {duration(seconds)}" if seconds else "still training"
 
 
 def _describe_standstill(event: events.WaitingForData, name_of: NameOf) -> str:

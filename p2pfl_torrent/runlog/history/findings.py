@@ -205,7 +205,7 @@ class Findings:
                 "with the exchange switched off" if run.trains_alone else "none of them together"
             )
         elif not (lacking and (arrived == 1 or only_dead)):
-            share = f"{min(arrived, 0.999):.1%} of the updates' bytes arrived in time"
+            share = f"{min(arrived, 0.999):.1%} of the others' updates arrived in time"
             parts.append("all complete" if arrived == 1 else share)
         if self._lossy:
             parts.append(f"with a lossy average in {counted(len(self._lossy), 'round')}")
@@ -470,6 +470,8 @@ class Findings:
         unawaited = {each for each in too_late & waits.keys() if waits[each] < LEAST_WAIT}
         longest = max((waits[each] for each in (too_late - unawaited) & waits.keys()), default=0)
         waited = f", although the others waited up to {duration(longest)}" if longest else ""
+        if waited and self._run.mode == "reduce":
+            waited += ", which leaves a part of the deadline for the averages"
         slow = {link.peer.peer for link in self._links if link.peer}
         in_part = self._with_outcome(Outcome.IN_PART)
         in_part = {(site, n) for site, n in in_part if site not in slow | self._run.dead_in(n)}

@@ -8,6 +8,7 @@ from textwrap import shorten
 
 from p2pfl_torrent import wording
 from p2pfl_torrent.core import user_events as events
+from p2pfl_torrent.core.round_account import Outcome
 from p2pfl_torrent.core.round_report import RoundReport, account_of, describe_steps
 from p2pfl_torrent.runlog.history.event_text import describe_event
 from p2pfl_torrent.runlog.history.fleet import FleetEvent, FleetPeer
@@ -62,10 +63,11 @@ class LiveRun(RunHistory):
 
     @property
     def current_round(self) -> int:
-        """The lowest round of the running peers that have begun one; else the highest of all."""
+        """The lowest round of the running peers that is not over; else the highest of all."""
         peers = self.peers.values()
         running = [peer.round for peer in peers if not peer.has_ended and peer.phase != "joining"]
-        return min(filter(None, running), default=max((peer.round for peer in peers), default=0))
+        highest = max((peer.round for peer in peers), default=0)
+        return min((round for round in running if round > self.last_over), default=highest)
 
     def handle_fleet_event(self, event: FleetEvent) -> list[str]:
         """Process an event of the fleet; return the lines that describe it."""
@@ -237,7 +239,8 @@ class LiveRun(RunHistory):
     def _is_over(self, round: RoundHistory, active: list[PeerHistory]) -> bool:
         """Whether all running peers have finished a round, or the rest cannot change its result."""
         number = round.number
-        members = (p for p in active if not (p.is_joining and p.round > number))  # not later ones
+        later = {p for p in active if p.is_joining and max(p.logged_round, p.joined.round) > number}
+        members = (peer for peer in active if peer not in later)
         behind = {peer.peer for peer in members if not peer.has_closed(number)}
         if not behind:
             return any(p.model_round >= number for p in self.peers.values() if not p.is_lost)
@@ -278,7 +281,10 @@ class LiveRun(RunHistory):
         arrived = wording.mean(round.merges.arrived) if has_merged else None
         short = [f"{s} at {label}" for label in reports for s in describe_steps(reports[label])]
         epsilons = [report.privacy.epsilon for report in reports.values() if report.privacy]
-        lacking = self.describe_lacking(self.account(round.number))
+        account = self.account(round.number)
+        lacking = self.describe_lacking(account)
+        if lacking and len(round.models) == 1 and not account.sites(Outcome.IN_PART):
+            arrived = None  # it would only repeat that count, without each peer's own update
         parts = [
             accuracy,
             *wording.describe_scores(before, after),
@@ -324,7 +330,7 @@ def _held_chunks(peer: PeerHistory, round: int) -> tuple[int, dict[str, set[int]
         owners = [own for own in report.owners if own.trained_round == round]
         ranks.update((own.owner, range(own.total)) for own in owners if own.chunks == own.total)
         return report.owners[0].total, ranks
-    if peer.model_round >= round or peer.phase in ("starting", "joining"):
+    if max(peer.model_round, peer.round - 1) >= round or peer.phase in ("starting", "joining"):
         return None
     updates = [update for update in peer.other_updates if update.round == round]
     for update in updates:

@@ -37,6 +37,7 @@ class PeerHistory:
         snapshot: its latest statistics.
         phase: one of ``PeerStatistics.phase`` or ``LOST_PHASES``, or "starting" or "left".
         round, first_round: the last and the first round that it began.
+        logged_round: the last by its events alone, which may be read after its statistics.
         batches: the batches done and planned in this round; None unless its program reports them.
         loss: the latest of its training.
         exchange_share: the highest ``PeerStatistics.exchange_share`` of the current round. That
@@ -70,6 +71,7 @@ class PeerHistory:
     phase: str = "starting"
     round: int = 0
     first_round: int = 0
+    logged_round: int = 0
     batches: tuple[int, int] | None = None
     loss: float | None = None
     exchange_share: float = 0.0
@@ -99,6 +101,8 @@ class PeerHistory:
     participation: events.Participation | None = None
     slow_training: events.SlowTraining | None = None
     _waits_counted_until: float = 0.0
+    _sent_before_restart: int = 0
+    _received_before_restart: int = 0
 
     @property
     def model_round(self) -> int:
@@ -114,14 +118,14 @@ class PeerHistory:
     def bytes_sent(self) -> int:
         """Its bytes of chunks. Samples and statistics also have those between rounds."""
         listed = sum(report.bytes_uploaded for report in self.reports.values())
-        seen = self.snapshot.bytes_up if self.snapshot else 0
+        seen = self._sent_before_restart + self.snapshot.bytes_up if self.snapshot else 0
         return max(listed, seen, self.traffic.total.bytes_up)
 
     @property
     def bytes_received(self) -> int:
         """Likewise, those that it has received."""
         listed = sum(each.bytes_payload + each.bytes_duplicate for each in self.reports.values())
-        seen = self.snapshot.bytes_down if self.snapshot else 0
+        seen = self._received_before_restart + self.snapshot.bytes_down if self.snapshot else 0
         return max(listed, seen, self.traffic.total.bytes_down)
 
     @property
@@ -194,7 +198,7 @@ class PeerHistory:
                 self._update_table(event.table, t)
             case events.RoundStarted():
                 self.phase = "training"
-                self.round = event.round
+                self.round = self.logged_round = event.round
                 self.batches = None
                 self.is_downloading = False
                 self.first_round = self.first_round or event.round
@@ -233,6 +237,9 @@ class PeerHistory:
     def update_statistics(self, snapshot: PeerStatistics) -> None:
         """Process new statistics."""
         last = self.snapshot
+        if last and snapshot.bytes_up + snapshot.bytes_down < last.bytes_up + last.bytes_down:
+            self._sent_before_restart += last.bytes_up
+            self._received_before_restart += last.bytes_down
         has_collected = last is not None and last.round == snapshot.round and last.bytes_to_collect
         before = self.exchange_share if has_collected else 0.0
         self.exchange_share = max(before, snapshot.exchange_share)
@@ -246,7 +253,9 @@ class PeerHistory:
             self.sites = snapshot.sites
         self.ending = ""
         self.phase = snapshot.phase
-        self.round = max(self.round, min(snapshot.round, snapshot.total_rounds))
+        if (round := min(snapshot.round, snapshot.total_rounds)) > self.round:
+            self.round = round
+            self.batches = None
 
     def _start(self, peer: str, t: float) -> None:
         self.ids.setdefault(peer, len(self.ids) + 1)

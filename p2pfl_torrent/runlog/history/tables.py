@@ -100,7 +100,7 @@ def site_cells(
             *(wording.number(row.scores[name]) if name in row.scores else "" for name in scores),
         ]
 
-    heads = ["site", "state", "for", "usually", "counted", *map(wording.printable, scores)]
+    heads = ["site", "state", "for", "trains up to", "counted", *map(wording.printable, scores)]
     return rows, Table("", heads, list(map(cells, rows)), caption)
 
 
@@ -211,4 +211,6 @@ def attendance_table(members: Sequence[MemberRounds]) -> Table:
         rows.append((each.member, "; ".join(counted) or "none", ", ".join(missed)))
     if len(shown) < len(members):
         rows.append((f"{len(members) - len(shown)} others", "all since they joined", ""))
-    return Table("Whose update was merged", ("member", "counted in rounds", "not counted"), rows)
+    heads = ("member", "counted in rounds", "not counted")
+    caption = "Each update is listed under the round in which it was trained." if with_gaps else ""
+    return Table("Whose update was merged", heads, rows, caption)

@@ -226,8 +226,8 @@ def plot_topology(run: RunHistory) -> Plot | None:
     title = f"Topology{run.topology and f': {run.topology}'}, with the traffic of its edges"
     caption = (
         f"Wider and darker edges carried more bytes. The busiest edge, between "
-        f"{' and '.join(sorted_names(busiest))}, carried {wording.size(most)} of "
-        f"{wording.size(load.total())}."
+        f"{' and '.join(sorted_names(busiest))}, carried {wording.size(most)}, "
+        f"{most / max(1, load.total()):.0%} of what all edges did."
     )
     draw = partial(_draw_graph, list(run.peers), dict(load.most_common(MAX_EDGES)))
     return Plot("topology", title, caption, draw, 3.3)

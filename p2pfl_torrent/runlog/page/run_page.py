@@ -76,7 +76,7 @@ def _sites(run: RunHistory) -> list[Table]:
         return datetime.fromtimestamp(t, timezone.utc).astimezone().strftime("%H:%M %Z")
 
     _, table = tables.site_cells(sites, MAX_SITES, run.name_of)
-    notes = [table.caption]
+    notes = [table.caption, "Counted: the rounds that have merged an update of it, also a late one"]
     if not observer.ending:
         notes.append(tables.describe_wait(sites, run.name_of, time_of).removesuffix("."))
         notes.append(tables.describe_work_left(sites))
@@ -122,10 +122,13 @@ def _rounds(run: RunHistory) -> Table:
         "unused", "score", "model", "closed by",
     )  # fmt: skip
     caption = (
-        "A round ends at the median of its peers. Received: all chunks that reached any peer. "
+        "A round ends at the median of its peers. Complete: the share of the others' updates that "
+        "a peer has merged. Received: all chunks that reached any peer, also a late one. "
         "Used and unused: those that the peers which finished the round have merged, and those "
         "that they got twice or no longer needed. A score is the mean before and after the merge."
     )
+    if any(each.next_round > each.round + 1 for round in rounds for each in round.reports.values()):
+        caption += " A peer that has skipped rounds counts in them with its scores after that."
     if len(rounds) > MAX_ROWS:
         caption += f" These are the last {MAX_ROWS} of {len(rounds)} rounds."
     heads = [run.main_score()[0] if key == "score" else key for key in keys]

@@ -18,6 +18,7 @@ from p2pfl_torrent.wording import describe_unsummed, named, some_of
 
 SHALLOW_SHARE = 0.03  # of an update's bytes; between four layers and ``MIN_AVERAGE_DEPTH``
 SHALLOW_ROUNDS = 4  # in a row; the first rounds still find out what the links carry
+CARRIED_OVER = " Its model keeps the training that has not counted, for its next update."
 
 
 def round_warnings(
@@ -160,16 +161,19 @@ def _advice(terms: Terms) -> str:
 def _missing_updates(
     report: RoundReport, terms: Terms, local: PeerId, live: Mapping[PeerId, int]
 ) -> Iterator[tuple[str, str]]:
+    is_hidden = terms.privacy is not None or terms.secure_sums is not None
+    goes_on = report.next_round <= report.total_rounds
+    carried = CARRIED_OVER if MODES[terms.mode].has_committees and goes_on and not is_hidden else ""
     if report.late and live.get(local, 0) > report.round:
         cause = "the others did not wait for this peer, which had been away"
-        yield "late return", f"{cause}. They wait for it from round {live[local]} on."
+        yield "late return", f"{cause}. They wait for it from round {live[local]} on.{carried}"
     elif report.late:
         late = "this peer's update came too late for the average."
         if report.closed_by == TAKEN:  # it does not know whether its update has counted
             late = "this peer came too late for the average, and took the others' model."
         if terms.secure_sums is not None and terms.rounds.has_deadline:
             late += " With secure sums, a site that is too slow counts in no round."
-        yield "late update", f"{late} {_advice(terms)}"
+        yield "late update", f"{late}{carried} {_advice(terms)}"
     for own in report.owners if MODES[terms.mode].has_common_model else ():
         # An update is also complete if its site's former key has counted in the other chunks.
         if own.owner == local and own.status in ("repeated", "complete") and own.chunks < own.total:

@@ -190,7 +190,7 @@ def test_missing_members_are_in_the_headline_and_the_table(tmp_path: Path) -> No
     run = Written(peers=8, rounds=4, cut_off=frozenset({(2, 4), (2, 5), (3, 4)}))
     run_summary = load_run(write_demo(tmp_path, run))
     assert Findings(run_summary).headline == (
-        "4 rounds by 8 peers, 82.1% of the updates' bytes arrived in time: "
+        "4 rounds by 8 peers, 82.1% of the others' updates arrived in time: "
         "6 of 8 counted in round 2 (without peer-4 and peer-5); "
         "7 of 8 counted in round 3 (without peer-4)."
     )
@@ -229,7 +229,7 @@ def test_the_headline_names_the_worst_of_many_rounds(tmp_path: Path) -> None:
     cut_off = frozenset({(n, n) for n in range(1, 5)} | {(5, 1), (5, 2)})
     run_summary = load_run(write_demo(tmp_path, Written(peers=5, rounds=6, cut_off=cut_off)))
     assert Findings(run_summary).headline == (
-        "6 rounds by 5 peers, 61.7% of the updates' bytes arrived in time: "
+        "6 rounds by 5 peers, 61.7% of the others' updates arrived in time: "
         "not all counted in 5 of them, fewest: "
         "3 of 5 counted in round 5 (without peer-1 and peer-2)."
     )
@@ -241,7 +241,7 @@ def test_members_that_never_joined_are_counted(tmp_path: Path) -> None:
         log = tmp_path / peer / EVENTS
         log.write_text(log.read_text().replace('"expected":2', '"expected":4'))
     assert Findings(load_run(tmp_path)).headline == (
-        "1 round by 2 peers, 33.3% of the updates' bytes arrived in time: "
+        "1 round by 2 peers, 33.3% of the others' updates arrived in time: "
         "2 of 4 counted in round 1 (without 2 that never joined)."
     )
 

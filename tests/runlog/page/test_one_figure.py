@@ -25,7 +25,7 @@ def test_an_update_that_was_never_announced_has_not_arrived(mode, tmp_path, monk
     directory = write_run(tmp_path, Written(rounds=1, absent=frozenset({(1, 4)}), mode=mode))
     run = load_run(directory)
     # Three of the four peers lacked one of three updates.
-    assert "75.0% of the updates' bytes arrived" in Findings(run).headline
+    assert "75.0% of the others' updates arrived" in Findings(run).headline
     assert " 75% " in drawn(rounds_table(run), 120)[1]
     assert ">75%" in html_page(run, [])
     assert compare_runs([directory]).runs[0].rounds[1]["completeness"] == pytest.approx(0.75)

@@ -358,7 +358,11 @@ def test_lossy_rounds_are_named_with_the_setting_that_makes_them_exact(page_of):
             ],
             True,
         ),
-        ("restarts", ["s2 was absent in round 3 and caught up", "s2 was restarted."], False),
+        (
+            "restarts",
+            ["s2 had been away, and was not waited for in round 3", "s2 was restarted."],
+            False,
+        ),
     ],
     ids=["leaves", "is killed", "restarts"],
 )

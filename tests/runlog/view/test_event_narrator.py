@@ -12,6 +12,7 @@ from p2pfl_torrent.core.user_events import (
     EdgeChanged,
     Joined,
     Left,
+    ManifestSeen,
     MemberChanged,
     PeerDropped,
     PeerEvent,
@@ -20,6 +21,7 @@ from p2pfl_torrent.core.user_events import (
     RoundStarted,
     ScoresShown,
     StorageChanged,
+    TrainingProgress,
     WaitingForAbsent,
     WaitingForMembers,
     WaitingToLeave,
@@ -27,7 +29,7 @@ from p2pfl_torrent.core.user_events import (
 )
 from p2pfl_torrent.runlog.history.fleet import FleetPeer
 from p2pfl_torrent.runlog.history.live_run import LiveRun
-from tests.runlog.view.swarms import IDS, owners, report
+from tests.runlog.view.swarms import IDS, owners, report, snapshot
 
 
 def apply_to_all(swarm: LiveRun, event: PeerEvent) -> list[str]:
@@ -333,4 +335,49 @@ def test_a_site_that_comes_back_was_not_too_late():
         swarm.handle_event(label, RoundFinished(without))
     swarm.handle_event("peer-3", Joined("f" * 64, IDS[2], 1, 3))
     lines = swarm.handle_event("peer-3", RoundFinished(report(1, closed_by="late", late=True)))
-    assert lines == ["peer-3 was absent in round 1 and caught up with the others"]
+    assert lines == ["peer-3 had been away, and was not waited for in round 1"]
+
+
+def test_a_round_waits_for_the_report_of_a_peer_whose_statistics_are_read_first():
+    swarm = with_known_ids(2)
+    apply_to_all(swarm, RoundStarted(1, "", 2))
+    swarm.update_statistics("peer-2", replace(snapshot(1, "training"), round=2))
+    assert swarm.handle_event("peer-1", RoundFinished(report(1))) == []
+    [line] = swarm.handle_event("peer-2", RoundFinished(report(1)))
+    assert line.endswith("2 peers, one model")
+
+
+def test_a_new_round_has_no_progress_of_the_last_one():
+    swarm = with_known_ids(2)
+    swarm.handle_event("peer-1", RoundStarted(1, "", 2))
+    swarm.handle_event("peer-1", TrainingProgress(1, 20, 20, None))
+    swarm.update_statistics("peer-1", replace(snapshot(0, "training"), round=2))
+    assert swarm.peers["peer-1"].batches is None
+
+
+def test_the_bytes_of_a_peer_do_not_fall_when_it_restarts():
+    swarm = with_known_ids(2)
+    for sent in (1000, 3000, 500, 700):
+        swarm.update_statistics("peer-1", replace(snapshot(0), bytes_up=sent, bytes_down=2 * sent))
+    peer = swarm.peers["peer-1"]
+    assert (peer.bytes_sent, peer.bytes_received) == (3700, 7400)
+
+
+def test_the_current_round_is_not_that_of_a_peer_which_the_others_have_left_behind():
+    swarm = with_known_ids(3)
+    apply_to_all(swarm, RoundStarted(1, "", 3))
+    without = report(1, owners=owners("complete", "complete", "missing"), expected=3)
+    for label in ("peer-1", "peer-2"):
+        swarm.handle_event(label, RoundFinished(without))
+        swarm.handle_event(label, RoundStarted(2, "", 3))
+    assert swarm.current_round == 2
+
+
+def test_a_peer_that_has_skipped_a_round_does_not_lack_its_chunks():
+    swarm = with_known_ids(3)
+    merged = report(1, owners=owners("complete", "complete", "absent"), expected=3)
+    for label, other in (("peer-1", IDS[1]), ("peer-2", IDS[0])):
+        swarm.handle_event(label, ManifestSeen(other, 1, other, 1, 100))
+        swarm.handle_event(label, RoundFinished(merged))
+    swarm.handle_event("peer-3", RoundStarted(2, "", 3))
+    assert swarm.chunk_holders() == (1, {IDS[0]: [1.0] * 4, IDS[1]: [1.0] * 4})

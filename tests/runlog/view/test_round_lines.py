@@ -83,7 +83,8 @@ def test_the_line_says_who_is_missing_and_what_was_amiss():
         (
             {"round": 2, "owners": owners("complete", "missing", round=2) + owners("", "late")[1:]}
             | {"expected": 2},
-            "  1 of 2 sites (without ..BBBBBB)  exchange 1.2 s  with a late update of ..BBBBBB",
+            "  1 of 2 sites (without ..BBBBBB)  exchange 1.2 s  with a late update of ..BBBBBB, "
+            "trained in round 1",
         ),
         ({"attested": True}, "  this site then took the others' model"),
         (

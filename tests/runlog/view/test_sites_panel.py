@@ -34,10 +34,10 @@ def test_it_begins_with_the_awaited_site_and_the_table():
         "ward, seen from north   round 4 of 12   15 min of work left",
         "Waiting for south, which ended with an error at 18:20.",
         "",
-        "site     state        for      usually  counted  accuracy",
-        "north    waiting      25 s     20 s     3 of 3   0.822",
-        "south    FAILED       40 s     20 s     3 of 3   0.770",
-        "east     training     45 s     101 s    2 of 3",
+        "site     state        for      trains up to  counted  accuracy",
+        "north    waiting      25 s     20 s          3 of 3   0.822",
+        "south    FAILED       40 s     20 s          3 of 3   0.770",
+        "east     training     45 s     101 s         2 of 3",
         "harbour  missing",
     ]
 
