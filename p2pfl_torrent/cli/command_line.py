@@ -19,7 +19,7 @@ from p2pfl_torrent.cli.exit_with_parent import exit_with_parent
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.system import abnormal_end
 
-UNKNOWN_METHOD = "register it first"  # the errors about the names of all three kinds contain this
+UNKNOWN_METHOD = "register it"  # the errors about the names of all three kinds contain this
 
 
 def _load_command(name: str) -> Callable[[Namespace], int]:
