@@ -187,6 +187,14 @@ def locate(name: str, module: str = PACKAGE) -> Definition:
     raise LookupError(f"{module} has no {name}")
 
 
+def definitions(kind: ast.ClassDef) -> dict[str, Definition]:
+    """Return the methods of a class by name; for a peer, also those that it inherits."""
+    body: list[ast.stmt] = kind.body
+    if "BasePeer" in map(ast.unparse, kind.bases):
+        body = locate("BasePeer", f"{PACKAGE}.peer.base_peer").body + body
+    return {each.name: each for each in body if isinstance(each, Definition)}
+
+
 def prose(docstring: str) -> str:
     """Convert a docstring to Markdown, with its sections as lists."""
     text, *sections = SECTION.split(docstring)
@@ -219,8 +227,7 @@ def _joined(text: str) -> str:
 def signature(function: Definition, name: str) -> str:
     """Return a function's signature without types."""
     if isinstance(function, ast.ClassDef):
-        own = [each for each in function.body if isinstance(each, Definition)]
-        made = next((each for each in own if each.name == "__init__"), None)
+        made = definitions(function).get("__init__")
         return name if made is None else signature(made, name)
     arguments = ast.parse(f"def f({ast.unparse(function.args)}): pass").body[0]
     assert isinstance(arguments, ast.FunctionDef)
@@ -243,7 +250,7 @@ def entry(name: str) -> Iterator[str]:
     if name in AS_IN_PEER:
         yield f"{', '.join(f'`{each}`' for each in AS_IN_PEER[name])}: as in [`Peer`](#peer).\n"
     if isinstance(found, ast.ClassDef):
-        own = {each.name: each for each in found.body if isinstance(each, Definition)}
+        own = definitions(found)
         for member in MEMBERS.get(name, ()):
             yield from _member(own[member])
 

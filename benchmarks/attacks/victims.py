@@ -27,9 +27,8 @@ from p2pfl_torrent.config.chunk_plan import plan_layout
 from p2pfl_torrent.core.model.tensors import Array, ModelSpec, TensorSpec
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.user_events import EdgeChanged, PeerDropped
-from p2pfl_torrent.peer.array_peer import ArrayPeer
 from p2pfl_torrent.peer.node.event_feed import Subscription
-from p2pfl_torrent.peer.peer_runner import run_peer
+from p2pfl_torrent.peer.peer_runner import PeerRunner
 
 PEERS = 3
 CHUNKS = 8
@@ -107,7 +106,7 @@ def config(bootstrap: list[str], admission: str) -> PeerConfig:
 
 
 async def run_rounds(
-    node: ArrayPeer, spec: ModelSpec, seed: int, pause: float, work: RoundTracker
+    node: PeerRunner, spec: ModelSpec, seed: int, pause: float, work: RoundTracker
 ) -> None:
     """Run rounds without end; what is learned does not matter."""
     rng = np.random.default_rng(seed)
@@ -117,11 +116,11 @@ async def run_rounds(
             tensor.name: rng.standard_normal(tensor.shape, np.float32) for tensor in spec.tensors
         }
         await trio.sleep(pause)
-        merged = await node.exchange(update, 100, {})
+        merged = await node.member.exchange(update, 100, {})
         work.add_report(merged.report)
 
 
-def _known_to(node: ArrayPeer) -> set[str]:
+def _known_to(node: PeerRunner) -> set[str]:
     """Return the peers of which a peer has a record, or with which it exchanges chunks."""
     connection = node.member.connection
     records = connection.membership.machine.member_table
@@ -129,7 +128,7 @@ def _known_to(node: ArrayPeer) -> set[str]:
 
 
 def look(
-    nodes: Sequence[ArrayPeer], events: Sequence[Subscription], work: RoundTracker
+    nodes: Sequence[PeerRunner], events: Sequence[Subscription], work: RoundTracker
 ) -> dict[str, object]:
     """Return what has happened to the peers."""
     told = [event for feed in events for event in feed.drain()]
@@ -140,7 +139,7 @@ def look(
         "rounds": work.rounds,
         "spoilt": spoilt,
         "strangers": sum(peer not in friends for node in nodes for peer in _known_to(node)),
-        "payload": sum(node.statistics().bytes_down for node in nodes),
+        "payload": sum(node.member.statistics().bytes_down for node in nodes),
         "cpu": cpu_seconds(),
         "tasks": trio.lowlevel.current_statistics().tasks_living,
         "dropped": [event.reason for event in told if isinstance(event, PeerDropped)],
@@ -152,14 +151,14 @@ async def main(kilobytes: float, pause: float, admission: str) -> None:
     """Start the peers, and answer the lines on standard input."""
     spec, work = model(kilobytes), RoundTracker()
     start: dict[str, Array] = {t.name: np.zeros(t.shape, np.float32) for t in spec.tensors}
-    nodes: list[ArrayPeer] = []
+    nodes: list[PeerRunner] = []
     listening = trio.Event()
 
     async def one(index: int) -> None:
         addresses = list(nodes[0].addrs) if index else []
-        node = ArrayPeer(config(addresses, admission), spec, start, lambda _: listening.set())
+        node = PeerRunner(config(addresses, admission), spec, start, lambda _: listening.set())
         nodes.append(node)
-        async with run_peer(node):
+        async with node.run():
             await run_rounds(node, spec, index, pause, work)
 
     async with trio.open_nursery() as nursery:
@@ -171,7 +170,9 @@ async def main(kilobytes: float, pause: float, admission: str) -> None:
             await trio.sleep(0.01)
         events = [node.feed.subscribe(backlog=100_000) for node in nodes]
         first, chunks = nodes[0], len(plan_layout(config([], admission), spec).chunks)
-        print_json(address=first.local.addrs[0], swarm=first.statistics().swarm, chunks=chunks)
+        print_json(
+            address=first.local.addrs[0], swarm=first.member.statistics().swarm, chunks=chunks
+        )
         with peak_memory() as peak:
             while line := (await next_line()).strip():
                 if line == "rest":

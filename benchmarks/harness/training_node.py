@@ -23,9 +23,8 @@ from benchmarks.swarm_member import MemberSpec, next_line, noise_model, noise_we
 from benchmarks.systems.child import cpu_seconds, print_json
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.user_events import ChunkReceived, ManifestSeen, PeerEvent
-from p2pfl_torrent.peer.array_peer import ArrayPeer
 from p2pfl_torrent.peer.node.event_feed import Subscription
-from p2pfl_torrent.peer.peer_runner import run_peer
+from p2pfl_torrent.peer.peer_runner import PeerRunner
 
 SO_MAX_PACING_RATE = 47  # on Linux; Python does not define it
 
@@ -73,9 +72,9 @@ async def main(spec: MemberSpec, bytes_per_second: int) -> None:
     rng = np.random.default_rng(spec.place + 1)
     config = PeerConfig.from_mapping(spec.config)
     start = noise_weights(shapes, np.random.default_rng(0))
-    node = ArrayPeer(config, shapes, start, on_address=lambda address: print_json(address=address))
+    node = PeerRunner(config, shapes, start, on_address=lambda address: print_json(address=address))
     events = node.feed.subscribe()
-    async with run_peer(node):
+    async with node.run():
         print_json(ready=node.peer_id)
         while line := (await next_line()).strip():
             if line.startswith("take"):
@@ -87,7 +86,7 @@ async def main(spec: MemberSpec, bytes_per_second: int) -> None:
                 await next_line()
             elif bytes_per_second:
                 limit_rate(bytes_per_second)
-            await node.exchange(noise_weights(shapes, rng), 100, {})
+            await node.member.exchange(noise_weights(shapes, rng), 100, {})
             print_json(shared=True)
 
 

@@ -39,8 +39,7 @@ from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.model.tensors import Array, ModelSpec
 from p2pfl_torrent.core.transfer.messages import encode_message
 from p2pfl_torrent.overlay.identity import Identity, key_file
-from p2pfl_torrent.peer.array_peer import ArrayPeer
-from p2pfl_torrent.peer.peer_runner import run_peer
+from p2pfl_torrent.peer.peer_runner import PeerRunner
 
 ROUNDS = 8  # more than are measured, so that no peer leaves after the last one
 
@@ -88,7 +87,7 @@ class ConnectionControl:
     Meanwhile its membership protocol runs without probing anybody, since a probe would connect.
     """
 
-    def __init__(self, node: ArrayPeer) -> None:
+    def __init__(self, node: PeerRunner) -> None:
         self._exchange = node.member.connection.exchange
         self._membership = node.member.connection.membership
         self._host = node.local.host
@@ -113,7 +112,7 @@ class ConnectionControl:
         self._membership.watch(self._wanted)
 
 
-async def one_round(node: ArrayPeer, task: SystemTask, reduces: bool) -> bool:
+async def one_round(node: PeerRunner, task: SystemTask, reduces: bool) -> bool:
     """Prepare and run one round. Return False if there is none."""
     line = await next_line()
     if not line:
@@ -134,7 +133,7 @@ async def one_round(node: ArrayPeer, task: SystemTask, reduces: bool) -> bool:
     if profile:
         profile.enable()
     began = time.monotonic()
-    result = await node.exchange(update, SAMPLES, {})
+    result = await node.member.exchange(update, SAMPLES, {})
     report, merged = result.report, time.monotonic()
     print_json(ended=merged if reduces else began + report.exchange_seconds, merged=merged)
     await next_line()
@@ -178,8 +177,8 @@ async def main(task: SystemTask, reduces: bool, is_secure: bool) -> None:
     config = configuration(task, bootstrap, reduces)
     if is_secure:
         config = with_secure_sums(config, task)
-    node = ArrayPeer(config, shapes, start, on_address=None if task.place else tell_address)
-    async with run_peer(node):
+    node = PeerRunner(config, shapes, start, on_address=None if task.place else tell_address)
+    async with node.run():
         if not task.place:
             await next_line()  # the list of addresses, which the first peer does not need
         print_json(ready=True)

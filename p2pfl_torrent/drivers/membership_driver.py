@@ -102,14 +102,14 @@ class MembershipDriver:
         on_fault: called with a peer that violated the protocol, and the reason.
         on_other_swarm: called when a peer is in, or knows, another swarm with compatible terms.
         on_shared_identity: called with the addresses of another process that uses this peer's key.
-
-    Attributes:
-        machine: the membership machine. Read it freely, but change it only through this driver.
         on_join: called with each request to join, and its sender. Must return quickly.
         on_activity: called with each change of a member's activity or downlink. Must return
             quickly.
         on_proposal: called with the genesis that a newcomer proposes, and the newcomer. Returns
             whether this peer moves to that swarm.
+
+    Attributes:
+        machine: the membership machine. Read it freely, but change it only through this driver.
         on_tick: called after each tick of the machine. Must return quickly.
     """
 
@@ -125,12 +125,15 @@ class MembershipDriver:
         on_fault: Callable[[PeerId, str], None] = _ignore_fault,
         on_other_swarm: Callable[[Welcome, PeerId], None] = _ignore_other_swarm,
         on_shared_identity: Callable[[Sequence[str]], None] = _ignore_shared_identity,
+        on_join: Callable[[Join, PeerId], None] = lambda join, sender: None,
+        on_activity: Callable[[ActivityChanged | DownlinkChanged], None] = lambda change: None,
+        on_proposal: Callable[[Genesis, PeerId], bool] = lambda genesis, sender: False,
         clock: Callable[[], float] = trio.current_time,
     ) -> None:
         self.machine = machine
-        self.on_join: Callable[[Join, PeerId], None] = lambda join, sender: None
-        self.on_activity: Callable[[ActivityChanged | DownlinkChanged], None] = lambda change: None
-        self.on_proposal: Callable[[Genesis, PeerId], bool] = lambda genesis, sender: False
+        self._on_join = on_join
+        self._on_activity = on_activity
+        self._on_proposal = on_proposal
         self.on_tick: Callable[[], None] = lambda: None
         self._has_stopped = False
         self._genesis = genesis
@@ -270,7 +273,7 @@ class MembershipDriver:
             return Alive(self.machine.record()) if has_met else Refused("this peer has not met it")
         self.mark_seen(sender)
         if isinstance(request, Join):
-            self.on_join(request, sender)
+            self._on_join(request, sender)
             return self._answer_join(request, sender)
         if request.swarm != self._genesis.swarm_id:
             return Refused("this peer is in another swarm")
@@ -288,7 +291,7 @@ class MembershipDriver:
             self._apply(self.machine.receive_statements(join.record, sender, self._clock()))
         elif join.record:  # a member of the other swarm, not a newcomer that proposes one
             self._on_other_swarm(Welcome(join.genesis, join.record), sender)
-        elif join.genesis and self.on_proposal(decode_genesis(join.genesis), sender):
+        elif join.genesis and self._on_proposal(decode_genesis(join.genesis), sender):
             return Welcome(join.genesis, b"")
         refusal = refusal or check_room(self.machine.member_table, sender)
         return refusal or Welcome(self._genesis.encode(), self.machine.statements())
@@ -315,7 +318,7 @@ class MembershipDriver:
             elif isinstance(effect, ProbeEffect | SyncWith):
                 self._start(effect)
             elif isinstance(effect, ActivityChanged | DownlinkChanged):
-                self.on_activity(effect)
+                self._on_activity(effect)
             elif isinstance(effect, DuplicateIdentity):
                 self._on_shared_identity(effect.addrs)
             else:

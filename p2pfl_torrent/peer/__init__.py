@@ -1,14 +1,16 @@
-"""`Peer` and `AsyncPeer`, and the `ArrayPeer` behind them, which connects all packages below."""
+"""`Peer` and `AsyncPeer`, which connect all packages below."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from p2pfl_torrent.core.errors import PeerStoppedError
+
 if TYPE_CHECKING:
     from p2pfl_torrent.learning.corrections.scaffold import Scaffold
     from p2pfl_torrent.learning.gradient_stats import GradientStats
     from p2pfl_torrent.peer.async_peer import AsyncPeer
-    from p2pfl_torrent.peer.blocking_peer import Peer, PeerStoppedError
+    from p2pfl_torrent.peer.blocking_peer import Peer
     from p2pfl_torrent.peer.entry_point import join
     from p2pfl_torrent.peer.ranks.distributed_peer import DistributedPeer
 
@@ -24,10 +26,10 @@ __all__ = [
 
 
 def __getattr__(name: str) -> Any:
-    # Imported on first use: these modules import torch, which takes 135 MB and a second. An
-    # `ArrayPeer`, as in the benchmarks, needs no torch.
+    # Imported on first use: these modules import torch, which takes 135 MB and a second. A
+    # `PeerRunner`, as in the benchmarks, needs no torch.
     module: Any = None
-    if name in ("Peer", "PeerStoppedError"):
+    if name == "Peer":
         from p2pfl_torrent.peer import blocking_peer as module
     elif name == "GradientStats":
         from p2pfl_torrent.learning import gradient_stats as module

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
+from collections.abc import AsyncGenerator, Mapping
 from contextlib import AsyncExitStack
 from functools import partial
 from types import TracebackType
@@ -10,31 +10,21 @@ from typing import Any
 
 import trio
 
-from p2pfl_torrent.config import ConfigSources
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.round_report import RoundReport
-from p2pfl_torrent.learning.corrections.scaffold import Scaffold
-from p2pfl_torrent.learning.gradient_stats import GradientStats
-from p2pfl_torrent.learning.optimizers import Optimizers
-from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.learning.subnormals import keeping_subnormals
+from p2pfl_torrent.peer.base_peer import BasePeer
 from p2pfl_torrent.peer.member.inputs import (
-    explains_settings,
     metric_values,
     sample_count,
     training_steps,
 )
-from p2pfl_torrent.peer.model.local_model import Evaluate
-from p2pfl_torrent.peer.model.weak_calls import weakly
-from p2pfl_torrent.peer.node.event_feed import DEFAULT_BACKLOG, Subscription
-from p2pfl_torrent.peer.peer_parts import PeerParts
-from p2pfl_torrent.peer.peer_runner import run_peer
 from p2pfl_torrent.peer.progress_output import EXCHANGING, JOINING, LEAVING, SUMMING
-from p2pfl_torrent.peer.sum_result import CallOrigins, SumArguments, SumResult
+from p2pfl_torrent.peer.sum_result import SumArguments, SumResult
 
 
-class AsyncPeer:
+class AsyncPeer(BasePeer):
     """A member of a swarm, in trio code. With asyncio, run a `Peer` in a thread instead.
 
     ``async with AsyncPeer(...)`` joins the swarm and loads the common start weights into ``model``.
@@ -59,49 +49,13 @@ class AsyncPeer:
         ConfigError, GenesisMismatchError, JoinError or another P2PFLError.
     """
 
-    @explains_settings
-    def __init__(
-        self,
-        config: ConfigSources,
-        model: Module,
-        *,
-        evaluate: Evaluate | None = None,
-        optimizer: Optimizers | None = None,
-        calibration: Iterable[Any] | None = None,
-        gradients: GradientStats | None = None,
-        controls: Scaffold | None = None,
-        on_address: Callable[[str], object] | None = None,
-        show_progress: bool = False,
-        same: Mapping[str, Any] | None = None,
-    ) -> None:
-        self._token: trio.lowlevel.TrioToken | None = None
-        self._parts = PeerParts(
-            config,
-            model,
-            weakly(self._current_token),
-            evaluate=evaluate,
-            optimizer=optimizer,
-            calibration=calibration,
-            gradients=gradients,
-            controls=controls,
-            on_address=on_address,
-            show_progress=show_progress,
-            same=same,
-        )
-        self._model = self._parts.model
-        self._inner = self._parts.inner
-        self._inner.before_close = partial(trio.to_thread.run_sync, self._parts.score_adopted)
-        self._output = self._parts.output
-        self._origins = CallOrigins()
+    def _prepare(self) -> None:
         self._stack = AsyncExitStack()
-
-    def _current_token(self) -> trio.lowlevel.TrioToken | None:
-        return self._token
 
     async def __aenter__(self) -> AsyncPeer:
         self._origins.enter_block()
         try:
-            self._token = trio.lowlevel.current_trio_token()
+            trio.lowlevel.current_trio_token()
         except RuntimeError:
             self._model.corrections.close()
             raise ConfigError(
@@ -109,12 +63,13 @@ class AsyncPeer:
                 "asyncio.to_thread, and end it with peer.stop()."
             ) from None
         await self._stack.__aenter__()
-        self._stack.callback(self._parts.release)
+        self._stack.callback(self._release)
+        score_adopted = partial(trio.to_thread.run_sync, self._score_adopted)
         try:
             with self._output.shown(JOINING):
-                await self._stack.enter_async_context(run_peer(self._inner))
-            await trio.to_thread.run_sync(self._parts.load_start)
-            self._inner.feed.warnings.issue()
+                await self._stack.enter_async_context(self._runner.run(score_adopted))
+            await trio.to_thread.run_sync(self._load_start)
+            self._feed.warnings.issue()
         except BaseException as error:
             # The block is never entered, so __aexit__ will not be called.
             await self._stack.__aexit__(type(error), error, error.__traceback__)
@@ -131,38 +86,16 @@ class AsyncPeer:
             result = await self._stack.__aexit__(kind, error, trace)
         try:
             with trio.CancelScope(shield=True):
-                await trio.to_thread.run_sync(partial(self._parts.end, has_failed=kind is not None))
+                await trio.to_thread.run_sync(
+                    partial(self._load_final, has_failed=kind is not None)
+                )
         finally:
-            self._inner.feed.warnings.issue()
+            self._feed.warnings.issue()
         return result
-
-    @property
-    def peer_id(self) -> str:
-        """This peer's libp2p id."""
-        return self._inner.peer_id
-
-    @property
-    def addrs(self) -> tuple[str, ...]:
-        """This peer's addresses, for the ``network.bootstrap`` of other peers.
-
-        They end in the swarm's secret, unless that comes from ``security.secret`` or the variable
-        ``P2PFL_TORRENT_SECRET``. So give them only to the other sites.
-        """
-        return self._inner.addrs
-
-    @property
-    def is_drawn(self) -> bool:
-        """As ``Peer.is_drawn``."""
-        return self._inner.is_drawn
-
-    @property
-    def is_due(self) -> bool:
-        """As ``Peer.is_due``. A worker thread may read it too."""
-        return self._inner.check_due()
 
     async def rounds(self) -> AsyncGenerator[int, None]:
         """Yield the number of each round to train; call ``exchange`` once for each."""
-        for round in self._inner.rounds():
+        for round in self._runner.member.rounds():
             yield round
 
     async def exchange(
@@ -174,19 +107,17 @@ class AsyncPeer:
         repeated: it continues the same round with the update already published.
         """
         samples, values = sample_count(num_samples), metric_values(metrics)
-        before = await trio.to_thread.run_sync(self._parts.score_if_due)
-        arrays = await trio.to_thread.run_sync(self._parts.read_update, samples, values.get("loss"))
-        self._inner.feed.warnings.issue()  # before the update leaves
+        before = await trio.to_thread.run_sync(self._score_if_due)
+        arrays = await trio.to_thread.run_sync(self._read_update, samples, values.get("loss"))
+        self._feed.warnings.issue()  # before the update leaves
         # The program shares this thread, and may have changed how it rounds since the peer joined.
         with self._output.shown(EXCHANGING), keeping_subnormals():
-            result = await self._inner.exchange(arrays, samples, values)
-        finished = partial(trio.from_thread.run_sync, self._inner.finished)
+            result = await self._runner.member.exchange(arrays, samples, values)
+        finished = partial(trio.from_thread.run_sync, self._runner.member.reports.finished)
         with trio.CancelScope(shield=True):  # the next round has begun: the model needs its start
-            report = await trio.to_thread.run_sync(
-                self._parts.apply_result, result, before, finished
-            )
+            report = await trio.to_thread.run_sync(self._apply_result, result, before, finished)
         self._output.show_round(report)
-        self._inner.feed.warnings.issue()
+        self._feed.warnings.issue()
         return report
 
     async def sum(
@@ -195,21 +126,17 @@ class AsyncPeer:
         """As ``Peer.sum``. A cancelled call may be repeated."""
         arguments = SumArguments(values, show, self._origins.current(name))
         with self._output.shown(SUMMING):
-            result = await self._inner.sum(
+            result = await self._runner.member.sum(
                 arguments.arrays, arguments.shown, arguments.origin, arguments.labels
             )
-        self._inner.feed.warnings.issue()
-        return arguments.convert(result, self._inner.config)
+        self._feed.warnings.issue()
+        return arguments.convert(result, self.config)
 
     def progress(self, done: int, total: int, loss: float | None = None) -> None:
         """Report this round's training progress, in batches, epochs or any other unit."""
-        self._inner.work.report(done, total)
-        self._inner.progress(*training_steps(done, total, loss))
+        self._runner.member.work.report(done, total)
+        self._runner.member.progress(*training_steps(done, total, loss))
 
     def statistics(self) -> PeerStatistics:
         """Return a snapshot of this peer's current state."""
-        return self._inner.statistics()
-
-    def events(self, backlog: int = DEFAULT_BACKLOG) -> Subscription:
-        """Subscribe to all events. ``drain()`` never blocks; iterate only in another thread."""
-        return self._inner.feed.subscribe(backlog)
+        return self._runner.member.statistics()

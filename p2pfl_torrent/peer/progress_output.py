@@ -10,12 +10,10 @@ from dataclasses import replace
 from datetime import datetime, timedelta, timezone
 from typing import TYPE_CHECKING
 
-import trio
-
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.user_events import PeerEvent, RoundFinished, WaitingForMembers
-from p2pfl_torrent.peer.array_peer import ArrayPeer
+from p2pfl_torrent.peer.peer_runner import PeerRunner
 from p2pfl_torrent.runlog.history.own_site import OwnSite
 from p2pfl_torrent.runlog.sources.error_output import repeat_at_exit
 
@@ -53,26 +51,22 @@ def _utc_time(seconds: int) -> str:
 
 
 class ProgressOutput:
-    """Prints only inside ``shown``, so that the program's own bars have the terminal otherwise.
+    """Prints only inside ``shown``, so that the program's own bars have the terminal otherwise."""
 
-    Args:
-        token: returns the token of the peer's trio run; None before that has begun.
-    """
-
-    def __init__(
-        self, inner: ArrayPeer, token: Callable[[], trio.lowlevel.TrioToken | None], *, is_on: bool
-    ) -> None:
-        self._inner, self._token = inner, token
-        self._events = inner.feed.subscribe() if is_on else None
+    def __init__(self, runner: PeerRunner, *, is_on: bool) -> None:
+        self._runner = runner
+        self._events = runner.feed.subscribe() if is_on else None
         self._reported: set[str] = set()  # advice
         self._site = OwnSite(
-            inner.feed.names.shown, lambda rounds: inner.member.sites.seconds_for(rounds), _utc_time
+            runner.feed.names.shown,
+            lambda rounds: runner.member.sites.seconds_for(rounds),
+            _utc_time,
         )
         self._snapshot: PeerStatistics | None = None
         self._has_reported_idling = False
         self._has_trained = False
         if is_on:
-            repeat_at_exit(inner.feed.warnings.about_result)
+            repeat_at_exit(runner.feed.warnings.about_result)
 
     @property
     def is_on(self) -> bool:
@@ -98,12 +92,11 @@ class ProgressOutput:
         def run(line: StatusLine, status: CallStatus) -> None:
             while not stop.acquire(timeout=INTERVAL):
                 self._handle_events(line, time.monotonic() - began)
-                if self._inner.addrs:  # ``on_address`` prints first
+                if self._runner.addrs:  # ``on_address`` prints first
                     status.show(self._snapshot, time.monotonic() - began)
-                if activity == EXCHANGING and (token := self._token()) is not None:
-                    with suppress(trio.RunFinishedError):
-                        # Without waiting: trio's thread may be waiting for the end of this one.
-                        token.run_sync_soon(self._take_snapshot, idempotent=True)
+                if activity == EXCHANGING:
+                    # Without waiting: trio's thread may be waiting for the end of this one.
+                    self._runner.call_soon(self._take_snapshot, idempotent=True)
             self._handle_events(line, time.monotonic() - began)
 
         with open_status_line() as line:
@@ -122,20 +115,22 @@ class ProgressOutput:
         """Print a line for the first update without training, and a last line if none has any."""
         if self._events is None:
             return
-        last_line = self._inner.feed.warnings.about_result
+        last_line = self._runner.feed.warnings.about_result
         if not is_untrained():
             self._has_trained = True
             if NEVER_TRAINED in last_line:
                 last_line.remove(NEVER_TRAINED)
         elif not self._has_reported_idling:
             self._has_reported_idling = True
-            self.print(UNTRAINED.format(self._inner.round))
+            self.print(UNTRAINED.format(self._runner.member.round))
         elif not self._has_trained and NEVER_TRAINED not in last_line:
             last_line.append(NEVER_TRAINED)  # one such update alone may come from a restart
 
     def show_round(self, report: RoundReport, *, is_complete: bool = False) -> None:
         """Print the line of a round now; its event may reach the feed only later."""
-        if self._events is not None and (is_complete or not self._inner.holds(report)):
+        if self._events is not None and (
+            is_complete or not self._runner.member.reports.holds(report)
+        ):
             with open_status_line() as line:
                 self._handle_events(line, 0.0)
                 for text in self._site.handle_event(RoundFinished(report)):
@@ -151,11 +146,11 @@ class ProgressOutput:
         """Add to a wait what the user can do about it, the first time that there is something."""
         if not isinstance(event, WaitingForMembers) or event.advice:
             return event
-        advice = self._inner.advice_while_waiting(event)
+        advice = self._runner.advice_while_waiting(event)
         if advice in self._reported:
             return event
         self._reported.add(advice)
         return replace(event, advice=advice)
 
     def _take_snapshot(self) -> None:
-        self._snapshot = self._inner.snapshot()
+        self._snapshot = self._runner.snapshot()

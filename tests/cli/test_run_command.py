@@ -26,7 +26,7 @@ def test_the_program_of_init_trains_only_if_it_is_drawn(monkeypatch) -> None:
     Path("alone.yaml").write_text("bittorrent: {enable: false}")
     monkeypatch.setattr("sys.argv", ["train.py", "swarm.yaml", "alone.yaml"])
     monkeypatch.setattr(
-        "p2pfl_torrent.Peer.is_drawn", property(lambda peer: peer._inner.round == 2)
+        "p2pfl_torrent.Peer.is_drawn", property(lambda peer: peer._runner.member.round == 2)
     )
     program, calls = runpy.run_path("train.py")["main"], []
     train = program.__globals__["train"]

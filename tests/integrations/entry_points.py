@@ -45,7 +45,7 @@ def _by_peer(peer, train):
 
 async def _by_async_peer(peer, train):
     async with peer:
-        for round in range(1, peer._inner.total_rounds + 1):
+        for round in range(1, peer.config.rounds + 1):
             await trio.to_thread.run_sync(train, round)
             await peer.exchange(1)
 

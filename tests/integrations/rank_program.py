@@ -89,8 +89,8 @@ def expected(case):
 
 
 def wait_for_other_site(peer, round):
-    work = peer._peer.parts.inner.work
-    peer._peer._call(until, lambda: work._swarm.round == round and work._swarm.finished)
+    work = peer._peer.member.work
+    peer._peer._thread.call(until, lambda: work._swarm.round == round and work._swarm.finished)
 
 
 class Rank:

@@ -11,7 +11,7 @@ PROGRAM = """\
 import atexit, os, signal, sys, threading, torch, p2pfl_torrent
 atexit.register(lambda: print(membership.farewell.name))
 site = p2pfl_torrent.attach(torch.nn.Linear(2, 2), num_samples=1, bittorrent__enable=False)
-membership = site.peer._inner.member.life.membership
+membership = site.peer._runner.member.life.membership
 def refuse(thread):
     raise RuntimeError("can't create new thread at interpreter shutdown")
 """

@@ -68,4 +68,4 @@ async def test_whose_start_differs(second_factor, has_adapter, expected, tmp_pat
 
     sites = await Sites(tmp_path, 2).run(make)
 
-    assert [site.peer._parts.has_other_start for site in sites] == [False, expected]
+    assert [site.peer._runner.has_other_start for site in sites] == [False, expected]

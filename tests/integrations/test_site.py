@@ -368,7 +368,7 @@ def test_a_loop_whose_new_length_is_ambiguous_is_warned(interrupted):
 def test_after_an_error_in_its_block_a_site_resumes_in_another_thread(error, farewell, tmp_path):
     options = {"total_steps": 3, "rounds": 3, "storage__state_dir": str(tmp_path)}
     site = alone(**options)
-    membership = site.peer._inner.member.life.membership
+    membership = site.peer._runner.member.life.membership
     site.step()
     with pytest.raises(error), site:
         raise error
@@ -387,7 +387,7 @@ def test_a_block_that_ends_early_leaves_for_good_also_while_another_error_is_han
         raise OSError
     except OSError:
         with pytest.warns(P2PFLWarning, match="The loop has ended"), alone() as site:
-            membership = site.peer._inner.member.life.membership
+            membership = site.peer._runner.member.life.membership
     assert membership.farewell is Farewell.ENDED
 
 

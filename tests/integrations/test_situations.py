@@ -13,7 +13,7 @@ import pytest
 
 from p2pfl_torrent import ConfigError, PeerConfig, PeerStoppedError, join
 from p2pfl_torrent.core.exchange import waiting
-from p2pfl_torrent.peer.model import interruption
+from p2pfl_torrent.peer.model import network_thread
 from p2pfl_torrent.runlog.sources import error_output
 from tests.integrations.test_delivered_model import recorded_warnings
 from tests.integrations.test_site import ALONE, QUIET
@@ -93,7 +93,7 @@ def test_a_job_that_is_stopped_in_every_round_loses_no_training(kind, stop, own,
     [("huggingface", "terminate"), ("lightning", "terminate"), ("lightning", "run_out_of_time")],
 )
 def test_a_stop_ends_the_wait_for_slower_sites(kind, stop, own, tmp_path, monkeypatch):
-    monkeypatch.setattr(interruption, "GRACE", 0)
+    monkeypatch.setattr(network_thread, "GRACE", 0)
     may_exchange = {round: threading.Event() for round in (1, 2, 3)}
     with two_other_sites(lambda round: may_exchange[round].wait(TEST_TIMEOUT)) as (swarm, others):
         options = swarm | own
@@ -110,7 +110,7 @@ def test_a_stop_ends_the_wait_for_slower_sites(kind, stop, own, tmp_path, monkey
 
 @both_trainers
 def test_a_stop_ends_the_wait_for_the_first_round(kind, own, tmp_path, monkeypatch):
-    monkeypatch.setattr(interruption, "GRACE", 0)
+    monkeypatch.setattr(network_thread, "GRACE", 0)
     job = Job(kind, tmp_path, SWARM | own | {"on_address": lambda _: job.terminate()})
     assert not job.run().model.weight.any()
 

@@ -17,7 +17,7 @@ DRAWN, ROUNDS = (2, 3, 6, 7, 8, 11, 14), 15
 
 @pytest.fixture
 def sampling(monkeypatch):
-    monkeypatch.setattr(Peer, "is_drawn", property(lambda peer: peer._inner.round in DRAWN))
+    monkeypatch.setattr(Peer, "is_drawn", property(lambda peer: peer._runner.member.round in DRAWN))
 
 
 @pytest.mark.thorough

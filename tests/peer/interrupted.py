@@ -44,7 +44,7 @@ def print_when_joined(peer: Peer | AsyncPeer) -> None:
 
 
 def print_when_exchanging(peer: Peer | AsyncPeer) -> None:
-    exchange = peer._inner.member.connection.exchange
+    exchange = peer._runner.member.connection.exchange
     outcome = exchange.wait_for_outcome
 
     async def waiting() -> CloseRound | MissedRound:
@@ -92,9 +92,9 @@ def blocking(moment: str, state_dir: str) -> None:
                 time.sleep(FOREVER)
             elif moment == "error":
                 raise KeyboardInterrupt
-            peer._inner.member.finish = print_and_sleep  # type: ignore[method-assign]
+            peer._runner.member.finish = print_and_sleep  # type: ignore[method-assign]
     finally:
-        assert not peer._thread.is_alive()
+        assert not peer._thread._thread.is_alive()
 
 
 def sleep() -> None:
@@ -116,7 +116,7 @@ async def in_trio(moment: str, state_dir: str) -> None:
             await in_thread(sleep, abandon_on_cancel=True)  # type: ignore[call-arg]  # mypy's fault
         elif moment == "error":
             raise KeyboardInterrupt
-        peer._inner.member.finish = print_and_sleep  # type: ignore[method-assign]
+        peer._runner.member.finish = print_and_sleep  # type: ignore[method-assign]
 
 
 def main() -> None:

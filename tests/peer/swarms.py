@@ -17,8 +17,8 @@ from p2pfl_torrent.core.user_events import PeerEvent
 from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver
 from p2pfl_torrent.learning.demo.sgd import SGD
 from p2pfl_torrent.overlay.identity import Identity
-from p2pfl_torrent.peer.array_peer import ArrayPeer
 from p2pfl_torrent.peer.member.swarm_member import SwarmMember
+from p2pfl_torrent.peer.peer_runner import PeerRunner
 
 TEST_TIMEOUT = 60.0  # seconds for any step, also on a busy machine
 NUM_CHUNKS = 8
@@ -61,9 +61,9 @@ class Member:
         return PeerId(self.peer.peer_id)
 
     @property
-    def node(self) -> ArrayPeer:
+    def node(self) -> PeerRunner:
         """The node behind the peer, for tests that inject faults."""
-        return self.peer._inner
+        return self.peer._runner
 
     @property
     def swarm_member(self) -> SwarmMember:
@@ -176,7 +176,7 @@ def claim_start(member: Member, base_hash: bytes) -> None:
         pass
 
     member.swarm_member.life.base_hash = base_hash
-    member.swarm_member.rounds.context.storage.check_checkpoint = check_nothing
+    member.swarm_member.runner.context.storage.check_checkpoint = check_nothing
 
 
 def has_layers(report: RoundReport) -> bool:

@@ -9,11 +9,11 @@ import trio
 
 from p2pfl_torrent.core.errors import UpdateError
 from p2pfl_torrent.core.user_events import ManifestSeen
-from p2pfl_torrent.peer.array_peer import ArrayPeer
+from p2pfl_torrent.peer.peer_runner import PeerRunner
 from tests.peer.swarms import Member, all_done, swarm, until
 
 
-def part(node: ArrayPeer, name: str) -> Any:
+def part(node: PeerRunner, name: str) -> Any:
     return {
         "store": node.member.store,
         "checkpoints": node.member.checkpoints,
@@ -22,7 +22,7 @@ def part(node: ArrayPeer, name: str) -> Any:
 
 
 def cancel_after(
-    node: ArrayPeer, scope: trio.CancelScope, name: str, method: str, phase: str
+    node: PeerRunner, scope: trio.CancelScope, name: str, method: str, phase: str
 ) -> None:
     """Cancel ``scope`` once, after a method of a component has been called in a phase."""
     owner = part(node, name)

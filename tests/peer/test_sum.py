@@ -262,7 +262,7 @@ def test_wrong_arguments_are_refused_and_do_not_count_as_a_call():
                 peer.sum(values)
         with pytest.raises(SumError, match="single numbers"):
             peer.sum({}, show={"x": [1, 2]})
-        assert peer._inner.member.value_sums.places.next.index == 0
+        assert peer._runner.member.value_sums.places.next.index == 0
         total = peer.sum({"x": -0.1, "none": np.zeros((0, 3))})
         assert (total["x"], total["none"].shape) == (-0.1, (0, 3))
         assert peer.sum({}, show={"x": 1}).by_site == {peer.peer_id: {"x": 1.0}}

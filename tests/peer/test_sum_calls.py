@@ -143,7 +143,7 @@ async def test_values_that_were_unmasked_are_not_offered_again(tmp_path, monkeyp
 def test_a_sum_after_a_repeated_round_is_not_that_of_the_round_before(start, stage):
     def end_round(n):
         for each in (Stage.EXCHANGED, Stage.TRAINING):
-            peer._inner.member.value_sums.places.enter(2, each)
+            peer._runner.member.value_sums.places.enter(2, each)
             if each is stage:
                 total = peer.sum({"n": n})["n"]
         return total

@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 
 from p2pfl_torrent.peer.model.local_model import LocalModel
-from p2pfl_torrent.peer.peer_runner import run_peer
 from p2pfl_torrent.store import Checkpoints, Store
 from tests.peer.faults.test_restart import one_round, restarted
 
@@ -56,9 +55,7 @@ async def test_a_restart_verifies_the_store_in_other_threads(
 ) -> None:
     await one_round(tmp_path)
     threads.clear()
-    async with run_peer(restarted(tmp_path)) as node:
-        assert {known.merged_in for known in node.member.connection.exchange.machine.registry} == {
-            1
-        }
+    async with restarted(tmp_path).run() as member:
+        assert {known.merged_in for known in member.connection.exchange.machine.registry} == {1}
     assert threads.keys() == {"verified_blocks"}
     assert threading.get_ident() not in threads["verified_blocks"]

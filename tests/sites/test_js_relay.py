@@ -57,4 +57,4 @@ async def test_it_carries_the_rounds(relay_addresses: list[str], uses_websocket:
             pass
     for member in members:
         assert set(relays_used(member)) == {relay}
-        assert member.node.statistics().bytes_relayed_down > 2 * MODEL_BYTES
+        assert member.swarm_member.statistics().bytes_relayed_down > 2 * MODEL_BYTES

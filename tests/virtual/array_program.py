@@ -6,8 +6,7 @@ import trio
 
 from p2pfl_torrent.core.model.drift_correction import next_controls
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
-from p2pfl_torrent.peer.array_peer import ArrayPeer
-from p2pfl_torrent.peer.peer_runner import run_peer
+from p2pfl_torrent.peer.peer_runner import PeerRunner
 from p2pfl_torrent.peer.sum_result import CallOrigins, SumArguments
 from tests.virtual.ledger import TENSORS, Weights, samples_of
 from tests.virtual.sites import STEPS, Site
@@ -19,7 +18,7 @@ class ArrayProgram:
     def __init__(self, site: Site) -> None:
         self._site = site
         spec = ModelSpec(tuple(TensorSpec(name, "F32", (site.case.values,)) for name in TENSORS))
-        self._peer = site.observe(ArrayPeer(site.config, spec, site.start_weights()))
+        self._peer = site.observe(PeerRunner(site.config, spec, site.start_weights()))
         self._scope = trio.CancelScope()
 
     def stop(self, error: BaseException) -> None:
@@ -28,31 +27,31 @@ class ArrayProgram:
 
     async def run(self) -> Weights | None:
         with self._scope:
-            async with run_peer(self._peer):
+            async with self._peer.run():
                 await self._loop()
                 self._site.enter("leaving")
-            return self._peer.final_weights.weights
+            return self._peer.member.final_weights.weights
         return None
 
     async def _loop(self) -> None:
         site = self._site
         peer = self._peer
-        weights = start = peer.start_weights()
+        weights = start = peer.member.start_weights()
         origins = CallOrigins()
-        for round in peer.rounds():
+        for round in peer.member.rounds():
             site.round = round
-            samples = samples_of(site.number) if peer.is_drawn else 0
+            samples = samples_of(site.number) if peer.member.is_drawn else 0
             if site.case.calls_sum:
                 site.enter("summing")
                 site.sums.append((round, await _sum(peer, origins, round << site.number)))
             site.enter("training")
-            if peer.is_drawn:
+            if peer.member.is_drawn:
                 weights = await self._train(weights, round)
             if site.is_gone:
                 return
             site.enter("waiting")
-            result = await peer.exchange(self._update(start, weights), samples, {})
-            peer.finished(result.report)
+            result = await peer.member.exchange(self._update(start, weights), samples, {})
+            peer.member.reports.finished(result.report)
             weights = result.weights or weights
             start = result.weights or start
 
@@ -61,9 +60,9 @@ class ArrayProgram:
         trained = site.ledger.train(start, site.number, round)
         for done in range(1, STEPS + 1):
             await trio.sleep(site.step_seconds)
-            self._peer.work.report(done, STEPS)
-            self._peer.progress(done, STEPS, None)
-            if self._peer.check_due():
+            self._peer.member.work.report(done, STEPS)
+            self._peer.member.progress(done, STEPS, None)
+            if self._peer.member.check_due():
                 return site.ledger.train(start, site.number, round, STEPS / done)
         return trained
 
@@ -77,7 +76,7 @@ class ArrayProgram:
         return update
 
 
-async def _sum(peer: ArrayPeer, origins: CallOrigins, value: int) -> int:
+async def _sum(peer: PeerRunner, origins: CallOrigins, value: int) -> int:
     call = SumArguments({"value": value}, None, origins.current("value"))
-    result = await peer.sum(call.arrays, call.shown, call.origin, call.labels)
+    result = await peer.member.sum(call.arrays, call.shown, call.origin, call.labels)
     return call.convert(result, peer.config)["value"]

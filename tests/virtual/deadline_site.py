@@ -14,9 +14,8 @@ from p2pfl_torrent.config import combine_sources
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from p2pfl_torrent.core.routes.reduce.round_state import RoundState
 from p2pfl_torrent.core.user_events import ChunkReceived, DeadlineSet, RoundClosed
-from p2pfl_torrent.peer.array_peer import ArrayPeer
 from p2pfl_torrent.peer.peer_identity import identity_of
-from p2pfl_torrent.peer.peer_runner import run_peer
+from p2pfl_torrent.peer.peer_runner import PeerRunner
 from tests.virtual.cases import Case
 from tests.virtual.ledger import TENSORS, Ledger, Weights, samples_of
 from tests.virtual.network import Machine
@@ -61,7 +60,7 @@ class DeadlineSite:
         final: the model with which it has left.
     """
 
-    peer: ArrayPeer
+    peer: PeerRunner
     final: Weights
 
     def __init__(self, number: int, case: Case, ledger: Ledger) -> None:
@@ -94,13 +93,13 @@ class DeadlineSite:
         }
         spec = ModelSpec(tuple(TensorSpec(name, "F32", (case.values,)) for name in TENSORS))
         zeros = {name: np.zeros(case.values, np.float32) for name in TENSORS}
-        self.peer = ArrayPeer(combine_sources(keys, case.settings), spec, zeros)
+        self.peer = PeerRunner(combine_sources(keys, case.settings), spec, zeros)
         self.peer.feed.subscribe().put = lambda event, t: self._record(event)
         task_status.started(f"/ip4/{self._machine.ip}/tcp/{PORT}/p2p/{self.id}")
-        async with run_peer(self.peer):
+        async with self.peer.run():
             self.layout = self.peer.member.layout
             await self._train()
-        self.final = self.peer.final_weights.weights
+        self.final = self.peer.member.final_weights.weights
 
     def warnings(self, topic: str) -> list[str]:
         """Return the messages of the peer's warnings on a topic."""
@@ -135,14 +134,14 @@ class DeadlineSite:
                     self.averages[event.round, chunk] = _starts_of_averages(route.state, chunk)
 
     async def _train(self) -> None:
-        weights = self.peer.start_weights()
-        for round in self.peer.rounds():
+        weights = self.peer.member.start_weights()
+        for round in self.peer.member.rounds():
             self._set_rate(round)
             weights = self._ledger.train(weights, self.number, round)
             await take_steps(self.peer, self._case.trainings[self.number], STEPS)
             began_at = timeline.now
-            result = await self.peer.exchange(weights, samples_of(self.number), {})
-            self.peer.finished(result.report)
+            result = await self.peer.member.exchange(weights, samples_of(self.number), {})
+            self.peer.member.reports.finished(result.report)
             if result.report.solo:  # the others have taken it for dead, and finished the run
                 self.is_lost = True
                 return

@@ -20,9 +20,8 @@ from p2pfl_torrent.config import combine_sources
 from p2pfl_torrent.core import user_events as events
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from p2pfl_torrent.overlay.reach.relay_server import RelayServer
-from p2pfl_torrent.peer.array_peer import ArrayPeer
 from p2pfl_torrent.peer.peer_identity import identity_of
-from p2pfl_torrent.peer.peer_runner import run_peer
+from p2pfl_torrent.peer.peer_runner import PeerRunner
 from tests.virtual.cases import Outcome
 from tests.virtual.checks import ACCUSATIONS
 from tests.virtual.healthy_cases import LONGEST_RUN, HealthyCase
@@ -97,31 +96,31 @@ class Program:
         }
         values = np.random.default_rng(0).standard_normal(case.model_bytes // 4, np.float32)
         spec = ModelSpec((TensorSpec("w", "F32", values.shape),))
-        peer = ArrayPeer(combine_sources(keys, case.settings), spec, {"w": values})
+        peer = PeerRunner(combine_sources(keys, case.settings), spec, {"w": values})
         peer.feed.subscribe().put = lambda event, t: self.history.append((timeline.now, event))
-        async with run_peer(peer):
+        async with peer.run():
             self._end_phase("joining")
             await self._train(peer)
         self._end_phase("leaving")
-        self.final = peer.final_weights.weights["w"].tobytes()
+        self.final = peer.member.final_weights.weights["w"].tobytes()
 
     def _end_phase(self, name: str) -> None:
         seconds = timeline.now - self._trained
         totals = np.array([self.machine.bytes_written, self.machine.writes, seconds])
         self.costs[name] = totals - sum(self.costs.values())
 
-    async def _train(self, peer: ArrayPeer) -> None:
-        weights = peer.start_weights()
-        for round in peer.rounds():
+    async def _train(self, peer: PeerRunner) -> None:
+        weights = peer.member.start_weights()
+        for round in peer.member.rounds():
             self.machine.rate = self._site.rates[round - 1]
             change = 0.01 * self._rng.standard_normal(weights["w"].size, np.float32)
             weights = {"w": weights["w"] + change}
             await trio.sleep(self._site.training)
             self._trained += self._site.training
             began_at = timeline.now
-            neighbours = {each.peer for each in peer.statistics().neighbours}
-            result = await peer.exchange(weights, 100, {})
-            peer.finished(result.report)
+            neighbours = {each.peer for each in peer.member.statistics().neighbours}
+            result = await peer.member.exchange(weights, 100, {})
+            peer.member.reports.finished(result.report)
             weights = result.weights or weights
             model = zlib.crc32(weights["w"].tobytes())
             self.calls.append(Call(result.report, model, neighbours, began_at, timeline.now))

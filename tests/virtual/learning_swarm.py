@@ -16,9 +16,8 @@ from p2pfl_torrent.config import combine_sources
 from p2pfl_torrent.core.lifecycle.model_check import OTHER_RESULT
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec, model_hash
 from p2pfl_torrent.core.user_events import ChoiceMade, MemberChanged
-from p2pfl_torrent.peer.array_peer import ArrayPeer
 from p2pfl_torrent.peer.peer_identity import identity_of
-from p2pfl_torrent.peer.peer_runner import run_peer
+from p2pfl_torrent.peer.peer_runner import PeerRunner
 from tests.virtual.cases import Outcome
 from tests.virtual.healthy_swarm import OWN_MODELS
 from tests.virtual.learning_cases import FAST, LearningCase
@@ -75,31 +74,31 @@ class LearningSite:
         }
         weights = self._swarm.task.start_weights()
         spec = ModelSpec(tuple(TensorSpec(name, "F32", w.shape) for name, w in weights.items()))
-        peer = ArrayPeer(combine_sources(keys, case.settings), spec, weights)
+        peer = PeerRunner(combine_sources(keys, case.settings), spec, weights)
         peer.feed.subscribe().put = self._record
         task_status.started(f"/ip4/{self.machine.ip}/tcp/{PORT}/p2p/{self.id}")
-        async with run_peer(peer):
+        async with peer.run():
             await self._train(peer)
-        self.final_hash = model_hash(spec, peer.final_weights.weights)
+        self.final_hash = model_hash(spec, peer.member.final_weights.weights)
 
     def _record(self, event: object, t: float) -> None:
         if isinstance(event, LOGGED):
             self.history.append((timeline.now, event))
 
-    async def _train(self, peer: ArrayPeer) -> None:
+    async def _train(self, peer: PeerRunner) -> None:
         case = self._swarm.case
         task = self._swarm.task
         training = max(case.training, case.first_training if self.number == 0 else 0)
         training *= case.slowdowns[self.number] if case.slowdowns else 1
-        weights = peer.start_weights()
-        for round in peer.rounds():
+        weights = peer.member.start_weights()
+        for round in peer.member.rounds():
             self._swarm.begin_round(round)
             steps = await take_steps(peer, training, STEPS)
             weights = task.train(weights, self.number, round, steps)
             if case.false_downlink and self.number == 1:
                 _claim_downlink(peer, case.false_downlink)
-            result = await peer.exchange(weights, len(task.samples[self.number]), {})
-            peer.finished(result.report)
+            result = await peer.member.exchange(weights, len(task.samples[self.number]), {})
+            peer.member.reports.finished(result.report)
             self.reports.append(result.report)
             if result.report.solo:  # the others have taken it for dead, and finished the run
                 return
@@ -187,7 +186,7 @@ class LearningSwarm:
         return sorted(text.splitlines())
 
 
-def _claim_downlink(peer: ArrayPeer, rate: int) -> None:
+def _claim_downlink(peer: PeerRunner, rate: int) -> None:
     """Make a peer report a downlink that it has not measured."""
     machine = peer.member.life.machine
     machine.route.review_downlink = lambda now: rate

@@ -16,9 +16,8 @@ from p2pfl_torrent import RoundReport, WarningIssued
 from p2pfl_torrent.config import combine_sources
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from p2pfl_torrent.core.round.round_merger import RoundMerger
-from p2pfl_torrent.peer.array_peer import ArrayPeer
 from p2pfl_torrent.peer.peer_identity import identity_of
-from p2pfl_torrent.peer.peer_runner import run_peer
+from p2pfl_torrent.peer.peer_runner import PeerRunner
 from tests.virtual.cases import Outcome
 from tests.virtual.deadline_swarm import Decisions
 from tests.virtual.learning_swarm import LOGGED, PORT, describe_event
@@ -82,11 +81,11 @@ class SceneSite:
         }
         weights = self._task.start_weights()
         spec = ModelSpec(tuple(TensorSpec(name, "F32", w.shape) for name, w in weights.items()))
-        peer = ArrayPeer(combine_sources(keys, scene.settings), spec, weights)
+        peer = PeerRunner(combine_sources(keys, scene.settings), spec, weights)
         peer.feed.subscribe().put = self._record
-        async with run_peer(peer):
+        async with peer.run():
             await self._train(peer, swarm)
-        self.final = _copy(peer.final_weights.weights)
+        self.final = _copy(peer.member.final_weights.weights)
 
     async def sleep(self, seconds: float) -> None:
         """Stop the machine for a time."""
@@ -109,20 +108,20 @@ class SceneSite:
         if isinstance(event, LOGGED):
             self.history.append((timeline.now, event))
 
-    async def _train(self, peer: ArrayPeer, swarm: SceneSwarm) -> None:
+    async def _train(self, peer: PeerRunner, swarm: SceneSwarm) -> None:
         scene = self._scene
         seconds = scene.training * (1 + 0.02 * self.number)
         seconds *= scene.slowdowns[self.number] if scene.slowdowns else 1
-        weights = peer.start_weights()
-        for round in peer.rounds():
+        weights = peer.member.start_weights()
+        for round in peer.member.rounds():
             swarm.begin_round(round)
             weights = self._task.train(weights, self.number, round)
             await trio.sleep(seconds)
             self.trained.add(round)
             if scene.mishap is not None and round >= scene.mishap.first:
                 self.has_trained.set()
-            result = await peer.exchange(weights, len(self._task.samples[self.number]), {})
-            peer.finished(result.report)
+            result = await peer.member.exchange(weights, len(self._task.samples[self.number]), {})
+            peer.member.reports.finished(result.report)
             self.reports.append(result.report)
             self.ended_at = timeline.now
             weights = _copy(result.weights or weights)

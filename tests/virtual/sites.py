@@ -10,15 +10,16 @@ from collections.abc import Callable, Collection, Set
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Protocol
+from typing import Any, Protocol
 
 import trio
 
 from p2pfl_torrent import PeerConfig, PeerStoppedError
 from p2pfl_torrent.config import combine_sources
 from p2pfl_torrent.core import user_events as events
-from p2pfl_torrent.peer.array_peer import ArrayPeer
+from p2pfl_torrent.peer.member.swarm_member import SwarmMember
 from p2pfl_torrent.peer.peer_identity import identity_of
+from p2pfl_torrent.peer.peer_runner import PeerRunner
 from p2pfl_torrent.runlog.history.own_site import OwnSite
 from simulation.wait_watch import Terminal, WaitEvent, WaitWatch
 from tests.virtual import threads
@@ -71,7 +72,7 @@ class Site:
 
     config: PeerConfig
     next_config: PeerConfig  # for its restarts
-    peer: ArrayPeer
+    peer: PeerRunner
 
     def __init__(
         self,
@@ -115,21 +116,33 @@ class Site:
     def start_weights(self) -> Weights:
         return self.ledger.start_weights(0 if self.case.uses_init else self.number)
 
-    def observe(self, peer: ArrayPeer) -> ArrayPeer:
+    def observe(self, peer: PeerRunner) -> PeerRunner:
         """Follow the events of the program's peer, and return it."""
         self.peer = peer
         peer.feed.subscribe().put = lambda event, t: self.note(event)
-        check_due = peer.check_due
+        join = peer._join
+
+        async def join_and_follow(*arguments: Any) -> Any:
+            other_swarm = await join(*arguments)
+            self._follow_short_rounds(peer.member)
+            return other_swarm
+
+        peer._join = join_and_follow
+        return peer
+
+    def _follow_short_rounds(self, member: SwarmMember) -> None:
+        check_due = member.check_due
 
         def note_if_due() -> bool:
             if is_due := check_due():
-                self.ledger.note_short_round(self.number, self.round, peer.work.steps.done / STEPS)
+                self.ledger.note_short_round(
+                    self.number, self.round, member.work.steps.done / STEPS
+                )
                 if self.case.program != "rounds":  # which enters that phase itself
                     threads.call(self.enter, "waiting")
             return is_due
 
-        peer.check_due = note_if_due
-        return peer
+        member.check_due = note_if_due
 
     def enter(self, phase: str) -> None:
         self.phase = phase

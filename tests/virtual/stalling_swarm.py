@@ -14,7 +14,7 @@ from sklearn.datasets import load_digits
 from torch import nn
 
 from p2pfl_torrent import attach
-from p2pfl_torrent.peer import peer_parts
+from p2pfl_torrent.peer import base_peer
 from p2pfl_torrent.peer.model import program_sensor
 from p2pfl_torrent.peer.peer_identity import identity_of
 from tests.virtual import threads
@@ -36,7 +36,7 @@ DEADLINE = 5.0
 STALL = 8.0
 
 threads.install()
-peer_parts.ProgramSensor = lambda: program_sensor.ProgramSensor(processor_seconds=lambda: 0.0)
+base_peer.ProgramSensor = lambda: program_sensor.ProgramSensor(processor_seconds=lambda: 0.0)
 torch.set_num_threads(1)
 
 

@@ -116,17 +116,17 @@ class _Run:
             raise trio.RunFinishedError
         return how(*arguments)
 
-    def run_sync_soon(self, *arguments: object) -> None:
+    def run_sync_soon(self, *arguments: object, idempotent: bool = False) -> None:
         self.enter(call, *arguments)
 
 
 def install() -> None:
     """Make the blocking `Peer` use these threads, and the one trio run of the virtual world."""
-    from p2pfl_torrent.peer import blocking_peer
-    from p2pfl_torrent.peer.model import interruption
+    from p2pfl_torrent.peer import peer_runner
+    from p2pfl_torrent.peer.model import network_thread
 
-    blocking_peer.threading = interruption.threading = SimpleNamespace(Thread=Thread, Lock=Lock)
-    blocking_peer.trio = own = SimpleNamespace(**vars(trio))
+    network_thread.threading = SimpleNamespace(Thread=Thread, Lock=Lock)
+    network_thread.trio = own = SimpleNamespace(**vars(trio))
     own.run = lambda function: wait(_Run().main, function)
     own.lowlevel = SimpleNamespace(
         current_trio_token=_Run.current.get, current_task=trio.lowlevel.current_task
@@ -134,4 +134,8 @@ def install() -> None:
     own.from_thread = SimpleNamespace(
         run=lambda *arguments, trio_token: trio_token.enter(wait, *arguments),
         run_sync=lambda *arguments, trio_token: trio_token.enter(call, *arguments),
+    )
+    peer_runner.trio = SimpleNamespace(**vars(trio))
+    peer_runner.trio.lowlevel = SimpleNamespace(
+        current_trio_token=lambda: _Run.current.get(None) or trio.lowlevel.current_trio_token()
     )

@@ -18,9 +18,9 @@ from p2pfl_torrent import P2PFLWarning, Peer, PeerStoppedError, WarningIssued, a
 from p2pfl_torrent import Site as AttachedSite
 from p2pfl_torrent.integrations.exchange_schedule import Training
 from p2pfl_torrent.integrations.trainer_schedule import TrainerSchedule
-from p2pfl_torrent.peer import peer_parts
-from p2pfl_torrent.peer.array_peer import ArrayPeer
+from p2pfl_torrent.peer import base_peer
 from p2pfl_torrent.peer.model import program_sensor
+from p2pfl_torrent.peer.peer_runner import PeerRunner
 from tests.virtual import threads
 from tests.virtual.ledger import Weights, samples_of
 from tests.virtual.sites import START_ALL, STEPS, ProgramError, Site
@@ -28,8 +28,8 @@ from tests.virtual.sites import START_ALL, STEPS, ProgramError, Site
 _SITE: ContextVar[Site] = ContextVar("site")
 
 threads.install()
-peer_parts.ArrayPeer = lambda *arguments: _SITE.get().observe(ArrayPeer(*arguments))
-peer_parts.ProgramSensor = lambda: program_sensor.ProgramSensor(processor_seconds=lambda: 0.0)
+base_peer.PeerRunner = lambda *arguments: _SITE.get().observe(PeerRunner(*arguments))
+base_peer.ProgramSensor = lambda: program_sensor.ProgramSensor(processor_seconds=lambda: 0.0)
 torch.set_num_threads(1)
 torch.optim.SGD([torch.zeros(1)]).step()  # imports its modules once for all forks
 
@@ -80,7 +80,7 @@ class TorchProgram(ABC):
     def _train(self, peer: Peer | None, count_step: Callable[[], object]) -> None:
         """Take a step, count it unless the loop ends early, and save a checkpoint."""
         site = self._site
-        site.round = round = min(site.peer.round, site.case.rounds)
+        site.round = round = min(site.peer.member.round, site.case.rounds)
         if peer is not None and site.case.calls_sum and round != self._summed_round:
             self._summed_round = round
             threads.call(site.enter, "summing")

@@ -94,7 +94,7 @@ class Witness:
         from p2pfl_torrent.core.round.round_runner import RoundRunner
         from p2pfl_torrent.core.round_report import with_scores_after
         from p2pfl_torrent.peer import peer_runner
-        from p2pfl_torrent.peer.array_peer import ArrayPeer
+        from p2pfl_torrent.peer.member.round_reports import RoundReports
         from p2pfl_torrent.peer.node.event_feed import EventFeed
         from testnet.virtual.links import Lane
         from tests.virtual.scene_task import MarkedTask
@@ -106,7 +106,7 @@ class Witness:
         _after(network, "kill", self._note_kill)
         _after(Lane, "occupy", self._note_segment)
         peer_runner.record_run = self._take_samples
-        finished = ArrayPeer.finished
+        finished = RoundReports.finished
         make_update = RoundRunner.make_update
         close = RoundRunner.close
 
@@ -119,12 +119,12 @@ class Witness:
             self._note_model(rounds)
             return result
 
-        def finish_with_score(peer, report):
+        def finish_with_score(reports, report):
             if report.model_hash in self._scores:
                 report = with_scores_after(report, {"accuracy": self._scores[report.model_hash]})
-            finished(peer, report)
+            finished(reports, report)
 
-        ArrayPeer.finished = finish_with_score
+        RoundReports.finished = finish_with_score
         RoundRunner.make_update = make_and_note
         RoundRunner.close = close_and_note
 

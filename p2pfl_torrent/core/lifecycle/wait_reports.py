@@ -62,14 +62,22 @@ class ModelWaitNotice:
 class WaitReports:
     """Turns what ``waiting.decide`` returns into events, whenever the awaited members change.
 
-    Attributes:
+    Args:
         go_on_file: the path of the file by which the user can end the patience.
         advises_min_work: as in ``WaitingForWork``.
     """
 
-    def __init__(self, runtime: Runtime, state: ExchangeState, membership: Membership) -> None:
-        self.go_on_file = ""
-        self.advises_min_work = True
+    def __init__(
+        self,
+        runtime: Runtime,
+        state: ExchangeState,
+        membership: Membership,
+        *,
+        go_on_file: str,
+        advises_min_work: bool,
+    ) -> None:
+        self.go_on_file = go_on_file
+        self._advises_min_work = advises_min_work
         self._runtime = runtime
         self._state = state
         self._membership = membership
@@ -158,7 +166,7 @@ class WaitReports:
                 seconds = max(0.0, state.latest_close(now + seconds) - now)
             file = "" if are_needed else file
             event = WaitingForWork(
-                self._round, usual, key, round(seconds), file, are_needed, self.advises_min_work
+                self._round, usual, key, round(seconds), file, are_needed, self._advises_min_work
             )
             self._runtime.emit(event)
         return bool(members)

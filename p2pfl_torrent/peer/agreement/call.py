@@ -34,7 +34,6 @@ from p2pfl_torrent.learning.summed_tensors import array_to_tensor, is_tensor
 from p2pfl_torrent.peer.agreement.collecting import result_alone
 from p2pfl_torrent.peer.agreement.site_input import Booleans, SiteInput
 from p2pfl_torrent.peer.agreement.site_result import check_fit, obtain_result, review
-from p2pfl_torrent.peer.blocking_peer import SIGNAL_LATENCY
 from p2pfl_torrent.peer.entry_point import (
     Addresses,
     Deadline,
@@ -45,6 +44,7 @@ from p2pfl_torrent.peer.entry_point import (
 )
 from p2pfl_torrent.peer.joining.agreed_result import note_call, stored_result
 from p2pfl_torrent.peer.joining.site_return import choose_directory
+from p2pfl_torrent.peer.model.network_thread import SIGNAL_LATENCY
 from p2pfl_torrent.peer.node.event_feed import EventFeed
 from p2pfl_torrent.peer.node.stored_settings import with_stored_admission
 from p2pfl_torrent.peer.peer_runner import check_main_guard

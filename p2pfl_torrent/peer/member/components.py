@@ -12,6 +12,8 @@ from functools import partial
 import msgspec
 import trio
 
+from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.config.combination_checks import short_round_conflict
 from p2pfl_torrent.config.open_keys import patience_of
 from p2pfl_torrent.config.stored_runs import defaults_in_use
 from p2pfl_torrent.core.decoding import MALFORMED, prepared
@@ -21,6 +23,7 @@ from p2pfl_torrent.core.exchange.exchange_state import ExchangePolicy
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.lifecycle.gathering import RECENT_ROUNDS
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
+from p2pfl_torrent.core.lifecycle.own_activity import WorkSensor
 from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.peers import PeerId
@@ -53,6 +56,7 @@ from p2pfl_torrent.store import (
     quarantine,
     save_genesis,
 )
+from p2pfl_torrent.store.go_on_file import go_on_path
 from p2pfl_torrent.store.restart_files import save_defaults
 from p2pfl_torrent.store.stored_model import save_spec
 
@@ -199,6 +203,7 @@ def make_lifecycle(
     connection: SwarmConnection,
     runtime: PeerRuntime,
     sums: SecureRounds | None,
+    sensor: WorkSensor | None,
 ) -> Lifecycle:
     """Create the state machine that takes this peer from round to round."""
     config = local.config
@@ -211,7 +216,16 @@ def make_lifecycle(
         is_networked=config.bittorrent.enable,
         recent_members=partial(recent_members, store),
         sums=sums,
+        go_on_file=go_on_path(local.state_dir),
+        advises_min_work=could_use_min_work(config),
+        has_temporary_key=local.has_temporary_key,
+        sensor=sensor,
     )
+
+
+def could_use_min_work(config: PeerConfig) -> bool:
+    """Whether ``federate.min_work`` is not set, and would fit the other settings."""
+    return config.federate.min_work == 1 and not short_round_conflict(config)
 
 
 def make_scorer(

@@ -36,7 +36,7 @@ from p2pfl_torrent.system.files import read_file
 
 
 class GradientSource(Protocol):
-    """The part of `GradientStats` that ranking uses. So an `ArrayPeer` needs no torch."""
+    """The part of `GradientStats` that ranking uses. So a `SwarmMember` needs no torch."""
 
     @property
     def has_samples(self) -> bool:

@@ -22,6 +22,7 @@ from p2pfl_torrent.core.transfer.manifest import UpdateId
 from p2pfl_torrent.core.user_events import PeerEvent, RoundStarted
 from p2pfl_torrent.peer.joining.swarm_setup import StartWeights
 from p2pfl_torrent.peer.network.swarm_connection import SwarmConnection
+from p2pfl_torrent.peer.weights.shared_files import SharedFiles
 from p2pfl_torrent.peer.weights.state_fetcher import StateFetcher
 from p2pfl_torrent.store import Checkpoints, Store, StoreError
 
@@ -34,7 +35,6 @@ class PeerRuntime:
         total: number of rounds of the run.
         is_networked: whether updates are exchanged at all.
         num_checkpoints: how many checkpoints to keep.
-        bytes_sent, downloaders: as the methods of ``Runtime``.
     """
 
     def __init__(
@@ -49,9 +49,8 @@ class PeerRuntime:
         checkpoints: Checkpoints,
         connection: SwarmConnection,
         state_fetcher: StateFetcher,
+        shared_files: SharedFiles,
         emit: Callable[[PeerEvent], None],
-        bytes_sent: Callable[[], int],
-        downloaders: Callable[[], Set[PeerId]],
         nursery: trio.Nursery,
     ) -> None:
         self._nursery = nursery
@@ -67,8 +66,7 @@ class PeerRuntime:
         self._disk_writer = connection.exchange.disk_writer
         self._state_fetcher = state_fetcher
         self._emit = emit
-        self._bytes_sent = bytes_sent
-        self._downloaders = downloaders
+        self._shared_files = shared_files
         self._contained: dict[PeerId, tuple[bytes, ...]] = {}
 
     def now(self) -> float:
@@ -162,10 +160,10 @@ class PeerRuntime:
         )
 
     def bytes_sent(self) -> int:
-        return self._bytes_sent()
+        return self._exchange.machine.uploader.bytes_uploaded + self._shared_files.bytes_sent
 
     def downloaders(self) -> Set[PeerId]:
-        return self._downloaders()
+        return self._shared_files.downloaders()
 
     # --- what is stored ----------------------------------------------------------------------
 

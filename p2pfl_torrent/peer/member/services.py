@@ -30,7 +30,7 @@ from p2pfl_torrent.peer.network.member_requests import MemberRequests
 from p2pfl_torrent.peer.network.swarm_connection import SwarmConnection
 from p2pfl_torrent.peer.node.local_peer import LocalPeer
 from p2pfl_torrent.store import StoreError
-from p2pfl_torrent.store.go_on_file import go_on_path, take_go_on
+from p2pfl_torrent.store.go_on_file import take_go_on
 from p2pfl_torrent.store.record_files import EarlierRecords, RecordArchive, RecordLog
 from p2pfl_torrent.store.restart_files import load_absences, save_absences
 from p2pfl_torrent.store.sum_files import SumFiles
@@ -93,10 +93,8 @@ def start_record_download(
 
 def start_absences(local: LocalPeer, swarm: bytes, life: Lifecycle, nursery: trio.Nursery) -> None:
     """Restore the absences, save their changes, and let the user end a wait."""
-    life.activity.has_temporary_key = local.has_temporary_key
     if not life.is_networked:
         return
-    life.wait_reports.go_on_file = go_on_path(local.state_dir)
     if not life.round_terms.has_deadline and (saved := load_absences(local.state_dir, swarm)):
         life.pace.absences.restore(saved, trio.current_time())
     nursery.start_soon(_keep, local, swarm, life)

@@ -121,6 +121,7 @@ class LocalModel:
         steps: as the argument.
         watch: observes the program's training.
         corrections: for unlike data.
+        knows_data_classes: whether ``same`` or ``agree`` settles the classes of the site's data.
         earlier_spec: what a swarm of an earlier version has in place of ``spec``, if that differs.
 
     Raises:
@@ -160,6 +161,8 @@ class LocalModel:
         for warning in config_warnings(config):
             warn_user(warning)
         self.model = model
+        declared = split_data_classes(same)[0] or ()
+        self.knows_data_classes = "class_to_idx" in declared or bool(config.storage.agreement_dir)
         self._exchanged = _exchanged_module(config, model)
         self._tasks = frozen_tasks(self._exchanged)
         with _explained(self._exchanged):

@@ -40,7 +40,6 @@ class Refusals:
         start_soon: starts the task that reports, if a peer is refused before ``run`` is called.
 
     Attributes:
-        present: returns the peers that are in the swarm now, this one included.
         is_between_runs: returns whether this peer has done its last round, or waits for sites
             that are in another run. Another swarm's name is then not reported.
     """
@@ -51,7 +50,7 @@ class Refusals:
         emit: Callable[[PeerEvent], None],
         start_soon: Callable[[Callable[[], Awaitable[None]]], None],
     ) -> None:
-        self.present: Callable[[], Collection[str]] = tuple
+        self._present: Callable[[], Collection[str]] = tuple
         self.is_between_runs: Callable[[], bool] = lambda: False
         self._start_soon = start_soon
         self._is_reporting = False
@@ -67,6 +66,13 @@ class Refusals:
         """Set this peer's terms, with the configured schedule, and the swarm that it offers."""
         self._terms = terms
         self._genesis = genesis
+
+    def follow_swarm(
+        self, present: Callable[[], Collection[str]], is_between_runs: Callable[[], bool]
+    ) -> None:
+        """Serve a swarm from now on. ``present`` returns the peers in it, this one included."""
+        self._present = present
+        self.is_between_runs = is_between_runs
 
     def join_received(self, join: Join, peer: PeerId) -> None:
         """Note a request to join. Only a peer's last one counts, as it may adapt its terms.
@@ -130,7 +136,7 @@ class Refusals:
         if reason.startswith(OTHER_NAME) and self.is_between_runs():
             return
         # A site in ``agree`` registers as joining, so that a node relays for it.
-        is_absent = peer not in self.present() or AGREED in reason
+        is_absent = peer not in self._present() or AGREED in reason
         if reason and is_absent and reason not in self._reported.get(peer, ()):
             self._reported.setdefault(peer, []).append(reason)
             self._emit(JoinRefused(peer, reason))
@@ -178,7 +184,7 @@ class Refusals:
         )
 
     def _absent(self, peers: Collection[PeerId]) -> tuple[PeerId, ...]:
-        present = self.present()
+        present = self._present()
         return tuple(peer for peer in peers if peer not in present)
 
     def describe_absent(self) -> str:

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 from p2pfl_torrent.config import ConfigSources, PeerConfig
 from p2pfl_torrent.config.open_keys import with_rounds
-from p2pfl_torrent.core.errors import ConfigError, SumError
+from p2pfl_torrent.core.errors import ConfigError, PeerStoppedError, SumError
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.round.short_rounds import Steps
 from p2pfl_torrent.core.round_report import RoundReport
@@ -20,7 +20,6 @@ from p2pfl_torrent.learning.optimizers import Optimizers
 from p2pfl_torrent.learning.ranks.rank_group import RankGroup, count_ranks
 from p2pfl_torrent.learning.ranks.sharding import SpreadModel
 from p2pfl_torrent.learning.state import Module
-from p2pfl_torrent.peer.blocking_peer import PeerStoppedError
 from p2pfl_torrent.peer.member.inputs import read_config
 from p2pfl_torrent.peer.model.local_model import Evaluate
 from p2pfl_torrent.peer.model.weak_calls import weakly
@@ -110,9 +109,9 @@ class DistributedPeer:
                 make = partial(FirstRankPeer, self._ranks, config, spread, steps)
             self._call("DistributedPeer", create, None)
         self._is_first = self._group is None or self._group.is_first
-        parts = self._peer.parts if self._is_first else None
+        first = self._peer.schedule_link.first if self._is_first else None
         self.schedule_link = ScheduleLink(
-            parts, self._origins, weakly(self._leave_swarm), weakly(self._call), self._steps
+            first, self._origins, weakly(self._leave_swarm), weakly(self._call), self._steps
         )
 
     def _run(self, task: str) -> None:
@@ -159,7 +158,7 @@ class DistributedPeer:
         def leave() -> RoundReport | None:
             self._is_running = False
             self._peer.__exit__(None, None, None)
-            return self._peer.parts.inner.adopted
+            return self._peer.member.adopted
 
         with self._closed_on_error():
             self.schedule_link.correct_report(self._call("__exit__", leave, RoundReport | None))
@@ -224,7 +223,7 @@ class DistributedPeer:
             return False
 
         def check() -> tuple[bool, Steps]:
-            return self._peer.is_due, self._peer.parts.inner.work.steps
+            return self._peer.is_due, self._peer.member.work.steps
 
         return self._due_checks.read(partial(self._ranks.call, "is_due", check, tuple[bool, Steps]))
 
@@ -278,7 +277,7 @@ class DistributedPeer:
         try:
             self._peer.progress(done, total, loss)
         except PeerStoppedError:
-            if not self._peer.parts.interruption.has_happened:
+            if not self._peer.schedule_link.is_interrupted():
                 raise
 
     def statistics(self) -> PeerStatistics:

@@ -25,9 +25,8 @@ from p2pfl_torrent.learning.state import Module, Optimizer
 from p2pfl_torrent.learning.weight_copies import Pair, find_master_weights, refresh_master_weights
 from p2pfl_torrent.peer.blocking_peer import Peer
 from p2pfl_torrent.peer.member.inputs import scores
-from p2pfl_torrent.peer.member.swarm_member import FinalWeights
+from p2pfl_torrent.peer.member.swarm_member import FinalWeights, SwarmMember
 from p2pfl_torrent.peer.model.local_model import Evaluate, LocalModel
-from p2pfl_torrent.peer.peer_parts import PeerParts
 from p2pfl_torrent.peer.ranks.site_ranks import RankSteps, SiteRanks, Task
 from p2pfl_torrent.peer.sum_result import SumArguments
 from p2pfl_torrent.runlog.sources.user_warnings import warn_user
@@ -95,9 +94,9 @@ class WrappedPeer(Peer):
     """The `Peer` inside a `DistributedPeer`."""
 
     @property
-    def parts(self) -> PeerParts:
-        """The peer's parts, for the site's `ScheduleLink`."""
-        return self._parts
+    def member(self) -> SwarmMember:
+        """This peer in its swarm."""
+        return self._runner.member
 
     def sum_arguments(self, arguments: SumArguments) -> Result:
         """As ``sum``, with checked arguments, and a result that can be sent to the other ranks."""

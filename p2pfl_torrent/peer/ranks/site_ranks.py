@@ -15,6 +15,7 @@ from p2pfl_torrent.core.errors import (
     JoinError,
     ModelMismatchError,
     P2PFLError,
+    PeerStoppedError,
     SumError,
     UpdateError,
 )
@@ -22,7 +23,6 @@ from p2pfl_torrent.core.membership.credentials import CredentialError
 from p2pfl_torrent.learning.corrections.corrected_steps import Adjustments, CorrectedSteps
 from p2pfl_torrent.learning.ranks.rank_group import RankError, RankGroup
 from p2pfl_torrent.learning.state import Module
-from p2pfl_torrent.peer.blocking_peer import PeerStoppedError
 
 T = TypeVar("T")
 

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import trio
 
-from p2pfl_torrent.core.advice import FOR_ROUNDS
+from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.core.advice import FOR_ROUNDS, Advice
 from p2pfl_torrent.core.errors import ConfigError, UpdateError
 from p2pfl_torrent.core.lifecycle.ending import Ending
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
@@ -169,3 +170,25 @@ class Departures:
         if self._lists_sites or not addrs or is_hidden(addrs):
             return ""
         return " If it has lost its state directory, give it this site's whole address."
+
+
+def describe_finished_run(config: PeerConfig, last_round: int, advice: Advice) -> str:
+    """Say why a peer that was started after its run's last round has nothing to train."""
+    planned = config.federate.total_round_num
+    if last_round < planned:
+        return (
+            f"This run has stopped early after round {last_round} (federate.patience), so there "
+            "is nothing to train, and the model holds the result."
+        )
+    linger = config.bittorrent.linger if config.bittorrent.enable else 0
+    stays = (
+        f" This peer stays for up to {duration(linger)}, in case others lack the model. "
+        "`p2pfl-torrent export` writes it to a file at once."
+    )
+    return (
+        f"All {planned} rounds of this run are done, so there is nothing to train, and the model "
+        "holds the result. To train on, raise federate.total_round_num at every "
+        f"peer{advice.lengthen_training}. To start over, give every peer a new swarm.name and a "
+        "new storage.state_dir, and copy its identity.key into that directory. With the files of "
+        f"init, `p2pfl-torrent next --fresh` does that for you.{stays if linger else ''}"
+    )

@@ -86,18 +86,17 @@ def adapt_training(sockets: Sockets, processor: Processor) -> None:
     from p2pfl_torrent.learning.demo.sgd import SGD
     from p2pfl_torrent.peer import (
         async_peer,
-        blocking_peer,
-        peer_parts,
+        base_peer,
         peer_runner,
         progress_output,
     )
     from p2pfl_torrent.peer.agreement import call as agree_call
-    from p2pfl_torrent.peer.model import interruption, program_sensor
+    from p2pfl_torrent.peer.model import network_thread, program_sensor
     from p2pfl_torrent.peer.node import site_key
 
-    for module in (agree_call, blocking_peer, interruption, progress_output, live_view):
+    for module in (agree_call, network_thread, progress_output, live_view):
         replace(module, "threading", THREADING)
-    for module in (agree_call, blocking_peer):
+    for module in (agree_call, network_thread):
         replace(module, "trio", _trio_with(sockets))
     replace(progress_output, "INTERVAL", PROGRESS_INTERVAL)
     replace(live_view, "PLAIN_INTERVAL", PROGRESS_INTERVAL)
@@ -106,10 +105,8 @@ def adapt_training(sockets: Sockets, processor: Processor) -> None:
     replace(site_key, "refuse_virtual_state", lambda folder: None)
     replace(async_peer.AsyncPeer, "__init__", _refusal(NO_ASYNC_PEER))
     sensor = program_sensor.ProgramSensor
-    replace(
-        peer_parts, "ProgramSensor", lambda: sensor(processor_seconds=processor.program_seconds)
-    )
-    _charge_rounds(peer_parts.PeerParts, processor)
+    replace(base_peer, "ProgramSensor", lambda: sensor(processor_seconds=processor.program_seconds))
+    _charge_rounds(base_peer.BasePeer, processor)
     charge_coding(processor)
 
     def charge_outermost_step(*arguments: object) -> None:
@@ -158,17 +155,17 @@ def _refusal(message: str) -> Callable[..., NoReturn]:
     return refuse
 
 
-def _charge_rounds(parts_class: Any, processor: Processor) -> None:
+def _charge_rounds(peer_class: Any, processor: Processor) -> None:
     """Wrap the first step of an exchange, and those that load weights.
 
     A wrapper around ``Peer.exchange`` itself would be named in warnings, in place of the program.
     """
-    score_if_due = parts_class.score_if_due
+    score_if_due = peer_class._score_if_due
 
-    def end_training(parts: Any) -> Any:
-        if parts.inner.is_drawn:
+    def end_training(peer: Any) -> Any:
+        if peer.is_drawn:
             processor.charge_round()
-        return score_if_due(parts)
+        return score_if_due(peer)
 
     def then_training(load: Callable[..., Any]) -> Callable[..., Any]:
         def load_and_begin(*arguments: Any) -> Any:
@@ -178,9 +175,9 @@ def _charge_rounds(parts_class: Any, processor: Processor) -> None:
 
         return load_and_begin
 
-    replace(parts_class, "score_if_due", end_training)
-    for name in ("load_start", "apply_result"):
-        replace(parts_class, name, then_training(getattr(parts_class, name)))
+    replace(peer_class, "_score_if_due", end_training)
+    for name in ("_load_start", "_apply_result"):
+        replace(peer_class, name, then_training(getattr(peer_class, name)))
 
 
 def _trio_with(sockets: Sockets) -> SimpleNamespace:

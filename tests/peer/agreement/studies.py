@@ -97,7 +97,7 @@ class Site:
         model = torch.nn.Linear(2, len(classes), bias=False)
         model.weight.data.zero_()
         self.peer = AsyncPeer(config, model, on_address=self.addresses.append)
-        self.events = self.peer._inner.feed.subscribe()
+        self.events = self.peer._runner.feed.subscribe()
         async with self.peer as peer, aclosing(peer.rounds()) as rounds:
             async for _ in rounds:
                 await trio.sleep(self.training_seconds)

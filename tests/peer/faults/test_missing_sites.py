@@ -48,11 +48,11 @@ async def test_a_site_that_is_stopped_and_returns_costs_one_secure_sum(tmp_path)
     async def start_again(site):
         await until(lambda: are(3, "joining"))
         await site.has_left.wait()
-        config = site.peer._inner.config.with_values(network__bootstrap=sites[0].peer.addrs[:1])
+        config = site.peer._runner.config.with_values(network__bootstrap=sites[0].peer.addrs[:1])
         async with AsyncPeer(config, nn.Linear(8, 8)) as peer:
             await until(lambda: are(3, "exchanging"))
             assert (
-                sites[0].peer._inner.member.life.machine.live[run.ids[2]] == 3
+                sites[0].peer._runner.member.life.machine.live[run.ids[2]] == 3
             )  # it is waited for
             await peer.exchange(10)
 

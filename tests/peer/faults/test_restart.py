@@ -24,9 +24,8 @@ from p2pfl_torrent.core.transfer.manifest import (
 )
 from p2pfl_torrent.learning.state import describe, to_arrays
 from p2pfl_torrent.overlay.identity import Identity, verify
-from p2pfl_torrent.peer.array_peer import ArrayPeer
 from p2pfl_torrent.peer.node.swarm_discovery import SwarmInfo
-from p2pfl_torrent.peer.peer_runner import run_peer
+from p2pfl_torrent.peer.peer_runner import PeerRunner
 from p2pfl_torrent.store import Store, StoreError
 from tests.peer.disks import overwrite
 
@@ -61,16 +60,16 @@ async def one_round(state_dir: Path) -> None:
         nursery.start_soon(take_part, AsyncPeer(config([founder.addrs[0]]), nn.Linear(64, 64)))
 
 
-class Impatient(ArrayPeer):
+class Impatient(PeerRunner):
     """A node that does not wait for other members after a restart."""
 
-    async def join(self, nursery: trio.Nursery, swarm: SwarmInfo) -> SwarmInfo | None:
+    async def _join(self, nursery: trio.Nursery, swarm: SwarmInfo) -> SwarmInfo | None:
         gatherer = Lifecycle.gatherer
         with mock.patch.object(Lifecycle, "gatherer", lambda life, seconds: gatherer(life, 0.0)):
-            return await super().join(nursery, swarm)
+            return await super()._join(nursery, swarm)
 
 
-def restarted(state_dir: Path) -> ArrayPeer:
+def restarted(state_dir: Path) -> PeerRunner:
     model = nn.Linear(64, 64)
     spec = describe(model)
     return Impatient(config([], str(state_dir)), spec, to_arrays(model, spec))
@@ -120,26 +119,31 @@ def write_unpublished_update(state_dir: Path) -> Manifest:
 async def test_an_unpublished_update_is_deleted(tmp_path: Path) -> None:
     await one_round(tmp_path)
     manifest = write_unpublished_update(tmp_path)
-    async with run_peer(restarted(tmp_path)) as node:
-        assert node.round == 2
+    async with restarted(tmp_path).run() as member:
+        assert member.round == 2
         # Otherwise it would get the first place in the roster when it is declared dead and returns.
-        assert node.member.connection.membership.machine._round == 2
-        registry = node.member.connection.exchange.machine.registry
-        assert PeerId(node.peer_id) not in registry.publishers(2)
-        assert manifest.update not in {m.update for m in node.member.store.manifests()}
+        assert member.connection.membership.machine._round == 2
+        registry = member.connection.exchange.machine.registry
+        assert member.life.membership.local not in registry.publishers(2)
+        assert manifest.update not in {m.update for m in member.store.manifests()}
 
 
 @pytest.mark.thorough
 async def test_an_update_of_a_finished_round_is_known_without_its_files(tmp_path: Path) -> None:
     await one_round(tmp_path)
     following = write_unpublished_update(tmp_path)
-    async with run_peer(restarted(tmp_path)) as node:
-        store = node.member.store
-        [finished] = [each.update for each in store.manifests() if each.owner == node.peer_id]
+    async with restarted(tmp_path).run() as member:
+        store = member.store
+        [finished] = [
+            each.update for each in store.manifests() if each.owner == member.life.membership.local
+        ]
         store.delete_files([finished])
         store.publish(following)
-    async with run_peer(restarted(tmp_path)) as node:
-        assert node.member.connection.exchange.machine.registry.owner_of(finished) == node.peer_id
+    async with restarted(tmp_path).run() as member:
+        assert (
+            member.connection.exchange.machine.registry.owner_of(finished)
+            == member.life.membership.local
+        )
 
 
 @pytest.mark.thorough
@@ -150,7 +154,7 @@ async def test_a_damaged_checkpoint_is_an_error(tmp_path: Path) -> None:
     data[-1] ^= 1
     overwrite(path, data)
     with pytest.raises(StoreError, match="holds other weights than were saved"):
-        async with run_peer(restarted(tmp_path)):
+        async with restarted(tmp_path).run():
             raise AssertionError("must not resume")
 
 
@@ -160,5 +164,5 @@ async def test_a_damaged_genesis_is_an_error(tmp_path: Path) -> None:
     path = tmp_path / "genesis.json"
     overwrite(path, path.read_bytes()[:100])
     with pytest.raises(StoreError, match=r"genesis\.json is damaged"):
-        async with run_peer(restarted(tmp_path)):
+        async with restarted(tmp_path).run():
             raise AssertionError("must not start another swarm in this state directory")

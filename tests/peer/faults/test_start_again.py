@@ -160,7 +160,7 @@ async def test_a_member_without_its_rounds_takes_part_in_the_next_one(
                 nursery.start_soon(site.take_part, peer, ROUNDS, trained)
                 if site is others[0]:  # else it may first see them when they have begun again
                     await until_not_alone(events)
-            while late._inner.round != FIRST_ROUNDS + 1:  # noqa: ASYNC110 - there is no event to wait for
+            while late._runner.member.round != FIRST_ROUNDS + 1:  # noqa: ASYNC110 - there is no event to wait for
                 await trio.sleep(0.01)
             trained.set()
     for site in others:

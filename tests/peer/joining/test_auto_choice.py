@@ -6,7 +6,7 @@ from torch import nn
 
 from p2pfl_torrent import GenesisMismatchError, Joined
 from p2pfl_torrent.config import auto_mode
-from p2pfl_torrent.peer.member import swarm_member
+from p2pfl_torrent.peer.member import round_reports, swarm_member
 from p2pfl_torrent.runlog.history.event_text import describe_event
 from tests.peer.sites import Sites, are_equal
 
@@ -20,7 +20,7 @@ def model():
 
 
 def choice_of(site):
-    config = site.peer._inner.config
+    config = site.peer._runner.config
     return config.federate.mode, config.topology_type(), config.chunk.compression
 
 
@@ -109,7 +109,7 @@ async def test_a_peer_names_the_choice_and_warns_once_of_too_many_members(tmp_pa
         swarm_member, "Joined", lambda *values: lines.append(Joined(*values)) or lines[-1]
     )
     monkeypatch.setattr(
-        swarm_member,
+        round_reports,
         "outgrown_warning",
         lambda config, members: auto_mode.outgrown_warning(config, 50 * members),
     )

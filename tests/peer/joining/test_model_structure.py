@@ -290,13 +290,13 @@ def test_a_callback_with_other_classes_is_refused_until_it_has_the_swarms():
 @pytest.mark.thorough
 async def test_with_a_given_peer_only_the_site_with_other_classes_stops(tmp_path):
     async def program(site):
-        classes = site.peer._inner.classes
-        await trio.to_thread.run_sync(site.peer._parts.compare_classes, CLASSES[site.number])
+        classes = site.peer._runner.member.classes
+        classes.begin(str(CLASSES[site.number]), len(CLASSES[site.number]))
         await until(classes._announced)
         if site.number:
             with pytest.raises(ConfigError, match=r"another class_to_idx.*one list of classes"):
                 await site.peer.exchange(1)
-            await trio.to_thread.run_sync(site.peer._parts.compare_classes, CLASSES[0])
+            classes.begin(str(CLASSES[0]), len(CLASSES[0]))
         await take_part(site)
 
     first, _ = await Sites(tmp_path, 2).run(between(), program=program)

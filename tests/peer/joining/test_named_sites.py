@@ -131,7 +131,7 @@ async def test_a_new_site_replaces_one_and_all_go_on_from_the_last_model():
 
     async def keep_start(member, round):
         if round == 1:
-            started.append(member.node.start_weights()["0.weight"].copy())
+            started.append(member.swarm_member.start_weights()["0.weight"].copy())
 
     async with trio.open_nursery() as nursery:
         for member in (newcomer, north):

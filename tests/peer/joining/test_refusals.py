@@ -84,7 +84,7 @@ async def test_a_site_that_adopts_the_terms_is_not_reported(request):
     async with open_study(request, "address", 2) as study:
         study.sites[0].keys["federate.mode"] = "swarm"
         events = await ask_a_searching_site(study, 6, {"federate.mode": "auto"})
-        assert study.sites[1].peer._inner.config.federate.mode == "swarm"
+        assert study.sites[1].peer._runner.config.federate.mode == "swarm"
     assert not reasons(events)
 
 

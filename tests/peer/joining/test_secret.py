@@ -159,10 +159,10 @@ async def test_a_stranger_is_offered_no_protocol_of_the_swarm():
     async with trio.open_nursery() as nursery, open_host(Identity.ephemeral(), []) as stranger:
         first = Site(1)
         address = await first.start(nursery)
-        await until(lambda: first.peer._inner.snapshot() is not None)
+        await until(lambda: first.peer._runner.snapshot() is not None)
         await trio.sleep(1)
         await stranger.connect(first.peer.peer_id, [without_secret(address)], 10)
-        protocols = set(filter(None, first.peer._inner.local.host.libp2p.multiselect.handlers))
+        protocols = set(filter(None, first.peer._runner.local.host.libp2p.multiselect.handlers))
         offered = set()
         for protocol in protocols:
             with suppress(StreamBroken):
@@ -227,7 +227,7 @@ async def test_a_stranger_cannot_occupy_a_name_at_a_node(keys):
         node = await start_node(nursery)
         stranger = Site(9, address=without_secret(node), peers=5, **keys)
         await stranger.start(nursery)
-        await until(lambda: stranger.peer._inner.snapshot() is not None)
+        await until(lambda: stranger.peer._runner.snapshot() is not None)
         assert await run_all(*(Site(number, address=node) for number in (1, 2))) == [3, 3]
         assert len(stranger.peer.statistics().members) == 1
         nursery.cancel_scope.cancel()
@@ -294,7 +294,12 @@ async def test_only_one_private_file_has_the_secret(tmp_path, capsys):
     holders = [path for path in files_in(tmp_path) if secret.encode() in path.read_bytes()]
     assert sorted(holders) == [tmp_path / "a" / "secret", tmp_path / "b" / "secret"]
     assert not holders[0].stat().st_mode & 0o077
-    shown = second.peer, second.peer._inner.config, second.peer._inner.local, second.events.drain()
+    shown = (
+        second.peer,
+        second.peer._runner.config,
+        second.peer._runner.local,
+        second.events.drain(),
+    )
     assert secret not in repr(shown)
 
 

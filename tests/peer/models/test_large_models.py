@@ -113,7 +113,7 @@ async def test_a_large_models_start_weights_are_copied_to_the_disk(tmp_path, mon
     monkeypatch.setattr(kept_arrays, "MAX_COPIED_BYTES", 0)
     model = nn.BatchNorm1d(4)
     peer = AsyncPeer(config(1, [], str(tmp_path / "new"), {}), model)
-    assert not peer._inner._search.setup.start.weights["weight"].flags.owndata
+    assert not peer._runner._search.setup.start.weights["weight"].flags.owndata
     nn.init.zeros_(model.weight)
     async with peer:
         assert model.weight.tolist() == [1.0] * 4

@@ -67,8 +67,8 @@ async def test_a_swarm_name_in_another_unicode_form_is_recognised(tmp_path: Path
     config = PeerConfig.from_mapping({**alone, "storage": storage, "swarm": {"name": "Süd"}})
     identity_of(tmp_path)
     peer = AsyncPeer(config, model("a"))
-    assert peer._inner._search is not None
-    terms = peer._inner._search.setup.terms
+    assert peer._runner._search is not None
+    terms = peer._runner._search.setup.terms
     written = msgspec.structs.replace(terms, name=unicodedata.normalize("NFD", terms.name))
     genesis = Genesis(written, "run", "creator", "0" * 64)
     save_genesis(tmp_path, genesis)

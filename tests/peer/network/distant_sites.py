@@ -15,8 +15,7 @@ from p2pfl_torrent import PeerStoppedError
 from p2pfl_torrent.config import combine_sources
 from p2pfl_torrent.core import user_events as events
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
-from p2pfl_torrent.peer.array_peer import ArrayPeer
-from p2pfl_torrent.peer.peer_runner import run_peer
+from p2pfl_torrent.peer.peer_runner import PeerRunner
 from testnet.virtual.messages import Close, Connect, Credit, Data
 from tests.peer.swarms import until
 from tests.virtual.checks import ACCUSATIONS
@@ -98,22 +97,22 @@ class Site:
             "network.listen": f"/ip4/{self.machine.ip}/tcp/{PORT}",
             "chunk.compression": "none",
         }
-        self.peer = ArrayPeer(combine_sources(usual | keys), spec, {"w": values})
+        self.peer = PeerRunner(combine_sources(usual | keys), spec, {"w": values})
         self.peer.feed.subscribe().put = lambda event, t: self.history.append(event)
 
     async def run(self, train):
         PROCESS.set(self.process)
         began_at = trio.current_time()
-        async with run_peer(self.peer):
+        async with self.peer.run():
             self.joining_seconds = trio.current_time() - began_at
-            weights = self.peer.start_weights()
-            for round in self.peer.rounds():
+            weights = self.peer.member.start_weights()
+            for round in self.peer.member.rounds():
                 change = 0.01 * self._rng.standard_normal(weights["w"].size, np.float32)
                 await train(self, round)
                 began_at = trio.current_time()
-                result = await self.peer.exchange({"w": weights["w"] + change}, 100, {})
+                result = await self.peer.member.exchange({"w": weights["w"] + change}, 100, {})
                 self.seconds.append(trio.current_time() - began_at)
-                self.peer.finished(result.report)
+                self.peer.member.reports.finished(result.report)
                 self.reports.append(result.report)
                 weights = result.weights or weights
                 for each in self.peer.member.statistics().neighbours:

@@ -104,7 +104,7 @@ async def test_two_hidden_members_of_a_closed_swarm_train_through_the_bootstrap_
             "hidden", "", (without_secret(node),)
         )
         assert set(relays_used(member)) == {without_secret(node)}
-        assert member.node.statistics().bytes_relayed_down > 2 * MODEL_BYTES
+        assert member.swarm_member.statistics().bytes_relayed_down > 2 * MODEL_BYTES
 
 
 @pytest.mark.slow

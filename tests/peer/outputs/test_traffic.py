@@ -14,7 +14,7 @@ MODEL_BYTES = 2 * 64 * 128 * 4
 async def test_what_one_member_sends_for_a_purpose_the_other_receives_for_it() -> None:
     async with swarm(2) as members:
         await all_done(members)
-    first, second = (member.node.statistics() for member in members)
+    first, second = (member.swarm_member.statistics() for member in members)
     for sender, receiver in ((first, second), (second, first)):
         sent = asdict(sender.traffic_up)
         assert all(sent.values())

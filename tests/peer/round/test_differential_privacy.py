@@ -22,7 +22,9 @@ pytestmark = pytest.mark.filterwarnings("ignore:The privacy account is lost")
 
 def start_of(member: Member) -> Flat:
     """The weights that a member's round started from, as one vector."""
-    return np.concatenate([a.ravel() for a in member.node.start_weights().values()], dtype=float)
+    return np.concatenate(
+        [a.ravel() for a in member.swarm_member.start_weights().values()], dtype=float
+    )
 
 
 def clipped(change: Flat, norm: float) -> Flat:
@@ -79,7 +81,7 @@ async def test_an_update_is_counted_before_it_is_signed(
     counted: list[int] = []
 
     async def watch(member: Member, round: int) -> None:
-        publisher = member.swarm_member.rounds.updates
+        publisher = member.swarm_member.runner.updates
         publish = publisher._sign
 
         async def checked(*arguments: Any, **keywords: Any) -> Any:

@@ -11,7 +11,7 @@ from p2pfl_torrent.config.chunk_plan import RunRules
 from p2pfl_torrent.core.model.chunking import slice_of
 from p2pfl_torrent.core.model.thresholds import make_thresholds, round_by_thresholds
 from p2pfl_torrent.core.round.patches import apply_patch
-from p2pfl_torrent.peer import array_peer
+from p2pfl_torrent.peer import peer_runner
 from p2pfl_torrent.peer.export.model_export import export_model
 from p2pfl_torrent.peer.joining.swarm_setup import make_setup
 from p2pfl_torrent.peer.weights.weight_sharing import WeightSharing
@@ -142,7 +142,7 @@ async def test_sites_round_as_an_older_founder_does(
     makers = iter(
         [partial(make_setup, rules=RunRules(has_thresholds=False)), make_setup, make_setup]
     )
-    monkeypatch.setattr(array_peer, "make_setup", lambda *arguments: next(makers)(*arguments))
+    monkeypatch.setattr(peer_runner, "make_setup", lambda *arguments: next(makers)(*arguments))
     sites = Sites(tmp_path, 3, ROUNDS, *settings)
 
     site = await run(sites, make_model(dtype))
@@ -156,7 +156,7 @@ async def test_an_older_run_names_the_key_that_has_changed(tmp_path, monkeypatch
     sites = Sites(tmp_path, 2, ROUNDS)
     with monkeypatch.context() as patch:
         patch.setattr(
-            array_peer, "make_setup", partial(make_setup, rules=RunRules(has_thresholds=False))
+            peer_runner, "make_setup", partial(make_setup, rules=RunRules(has_thresholds=False))
         )
         await run(sites, make_model(BF16))
 

@@ -205,7 +205,7 @@ class Learner:
                 self.optimizer.zero_grad()
                 self.reports.append(await peer.exchange(num_samples=4, metrics={"loss": 1.0}))
                 if round == 1:
-                    registry = peer._inner.member.connection.exchange.machine.registry
+                    registry = peer._runner.member.connection.exchange.machine.registry
                     update = registry.find(PeerId(peer.peer_id), 1)
                     assert update is not None
                     self.ranks = [entry.rank for entry in update.manifest.entries]

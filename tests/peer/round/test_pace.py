@@ -21,7 +21,7 @@ async def test_late_weights_count_in_the_next_round(tmp_path, skipping_clock):
     async def train(site, round):
         await nudge(site, round)
         if site.number == 2:
-            subscriptions.append(site.peer._inner.feed.subscribe())
+            subscriptions.append(site.peer._runner.feed.subscribe())
             await has_closed.wait()
         elif round == 2:
             has_closed.set()
@@ -150,9 +150,9 @@ async def test_members_know_that_a_site_is_back_before_it_trains(tmp_path, monke
         # Whatever spreads its record in the background is late.
         monkeypatch.setattr(MembershipDriver, "_start", ignore)
         for site in others:
-            monkeypatch.setattr(site.peer._inner.member.connection.membership, "_receive", ignore)
-        async with AsyncPeer(third.peer._inner.config, third.model):
-            rosters.extend(set(site.peer._inner.member.life.machine.live) for site in others)
+            monkeypatch.setattr(site.peer._runner.member.connection.membership, "_receive", ignore)
+        async with AsyncPeer(third.peer._runner.config, third.model):
+            rosters.extend(set(site.peer._runner.member.life.machine.live) for site in others)
             monkeypatch.undo()
             is_back.set()
 

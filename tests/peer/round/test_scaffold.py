@@ -13,8 +13,7 @@ from trio.testing import MockClock
 
 from p2pfl_torrent import AsyncPeer, ConfigError, PeerConfig, RoundReport, Scaffold
 from p2pfl_torrent.learning.state import describe, to_arrays
-from p2pfl_torrent.peer.array_peer import ArrayPeer
-from p2pfl_torrent.peer.peer_runner import run_peer
+from p2pfl_torrent.peer.peer_runner import PeerRunner
 
 SIZE, LR, ROUNDS = 600, 0.1, 3
 STEPS = (1, 4, 7)
@@ -109,10 +108,10 @@ async def test_a_restarted_peer_continues_with_its_control_variates(
     clock.rate = 1000.0  # without the other members, it waits for them first
     model = nn.Linear(SIZE, 1, bias=False).double()
     spec = describe(model)
-    async with run_peer(ArrayPeer(config([], tmp_path), spec, to_arrays(model, spec))) as node:
-        assert node.round == 2
-        start = node.start_weights()
-        first = node.member.checkpoints.load(0)["weight"]
+    async with PeerRunner(config([], tmp_path), spec, to_arrays(model, spec)).run() as member:
+        assert member.round == 2
+        start = member.start_weights()
+        first = member.checkpoints.load(0)["weight"]
     # After one uncorrected step, the control variate is the gradient at the start.
     own_control = np.asarray(start["weight:c:own"], np.float64)
     np.testing.assert_allclose(own_control, np.asarray(first, np.float64), rtol=1e-9)

@@ -15,8 +15,7 @@ from p2pfl_torrent import AsyncPeer, PeerConfig
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.tensors import model_hash
 from p2pfl_torrent.learning.state import describe, to_arrays
-from p2pfl_torrent.peer.array_peer import ArrayPeer
-from p2pfl_torrent.peer.peer_runner import run_peer
+from p2pfl_torrent.peer.peer_runner import PeerRunner
 from tests.peer.swarms import Member, all_done, swarm
 
 
@@ -89,9 +88,9 @@ async def test_a_restarted_peer_continues_with_its_optimizer_state(
     clock.rate = 1000.0  # without the other member, it waits for it first
     model = nn.Linear(64, 64)
     spec = describe(model)
-    async with run_peer(ArrayPeer(config(tmp_path, []), spec, to_arrays(model, spec))) as node:
-        assert node.round == 2
-        state = node.member.checkpoints.load(1)
-        assert node.start_weights().keys() == {"weight", "bias"}
+    async with PeerRunner(config(tmp_path, []), spec, to_arrays(model, spec)).run() as member:
+        assert member.round == 2
+        state = member.checkpoints.load(1)
+        assert member.start_weights().keys() == {"weight", "bias"}
         assert np.abs(state["weight:v"].astype(np.float64)).max() > 0
         assert {model_hash(make_aggregator("fedyogi").state_spec(spec), state).hex()} == hashes

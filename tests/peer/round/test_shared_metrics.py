@@ -166,7 +166,7 @@ async def test_a_run_of_an_earlier_version_goes_on_and_an_infinite_value_is_name
     run = Sites(tmp_path, 2, STOPPING, {"federate": {"total_round_num": 3}})
     with monkeypatch.context() as earlier:
         earlier.setattr(
-            "p2pfl_torrent.peer.array_peer.with_metrics",
+            "p2pfl_torrent.peer.peer_runner.with_metrics",
             lambda *a: without_scorers(with_metrics(*a)),
         )
         await run.run(

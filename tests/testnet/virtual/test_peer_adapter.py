@@ -11,8 +11,7 @@ import testnet
 TAKE_TURNS = {
     "peer/agreement/call.py",
     "cli/live_view.py",
-    "peer/blocking_peer.py",
-    "peer/model/interruption.py",
+    "peer/model/network_thread.py",
     "peer/progress_output.py",
 }
 REPLACED = {"runlog/recorder.py", "kernels/loading.py"}

@@ -1,0 +1,257 @@
+"""What `Peer` and `AsyncPeer` share: it moves weights between the model and the swarm."""
+
+from __future__ import annotations
+
+import weakref
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from p2pfl_torrent.config import ConfigSources, PeerConfig, SiteNames
+from p2pfl_torrent.core.errors import PeerStoppedError
+from p2pfl_torrent.core.model.tensors import Array, Arrays
+from p2pfl_torrent.core.round.round_runner import ExchangeResult
+from p2pfl_torrent.core.round_report import RoundReport
+from p2pfl_torrent.core.user_events import WarningIssued
+from p2pfl_torrent.learning.corrections.scaffold import Scaffold
+from p2pfl_torrent.learning.gradient_stats import GradientStats
+from p2pfl_torrent.learning.optimizers import Optimizers
+from p2pfl_torrent.learning.state import Module
+from p2pfl_torrent.peer.member.inputs import (
+    explains_settings,
+    read_config,
+)
+from p2pfl_torrent.peer.model.local_model import Evaluate, LocalModel
+from p2pfl_torrent.peer.model.network_thread import free_ended_peers
+from p2pfl_torrent.peer.model.program_sensor import ProgramSensor
+from p2pfl_torrent.peer.node.event_feed import DEFAULT_BACKLOG, EventFeed, Subscription
+from p2pfl_torrent.peer.node.stored_settings import (
+    IS_OPEN,
+    continues_open_run,
+    with_stored_admission,
+    with_stored_settings,
+)
+from p2pfl_torrent.peer.peer_runner import PeerRunner
+from p2pfl_torrent.peer.progress_output import ProgressOutput
+from p2pfl_torrent.peer.restart import Restart
+from p2pfl_torrent.peer.sum_result import CallOrigins
+from p2pfl_torrent.runlog.sources.departures import describe_lone_end
+from p2pfl_torrent.runlog.sources.replaced_model import cancel_watch
+
+
+class BasePeer(ABC):
+    """Connects the user's model with a `SwarmMember`. A subclass chooses the threads.
+
+    The arguments are those of `Peer`. The steps from ``_load_start`` on block, so they must not run
+    in trio's thread.
+    """
+
+    @explains_settings
+    def __init__(
+        self,
+        config: ConfigSources,
+        model: Module,
+        *,
+        evaluate: Evaluate | None = None,
+        optimizer: Optimizers | None = None,
+        calibration: Iterable[Any] | None = None,
+        gradients: GradientStats | None = None,
+        controls: Scaffold | None = None,
+        on_address: Callable[[str], object] | None = None,
+        show_progress: bool = False,
+        same: Mapping[str, Any] | None = None,
+    ) -> None:
+        free_ended_peers()
+        config = read_config(config, show_progress=show_progress)
+        cancel_watch()
+        self._feed = feed = EventFeed(SiteNames(config))
+        if continues_open_run(config):
+            config = with_stored_settings(with_stored_admission(config))
+            feed.emit(WarningIssued("open", IS_OPEN))
+        self._model = self._make_local_model(
+            config,
+            model,
+            evaluate=evaluate,
+            optimizer=optimizer,
+            calibration=calibration,
+            controls=controls,
+            same=same,
+            emit=feed.emit,
+        )
+        self._gradients = gradients  # the runner has only a weak reference: see `_release`
+        self._runner = PeerRunner(
+            config,
+            self._model.spec,
+            self._model.copy(),
+            on_address,
+            weakref.proxy(gradients) if isinstance(gradients, GradientStats) else gradients,
+            self._model.architecture,
+            feed,
+            ProgramSensor(),
+            self._model.earlier_spec,
+        )
+        self._restart = Restart(self._model, self._runner, has_controls=controls is not None)
+        self._output = ProgressOutput(self._runner, is_on=show_progress)
+        self._origins = CallOrigins()
+        self._prepare()
+
+    def _make_local_model(self, config: PeerConfig, model: Module, **options: Any) -> LocalModel:
+        return LocalModel(config, model, **options)
+
+    @abstractmethod
+    def _prepare(self) -> None:
+        """Make what the subclass needs to run the peer."""
+
+    @property
+    def peer_id(self) -> str:
+        """This peer's libp2p id."""
+        return self._runner.peer_id
+
+    @property
+    def config(self) -> PeerConfig:
+        """This peer's configuration."""
+        return self._runner.config
+
+    @property
+    def model(self) -> Module:
+        """The model whose weights are exchanged."""
+        return self._model.model
+
+    @property
+    def addrs(self) -> tuple[str, ...]:
+        """This peer's addresses, for the ``network.bootstrap`` of other peers.
+
+        They end in the swarm's secret, unless that comes from ``security.secret`` or the variable
+        ``P2PFL_TORRENT_SECRET``. So give them only to the other sites.
+        """
+        return self._runner.addrs
+
+    @property
+    def is_drawn(self) -> bool:
+        """Whether this peer trains in the round that ``rounds`` has yielded: ``federate.sample``.
+
+        If not, skip the training, and call ``exchange`` as usual. It then shares nothing.
+        """
+        return self._runner.member.is_drawn
+
+    @property
+    def is_due(self) -> bool:
+        """Whether to skip this round's other steps, and call ``exchange``: ``federate.min_work``.
+
+        Read it after each call of ``progress``. Without that key, it is always False.
+        A worker thread may read it too.
+        """
+        return self.config.federate.min_work < 1 and self._runner.member.check_due()
+
+    def events(self, backlog: int = DEFAULT_BACKLOG) -> Subscription:
+        """Return all events from now on, as a blocking iterator to use in another thread.
+
+        Its method ``drain`` never blocks.
+        """
+        return self._feed.subscribe(backlog)
+
+    # --- the steps that use the model --------------------------------------------------------
+
+    def _load_start(self) -> None:
+        """Load the round's start weights, unless the training goes on from a checkpoint."""
+        runner, member, model = self._runner, self._runner.member, self._model
+        if runner.uses_earlier_spec and model.earlier_spec is not None:
+            model.use_spec(model.earlier_spec)
+        model.use_state_dir(runner.local.state_dir)
+        start = member.start_weights()
+        if runner.start_note:
+            self._output.print(runner.start_note)
+        is_trained = self._restart.begin(start)
+        self._close_if_over()
+        model.begin(member.round, start, is_trained=is_trained)
+        if runner.has_other_start and self._has_new_adapter(start):
+            runner.has_other_start = False
+
+    def _has_new_adapter(self, start: Arrays) -> bool:
+        """Whether the run began with an adapter that has no effect, whatever its random values."""
+        member = self._runner.member
+        if not self._model.has_adapters() or member.genesis.previous is not None:
+            return False
+        factors = (array for name, array in start.items() if ".lora_B." in name)
+        return member.round > 1 or not any(array.any() for array in factors)
+
+    def _score_if_due(self) -> dict[str, float] | None:
+        """Return the scores before an exchange; None if ``federate.evaluate_every`` skips it."""
+        federate, member = self.config.federate, self._runner.member
+        round = member.round
+        reported = round - 1 if federate.overlap and member.life.is_networked else round
+        is_due = max(1, reported) % federate.evaluate_every == 0 or round >= member.life.total
+        return self._model.score() if is_due else None
+
+    def _read_update(self, samples: int, loss: float | None) -> dict[str, Array]:
+        """Return the tensors to exchange. If they will be shared, check them and keep the loss."""
+        member, model = self._runner.member, self._model
+        arrays = model.arrays()
+        is_shared = samples > 0 and member.is_drawn
+        if is_shared and not member.has_published:
+            model.check_program(arrays, is_last=member.round >= member.life.total)
+            self._output.check_training(partial(model.is_as_loaded, arrays))
+        arrays = self._restart.complete_update(arrays)
+        if is_shared:
+            model.check_update(arrays)
+            member.losses.record(member.round, loss)
+        return arrays
+
+    def _apply_result(
+        self,
+        result: ExchangeResult,
+        before: Mapping[str, float] | None,
+        on_report: Callable[[RoundReport], object],
+    ) -> RoundReport:
+        """As ``LocalModel.apply_result``; ``before`` is the result of ``_score_if_due``."""
+        member = self._runner.member
+        has_ended_alone = result.weights is None and result.report.next_round > result.report.round
+        if has_ended_alone and not self._model.steps.is_closed:  # the model may still be restated
+            result = replace(result, weights=member.start_weights())
+        self._restart.end_exchange(result.report)
+        self._close_if_over()
+        is_scored = before is not None or member.is_at_end
+        return self._model.apply_result(result, before or {}, on_report, is_scored=is_scored)
+
+    def _close_if_over(self) -> None:
+        """End the corrections after the last round, so that the site can tune the model."""
+        member = self._runner.member
+        if member.round > member.life.total:
+            self._model.corrections.close()
+
+    def _score_adopted(self) -> None:
+        """Add scores to ``SwarmMember.adopted``, if there is such a report."""
+        member = self._runner.member
+        if member.adopted is not None and (final := member.final_weights) is not None:
+            member.adopted = self._model.score_adopted(final.weights, member.adopted)
+
+    def _load_final(self, *, has_failed: bool) -> None:
+        """Give the model the swarm's last weights, once the peer has left.
+
+        Args:
+            has_failed: whether the user's block has raised an error.
+
+        Raises:
+            PeerStoppedError: the last round has ended without the other sites.
+        """
+        member = self._runner.member
+        if member.final_weights is None:
+            return
+        self._model.end(member.final_weights, has_failed=has_failed)
+        if member.is_left_alone and member.life.round > member.life.total and not has_failed:
+            is_temporary = not self.config.storage.state_dir
+            message = describe_lone_end(self._runner.local.state_dir, is_temporary=is_temporary)
+            raise PeerStoppedError(self._feed.advice.in_text(message))
+
+    def _release(self) -> None:
+        """Drop what an ended peer no longer needs of the user's training.
+
+        The parts of a member refer to each other, so only Python's collector frees them, and torch
+        does not run it when a GPU is full. They must therefore not lead to the user's objects.
+        """
+        self._model.release()
+        self._gradients = None
+        self._restart.checkpoint_round = None
+        self._runner.failure = None
