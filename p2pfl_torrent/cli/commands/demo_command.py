@@ -16,7 +16,7 @@ from typing import Any
 from rich.console import Console
 from rich.table import Table
 
-from p2pfl_torrent.cli.child_processes import FIRST_LINE_TIMEOUT, ChildProcess, ChildProcesses
+from p2pfl_torrent.cli.child_processes import ChildProcess, ChildProcesses
 from p2pfl_torrent.cli.command_output import check_writable, progress_stream, write_json
 from p2pfl_torrent.cli.commands.topology_command import build_overlay
 from p2pfl_torrent.cli.demo_swarm import (
@@ -25,23 +25,25 @@ from p2pfl_torrent.cli.demo_swarm import (
     max_demo_seconds,
     topology_name,
 )
-from p2pfl_torrent.cli.program_copy import store_keys
-from p2pfl_torrent.cli.run_directories import RunDirectories, open_run_directories
+from p2pfl_torrent.cli.local_swarm import (
+    POLL,
+    LocalSwarm,
+    RunDirectories,
+    open_processes,
+    open_run_directories,
+)
 from p2pfl_torrent.cli.training_task import choose_training_method, prepare_data
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.config.auto_mode import describe_choice
-from p2pfl_torrent.config.swarm_secret import SECRET_VARIABLE, new_secret
 from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.runlog.history.live_run import LiveRun
 from p2pfl_torrent.runlog.history.peer_history import PeerHistory
 from p2pfl_torrent.runlog.history.round_history import RoundHistory
 from p2pfl_torrent.runlog.history.run_history import PARTIAL_MODES
-from p2pfl_torrent.runlog.run_reader import RunReader
 from p2pfl_torrent.runlog.view.display import Display, create_console
 from p2pfl_torrent.runlog.view.terminal_tables import rounds_table
 from p2pfl_torrent.wording import describe_rounds, mean, number
 
-POLL = 0.2  # seconds between two reads of the peers' logs
 CONFIG = "swarm.yaml"
 PACED_UPLINK = "_P2PFL_TORRENT_PACED_UPLINK"  # as in overlay, which this package may not import
 CENTRAL, ALONE = "central training", "training alone"  # labels of the two baseline processes
@@ -71,13 +73,15 @@ def run(arguments: Namespace) -> int:
     swarm = LiveRun(config.swarm.name, topology_name(config), rounds, labels)
     run_dir = arguments.run_dir or (arguments.keep and tempfile.mkdtemp(prefix="p2pfl-demo-run-"))
     with open_run_directories("demo", run_dir or None, console, labels) as dirs:
-        variables = {"TMPDIR": str(dirs.scratch), SECRET_VARIABLE: new_secret()}
-        with ChildProcesses(dirs.run, variables) as group:
+        with open_processes(dirs, TMPDIR=str(dirs.scratch)) as group:
             with Display(swarm, console) as display:
-                processes = _start_processes(
-                    config, dirs, group, labels, display, arguments.slow_link
+                local, processes = _start_processes(
+                    config, dirs, group, display, arguments.slow_link
                 )
-                _show_progress(processes, dirs, display, deadline)
+                for _ in local.follow():
+                    for process in processes.values():
+                        process.check()
+                    _check_time(deadline)
             seconds = time.monotonic() - began
             baselines = _wait_for_baselines(processes, console, deadline, len(labels))
     peers = list(swarm.peers.values())
@@ -95,26 +99,24 @@ def _start_processes(
     config: PeerConfig,
     dirs: RunDirectories,
     group: ChildProcesses,
-    labels: Sequence[str],
     display: Display,
     slow_link: float | None,
-) -> dict[str, ChildProcess]:
-    """Start the bootstrap node, the peers and the baselines; return them by label.
+) -> tuple[LocalSwarm, dict[str, ChildProcess]]:
+    """Start the swarm, and the baselines, which are returned by their labels.
 
     Args:
         slow_link: Mbit/s that the last peer can send; None for no limit.
     """
-    bootstrap = group.start("bootstrap", "p2pfl_torrent", "bootstrap")
+    labels = list(display.run.peers)
     states = {label: dirs.scratch / f"state-{label}" for label in labels}
-    sites = store_keys(states, display.keep_line)
+    local = LocalSwarm(group, dirs, display, states)
     if config.topology.type == "custom":
-        config = config.with_values(topology__members=list(sites.values()))
+        config = config.with_values(topology__members=list(local.sites.values()))
         if added := build_overlay(config, 1).changes.describe_added():
             display.keep_line(added)
-    config = config.with_values(network__bootstrap=[bootstrap.next_line(FIRST_LINE_TIMEOUT)])
+    config = config.with_values(network__bootstrap=[local.address])
     file = dirs.run / CONFIG
     file.write_text(config.to_yaml(), encoding="utf-8")
-    processes = {"bootstrap": bootstrap}
     for part, (label, state) in enumerate(states.items(), 1):
         options = ["--plain", "--part", f"{part}/{len(labels)}"]
         directories = ["--state", str(state), "--run-dir", str(dirs.run / label)]
@@ -122,41 +124,14 @@ def _start_processes(
         paced = {PACED_UPLINK: str(slow_link * 1e6 / 8)} if slow_link and is_slow else {}
         arguments = ["join", str(file), *options, *directories]
         environment = group.environment | paced
-        processes[label] = group.start(label, "p2pfl_torrent", *arguments, environment=environment)
+        local.peers[label] = group.start(
+            label, "p2pfl_torrent", *arguments, environment=environment
+        )
     parts = map(str, range(1, len(labels) + 1))
-    for label, trained in ((CENTRAL, ["0"]), (ALONE, parts)):
-        processes[label] = group.start(label, "p2pfl_torrent.cli.baselines", str(file), *trained)
-    return processes
-
-
-def _show_progress(
-    processes: Mapping[str, ChildProcess],
-    dirs: RunDirectories,
-    display: Display,
-    deadline: float,
-) -> None:
-    """Show the peers' progress until all have ended.
-
-    Raises:
-        ProcessFailedError: one of the processes failed.
-        DemoError: the peers did not finish in time.
-    """
-    reader = RunReader(dirs.run, display.run)
-    labels = list(display.run.peers)
-    while True:
-        # Read exit codes before the logs, so that the last lines of an ended peer are not missed.
-        codes = {label: processes[label].exit_code() for label in labels}
-        display.catch_up(reader)
-        for label, code in codes.items():
-            if code not in (None, 0):
-                display.show_failure(label, processes[label].failure_reason())
-                processes[label].check()
-        if all(code == 0 for code in codes.values()):
-            return
-        for label in ("bootstrap", CENTRAL, ALONE):
-            processes[label].check()
-        _check_time(deadline)
-        time.sleep(POLL)
+    return local, {
+        label: group.start(label, "p2pfl_torrent.cli.baselines", str(file), *trained)
+        for label, trained in ((CENTRAL, ["0"]), (ALONE, parts))
+    }
 
 
 def _wait_for_baselines(

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 import shlex
-import time
 from argparse import Namespace
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -14,19 +13,20 @@ import yaml
 from rich.console import Console
 
 from p2pfl_torrent.cli import program_copy
-from p2pfl_torrent.cli.child_processes import FIRST_LINE_TIMEOUT, ChildProcess, ChildProcesses
 from p2pfl_torrent.cli.ended_copies import EndedCopies
+from p2pfl_torrent.cli.local_swarm import (
+    LocalSwarm,
+    RunDirectories,
+    open_processes,
+    open_run_directories,
+)
 from p2pfl_torrent.cli.program_copy import ProgramError
-from p2pfl_torrent.cli.run_directories import RunDirectories, open_run_directories
 from p2pfl_torrent.config import OVERRIDES_VARIABLE
-from p2pfl_torrent.config.swarm_secret import SECRET_VARIABLE, new_secret
 from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.runlog import EVENTS
 from p2pfl_torrent.runlog.history.live_run import LiveRun
-from p2pfl_torrent.runlog.run_reader import RunReader
 from p2pfl_torrent.runlog.view.display import Display, create_console
 
-POLL = 0.2  # seconds between two reads of the peers' logs
 OWN_OPTIONS = ("--peers", "--run-dir", "--plain")
 LOOPBACK = "/ip4/127.0.0.1/tcp/0"
 STATE = "state"  # each copy's state directory, inside its run directory
@@ -44,23 +44,20 @@ def run(arguments: Namespace) -> int:
     swarm = LiveRun(Path(arguments.program).name, "", 0, labels)
     with open_run_directories("run", arguments.run_dir, console, labels) as dirs:
         console.print(SHARED_DIRECTORY, soft_wrap=True)
-        copies: dict[str, ChildProcess] = {}
         try:
-            variables = {SECRET_VARIABLE: new_secret()}  # so that the node's log has no secret
-            with ChildProcesses(dirs.run, variables) as group, Display(swarm, console) as display:
-                node = group.start("bootstrap", "p2pfl_torrent", "bootstrap")
+            with open_processes(dirs) as group, Display(swarm, console) as display:
                 states = {label: dirs.run / label / STATE for label in labels}
-                sites = program_copy.store_keys(states, display.keep_line)
-                files = _write_overrides(dirs, sites, node.next_line(FIRST_LINE_TIMEOUT))
+                local = LocalSwarm(group, dirs, display, states)
+                files = _write_overrides(dirs, local.sites, local.address)
                 for part, (label, file) in enumerate(zip(labels, files, strict=True), 1):
-                    copies[label] = group.start(
+                    local.peers[label] = group.start(
                         label,
                         "p2pfl_torrent.cli.program_copy",
                         arguments.program,
                         *(word.replace("{part}", str(part)) for word in arguments.arguments),
                         environment=_environment(file, len(labels)),
                     )
-                _show_progress(copies, node, dirs.run, display)
+                _show_progress(local, dirs.run, display)
         except P2PFLError as error:
             for label in [label for label, peer in swarm.peers.items() if peer.problem][:1]:
                 _print_output(console, dirs.run, label)
@@ -104,39 +101,27 @@ def _environment(overrides: Path, copies: int) -> dict[str, str]:
     return {**defaults, **os.environ, OVERRIDES_VARIABLE: str(overrides)}
 
 
-def _show_progress(
-    copies: Mapping[str, ChildProcess], node: ChildProcess, directory: Path, display: Display
-) -> None:
+def _show_progress(local: LocalSwarm, directory: Path, display: Display) -> None:
     """Show the copies' progress until all have ended.
 
     Raises:
         ProcessFailedError: a copy or the bootstrap node failed.
         ProgramError: a copy ended without having joined, or left too few others.
     """
-    reader = RunReader(directory, display.run)
-    ended = EndedCopies({label: directory / label / STATE for label in copies})
-    while True:
-        # Read exit codes before the logs, so that the last lines of an ended peer are not missed.
-        codes = {label: copy.exit_code() for label, copy in copies.items()}
-        for label, event in display.follow(reader):
+    ended = EndedCopies({label: directory / label / STATE for label in local.peers})
+    for events, labels in local.follow():
+        for label, event in events:
             ended.handle_event(label, event)
-        gone = {display.run.peers[label].peer: label for label in codes if codes[label] == 0}
+        gone = {display.run.peers[label].peer: label for label in labels}
         if notice := ended.go_on_without(gone):
             display.keep_line(notice)
         for label, reason in ended.take_stranded(gone).items():
             display.show_failure(label, reason)
             raise ProgramError(f"{label} cannot go on: {reason}")
-        for label, code in codes.items():
-            if code not in (None, 0):
-                display.show_failure(label, copies[label].failure_reason())
-                copies[label].check()
-            if code == 0 and not (directory / label / EVENTS).stat().st_size:
+        for label in labels:
+            if not (directory / label / EVENTS).stat().st_size:
                 display.show_failure(label, "it ended without joining.")
                 raise ProgramError(program_copy.NOT_JOINED.format(label))
-        if all(code == 0 for code in codes.values()):
-            return
-        node.check()
-        time.sleep(POLL)
 
 
 def _print_output(console: Console, directory: Path, label: str) -> None:
