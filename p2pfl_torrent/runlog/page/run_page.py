@@ -50,8 +50,10 @@ def html_page(run: RunHistory, plots: Sequence[Plot], origin: RunOrigin | None =
             "Warnings": [each for each in found.warnings if each not in found.sentences][:MAX_ROWS],
         },
         last_tables=[
-            tables.attendance_table(tables.rounds_by_member(run)),
-            *(make(run) for make in (_depths, _rounds, _scores, _shown_scores, _peers)),
+            *(
+                make(run)
+                for make in (_attendance, _depths, _rounds, _scores, _shown_scores, _peers)
+            ),
             *(make(run) for make in (traffic_table, _settings)),
             Table("What made this run", ("what", "value"), [fact for fact in facts if fact[1]]),
             Table("Events of the fleet", ("second", "what happened"), events[-MAX_ROWS:]),
@@ -84,6 +86,17 @@ def _sites(run: RunHistory) -> list[Table]:
         notes.append(f"The scores, times and bytes below were measured{run.where_logged}")
     title = f"All sites, as {observer.label} saw them at {time_of(sites.time)}"
     return [table._replace(title=title, caption=" ".join(f"{note}." for note in notes if note))]
+
+
+def _attendance(run: RunHistory) -> Table:
+    table = tables.attendance_table(tables.rounds_by_member(run))
+    if table.caption and any(peer.joined.mode == "reduce" for peer in run.peers.values()):
+        carried = (
+            "Unless updates are masked or clipped, a running site adds a training that has not "
+            "counted to its next update, so the model can still contain it."
+        )
+        return table._replace(caption=f"{table.caption} {carried}")
+    return table
 
 
 def _depths(run: RunHistory) -> Table:
@@ -125,7 +138,8 @@ def _rounds(run: RunHistory) -> Table:
         "A round ends at the median of its peers. Complete: the share of the others' updates that "
         "a peer has merged. Received: all chunks that reached any peer, also a late one. "
         "Used and unused: those that the peers which finished the round have merged, and those "
-        "that they got twice or no longer needed. A score is the mean before and after the merge."
+        "that they got twice or no longer needed. A score is the mean before and after the merge. "
+        "Model: the average that the peers took. Closed by complete: all awaited updates arrived."
     )
     if any(each.next_round > each.round + 1 for round in rounds for each in round.reports.values()):
         caption += " A peer that has skipped rounds counts in them with its scores after that."
@@ -182,7 +196,9 @@ def _peers(run: RunHistory) -> Table:
 
     heads = ("peer", "rounds", "received", "sent", "of the others' updates", *names, "end")
     title = "Peers with a log" if run.lacks_logs else "Peers"
-    return Table(title, heads, list(map(cells, run.peers.values())))
+    is_unequal = len({len(peer.rounds) for peer in run.peers.values()}) > 1
+    caption = "A peer's share covers only the rounds that it has finished." if is_unequal else ""
+    return Table(title, heads, list(map(cells, run.peers.values())), caption)
 
 
 def traffic_table(run: RunHistory) -> Table:
