@@ -26,11 +26,11 @@ from tests.testnet.waiting import eventually, new_lines
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="processes are found in /proc")
 
 WAITS = """\
-import signal, sys
+import signal, sys, time
 signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))
 print("up", sys.argv[1:], sys.stdin.read(), flush=True)
 while True:
-    signal.pause()
+    time.sleep(0.05)  # pause() misses a signal that comes just before it, or to another thread
 """
 
 
