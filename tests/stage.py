@@ -11,6 +11,7 @@ import os
 import runpy
 import sys
 import time
+from contextlib import ExitStack
 from multiprocessing.context import ForkServerProcess
 from pathlib import Path
 
@@ -36,31 +37,50 @@ def play(example: Path, arguments: list[str], folder: Path) -> None:
     runpy.run_path(str(example), run_name="__main__")
 
 
+class Terminals(ExitStack):
+    """Runs an example several times at once, and kills what is left at the end of the block."""
+
+    def __init__(self, example: Path, folder: Path, preloaded: list[str] = HEAVY) -> None:
+        super().__init__()
+        self._example = example
+        self._folder = folder
+        self._context = multiprocessing.get_context("forkserver")
+        self._context.set_forkserver_preload([*preloaded, "tests.frozen_imports"])
+        self._until = time.monotonic() + SECONDS
+        self.processes: dict[str, ForkServerProcess] = {}
+
+    def start(self, name: str, *arguments: str) -> None:
+        """Start the example with these arguments, of which the first names its terminal."""
+        for stream in ("out", "err"):
+            (self._folder / f"{stream}-{name}").write_text("")
+        task = (self._example, [name, *arguments], self._folder)
+        self.processes[name] = process = self._context.Process(target=play, args=task, daemon=True)
+        process.start()
+        self.callback(process.kill)
+
+    def printed(self, name: str, stream: str = "out") -> str:
+        return (self._folder / f"{stream}-{name}").read_text()
+
+    def wait_for(self, name: str, text: str, stream: str = "out") -> str:
+        """Return what a terminal shows, once that contains a text."""
+        while text not in (shown := self.printed(name, stream)):
+            assert self.processes[name].is_alive(), self.printed(name, "err")
+            assert time.monotonic() < self._until
+            self.processes[name].join(INTERVAL)
+        return shown
+
+    def finish(self) -> list[str]:
+        """Wait until all have succeeded, and return what each has printed."""
+        for process in self.processes.values():
+            process.join(max(0.0, self._until - time.monotonic()))
+        errors = [self.printed(name, "err") for name in self.processes]
+        assert all(process.exitcode == 0 for process in self.processes.values()), errors
+        return [self.printed(name) for name in self.processes]
+
+
 def two_terminals(example: Path, folder: Path, preloaded: list[str] = HEAVY) -> list[str]:
     """Run the example for two peers until both succeed, and return what each has printed."""
-    context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload([*preloaded, "tests.frozen_imports"])
-    processes: list[ForkServerProcess] = []
-
-    def start(*arguments: str) -> None:
-        process = context.Process(target=play, args=(example, list(arguments), folder), daemon=True)
-        process.start()
-        processes.append(process)
-
-    until = time.monotonic() + SECONDS
-    try:
-        start("1")
-        first = folder / "out-1"
-        while not (first.exists() and "\n" in first.read_text()):
-            assert processes[0].is_alive(), (folder / "err-1").read_text()
-            assert time.monotonic() < until
-            processes[0].join(INTERVAL)
-        start("2", first.read_text().splitlines()[0])
-        for process in processes:
-            process.join(max(0.0, until - time.monotonic()))
-        errors = [(folder / f"err-{number}").read_text() for number in (1, 2)]
-        assert [process.exitcode for process in processes] == [0, 0], errors
-    finally:
-        for process in processes:
-            process.kill()
-    return [(folder / f"out-{number}").read_text() for number in (1, 2)]
+    with Terminals(example, folder, preloaded) as terminals:
+        terminals.start("1")
+        terminals.start("2", terminals.wait_for("1", "\n").splitlines()[0])
+        return terminals.finish()

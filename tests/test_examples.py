@@ -14,7 +14,7 @@ import pytest
 
 from p2pfl_torrent import PeerConfig
 from p2pfl_torrent.cli.command_line import main
-from tests.stage import two_terminals
+from tests.stage import Terminals, two_terminals
 
 EXAMPLES = Path(__file__).resolve().parent.parent / "examples"
 WITH_THE_NOTEBOOK = "pytorch_loop"  # run by the notebook, as its other peer
@@ -55,6 +55,40 @@ def test_all_cells_of_the_notebook_run(tmp_path: Path) -> None:
     result, last = done.stdout.splitlines()
     assert result.startswith("round 20: ")
     assert last == f"{result.rpartition(' ')[2]} 0"
+
+
+@pytest.mark.slow
+@pytest.mark.first_level
+@pytest.mark.timeout(450)
+def test_the_exported_adapter_knows_the_teams_of_both_sites_after_a_kill(tmp_path):
+    peft = pytest.importorskip("peft")
+    transformers = pytest.importorskip("transformers")
+    name = "sentence-transformers/all-MiniLM-L6-v2"
+    try:
+        base = transformers.AutoModelForSequenceClassification.from_pretrained(name, num_labels=4)
+    except OSError as error:
+        pytest.skip(f"the model's hub cannot be reached: {error}")
+
+    with Terminals(EXAMPLES / "lora" / "fine_tune.py", tmp_path) as terminals:
+        terminals.start("north")
+        address = terminals.wait_for("north", "\n").splitlines()[0]
+        terminals.start("south", address)
+        terminals.wait_for("south", "round 2/10", "err")
+        terminals.processes["south"].kill()
+        terminals.processes["south"].join()
+        terminals.start("south", address)
+        terminals.finish()
+
+    assert "round 1/10" not in terminals.printed("south", "err")
+    assert "every site counted" in terminals.printed("north", "err")
+    adapter = tmp_path / "north" / "adapter"
+    file = adapter / "adapter_model.safetensors"
+    assert main(["export", str(tmp_path / "north" / "state"), str(file)]) == 0
+    texts = ["I was charged twice", "my parcel is late", "I cannot log in", "the wifi drops"]
+    tokenizer = transformers.AutoTokenizer.from_pretrained(name)
+    model = peft.PeftModel.from_pretrained(base, adapter)
+    logits = model(**tokenizer(texts, padding=True, return_tensors="pt")).logits
+    assert logits.argmax(dim=1).tolist() == [0, 1, 2, 3]
 
 
 def test_the_configuration_is_valid() -> None:
