@@ -20,6 +20,7 @@ from p2pfl_torrent.peer.member.inputs import (
     sample_count,
     training_steps,
 )
+from p2pfl_torrent.peer.model.weak_calls import weakly
 from p2pfl_torrent.peer.progress_output import EXCHANGING, JOINING, LEAVING, SUMMING
 from p2pfl_torrent.peer.sum_result import SumArguments, SumResult
 
@@ -64,7 +65,7 @@ class AsyncPeer(BasePeer):
             ) from None
         await self._stack.__aenter__()
         self._stack.callback(self._release)
-        score_adopted = partial(trio.to_thread.run_sync, self._score_adopted)
+        score_adopted = partial(trio.to_thread.run_sync, weakly(self._score_adopted))
         try:
             with self._output.shown(JOINING):
                 await self._stack.enter_async_context(self._runner.run(score_adopted))
@@ -95,7 +96,7 @@ class AsyncPeer(BasePeer):
 
     async def rounds(self) -> AsyncGenerator[int, None]:
         """Yield the number of each round to train; call ``exchange`` once for each."""
-        for round in self._runner.member.rounds():
+        for round in self._member.rounds():
             yield round
 
     async def exchange(
@@ -112,8 +113,8 @@ class AsyncPeer(BasePeer):
         self._feed.warnings.issue()  # before the update leaves
         # The program shares this thread, and may have changed how it rounds since the peer joined.
         with self._output.shown(EXCHANGING), keeping_subnormals():
-            result = await self._runner.member.exchange(arrays, samples, values)
-        finished = partial(trio.from_thread.run_sync, self._runner.member.reports.finished)
+            result = await self._member.exchange(arrays, samples, values)
+        finished = partial(trio.from_thread.run_sync, self._member.reports.finished)
         with trio.CancelScope(shield=True):  # the next round has begun: the model needs its start
             report = await trio.to_thread.run_sync(self._apply_result, result, before, finished)
         self._output.show_round(report)
@@ -126,7 +127,7 @@ class AsyncPeer(BasePeer):
         """As ``Peer.sum``. A cancelled call may be repeated."""
         arguments = SumArguments(values, show, self._origins.current(name))
         with self._output.shown(SUMMING):
-            result = await self._runner.member.sum(
+            result = await self._member.sum(
                 arguments.arrays, arguments.shown, arguments.origin, arguments.labels
             )
         self._feed.warnings.issue()
@@ -134,9 +135,9 @@ class AsyncPeer(BasePeer):
 
     def progress(self, done: int, total: int, loss: float | None = None) -> None:
         """Report this round's training progress, in batches, epochs or any other unit."""
-        self._runner.member.work.report(done, total)
-        self._runner.member.progress(*training_steps(done, total, loss))
+        self._member.work.report(done, total)
+        self._member.progress(*training_steps(done, total, loss))
 
     def statistics(self) -> PeerStatistics:
         """Return a snapshot of this peer's current state."""
-        return self._runner.member.statistics()
+        return self._member.statistics()

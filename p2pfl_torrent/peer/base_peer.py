@@ -23,6 +23,7 @@ from p2pfl_torrent.peer.member.inputs import (
     explains_settings,
     read_config,
 )
+from p2pfl_torrent.peer.member.swarm_member import SwarmMember
 from p2pfl_torrent.peer.model.local_model import Evaluate, LocalModel
 from p2pfl_torrent.peer.model.network_thread import free_ended_peers
 from p2pfl_torrent.peer.model.program_sensor import ProgramSensor
@@ -44,8 +45,8 @@ from p2pfl_torrent.runlog.sources.replaced_model import cancel_watch
 class BasePeer(ABC):
     """Connects the user's model with a `SwarmMember`. A subclass chooses the threads.
 
-    The arguments are those of `Peer`. The steps from ``_load_start`` on block, so they must not run
-    in trio's thread.
+    The arguments are those of `Peer`. The steps that read, write or score the model block, so they
+    must not run in trio's thread.
     """
 
     @explains_settings
@@ -105,6 +106,11 @@ class BasePeer(ABC):
         """Make what the subclass needs to run the peer."""
 
     @property
+    def _member(self) -> SwarmMember:
+        """This peer in its swarm; PeerStoppedError before it joins one."""
+        return self._runner.member
+
+    @property
     def peer_id(self) -> str:
         """This peer's libp2p id."""
         return self._runner.peer_id
@@ -134,7 +140,7 @@ class BasePeer(ABC):
 
         If not, skip the training, and call ``exchange`` as usual. It then shares nothing.
         """
-        return self._runner.member.is_drawn
+        return self._member.is_drawn
 
     @property
     def is_due(self) -> bool:
@@ -143,7 +149,7 @@ class BasePeer(ABC):
         Read it after each call of ``progress``. Without that key, it is always False.
         A worker thread may read it too.
         """
-        return self.config.federate.min_work < 1 and self._runner.member.check_due()
+        return self._runner.has_member and self._member.check_due()
 
     def events(self, backlog: int = DEFAULT_BACKLOG) -> Subscription:
         """Return all events from now on, as a blocking iterator to use in another thread.
@@ -156,7 +162,9 @@ class BasePeer(ABC):
 
     def _load_start(self) -> None:
         """Load the round's start weights, unless the training goes on from a checkpoint."""
-        runner, member, model = self._runner, self._runner.member, self._model
+        runner = self._runner
+        member = self._member
+        model = self._model
         if runner.uses_earlier_spec and model.earlier_spec is not None:
             model.use_spec(model.earlier_spec)
         model.use_state_dir(runner.local.state_dir)
@@ -171,7 +179,7 @@ class BasePeer(ABC):
 
     def _has_new_adapter(self, start: Arrays) -> bool:
         """Whether the run began with an adapter that has no effect, whatever its random values."""
-        member = self._runner.member
+        member = self._member
         if not self._model.has_adapters() or member.genesis.previous is not None:
             return False
         factors = (array for name, array in start.items() if ".lora_B." in name)
@@ -179,7 +187,8 @@ class BasePeer(ABC):
 
     def _score_if_due(self) -> dict[str, float] | None:
         """Return the scores before an exchange; None if ``federate.evaluate_every`` skips it."""
-        federate, member = self.config.federate, self._runner.member
+        federate = self.config.federate
+        member = self._member
         round = member.round
         reported = round - 1 if federate.overlap and member.life.is_networked else round
         is_due = max(1, reported) % federate.evaluate_every == 0 or round >= member.life.total
@@ -187,13 +196,14 @@ class BasePeer(ABC):
 
     def _read_update(self, samples: int, loss: float | None) -> dict[str, Array]:
         """Return the tensors to exchange. If they will be shared, check them and keep the loss."""
-        member, model = self._runner.member, self._model
+        member = self._member
+        model = self._model
         arrays = model.arrays()
         is_shared = samples > 0 and member.is_drawn
         if is_shared and not member.has_published:
             model.check_program(arrays, is_last=member.round >= member.life.total)
             self._output.check_training(partial(model.is_as_loaded, arrays))
-        arrays = self._restart.complete_update(arrays)
+        arrays = self._restart.add_stored_controls(arrays)  # usually there are none
         if is_shared:
             model.check_update(arrays)
             member.losses.record(member.round, loss)
@@ -206,7 +216,7 @@ class BasePeer(ABC):
         on_report: Callable[[RoundReport], object],
     ) -> RoundReport:
         """As ``LocalModel.apply_result``; ``before`` is the result of ``_score_if_due``."""
-        member = self._runner.member
+        member = self._member
         has_ended_alone = result.weights is None and result.report.next_round > result.report.round
         if has_ended_alone and not self._model.steps.is_closed:  # the model may still be restated
             result = replace(result, weights=member.start_weights())
@@ -217,13 +227,13 @@ class BasePeer(ABC):
 
     def _close_if_over(self) -> None:
         """End the corrections after the last round, so that the site can tune the model."""
-        member = self._runner.member
+        member = self._member
         if member.round > member.life.total:
             self._model.corrections.close()
 
     def _score_adopted(self) -> None:
         """Add scores to ``SwarmMember.adopted``, if there is such a report."""
-        member = self._runner.member
+        member = self._member
         if member.adopted is not None and (final := member.final_weights) is not None:
             member.adopted = self._model.score_adopted(final.weights, member.adopted)
 
@@ -236,7 +246,7 @@ class BasePeer(ABC):
         Raises:
             PeerStoppedError: the last round has ended without the other sites.
         """
-        member = self._runner.member
+        member = self._member
         if member.final_weights is None:
             return
         self._model.end(member.final_weights, has_failed=has_failed)

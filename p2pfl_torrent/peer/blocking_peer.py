@@ -22,7 +22,7 @@ from p2pfl_torrent.peer.member.inputs import (
 from p2pfl_torrent.peer.model.network_thread import NetworkThread
 from p2pfl_torrent.peer.model.weak_calls import weakly
 from p2pfl_torrent.peer.progress_output import EXCHANGING, JOINING, LEAVING, SUMMING
-from p2pfl_torrent.peer.schedule_link import FirstRank, ScheduleLink
+from p2pfl_torrent.peer.schedule_link import ScheduleLink, SiteParts
 from p2pfl_torrent.peer.sum_result import SumArguments, SumResult
 from p2pfl_torrent.store import StoreError
 
@@ -77,9 +77,9 @@ class Peer(BasePeer):
     def _prepare(self) -> None:
         self._thread = NetworkThread(self._runner.run)
         self._progress_at = 0.0
-        first = FirstRank(self._model, self._runner, self._restart, self._output, self._thread)
+        parts = SiteParts(self._model, self._runner, self._restart, self._output, self._thread)
         leave = partial(weakly(self.__exit__), None, None, None)
-        self.schedule_link = ScheduleLink(first, self._origins, leave)
+        self.schedule_link = ScheduleLink(parts, self._origins, leave)
 
     def __enter__(self) -> Peer:
         self._origins.enter_block()
@@ -124,9 +124,10 @@ class Peer(BasePeer):
             raise
         if kind is None and thread.error is not None:
             raise thread.stopped_error() from thread.error
-        self.schedule_link.correct_report(self._runner.member.adopted)
         try:
-            self._load_final(has_failed=kind is not None)
+            if self._runner.has_member:
+                self.schedule_link.correct_report(self._member.adopted)
+                self._load_final(has_failed=kind is not None)
         finally:
             self._feed.warnings.issue()
 
@@ -172,7 +173,7 @@ class Peer(BasePeer):
         return self._rounds_until_stopped()
 
     def _rounds_until_stopped(self) -> Iterator[int]:
-        for round in self._runner.member.rounds():
+        for round in self._member.rounds():
             self._thread.raise_if_interrupted()
             yield round
 
@@ -213,8 +214,8 @@ class Peer(BasePeer):
         arrays = self._read_update(samples, values.get("loss"))
         self._feed.warnings.issue()  # before the update leaves: a filter may turn them into errors
         with self._output.shown(EXCHANGING):
-            result = self._thread.call(self._runner.member.exchange, arrays, samples, values)
-        finished = partial(self._thread.call_soon, self._runner.member.reports.finished)
+            result = self._thread.call(self._member.exchange, arrays, samples, values)
+        finished = partial(self._thread.call_soon, self._member.reports.finished)
         with self._reading_state():
             report = self._apply_result(result, before, finished)
         self._output.show_round(report)
@@ -255,7 +256,7 @@ class Peer(BasePeer):
         self._thread.raise_if_interrupted()
         with self._output.shown(SUMMING):
             result = self._thread.call(
-                self._runner.member.sum,
+                self._member.sum,
                 arguments.arrays,
                 arguments.shown,
                 arguments.origin,
@@ -277,7 +278,7 @@ class Peer(BasePeer):
             P2PFLError: the file of those weights is damaged. The model stays as it is.
         """
         self._thread.running_token()
-        member = self._runner.member
+        member = self._member
         if (final := member.final_weights) is not None:  # a temporary state directory is gone
             final.check()
             return self._model.restore(final.weights)
@@ -286,17 +287,17 @@ class Peer(BasePeer):
     def progress(self, done: int, total: int, loss: float | None = None) -> None:
         """Report this round's training progress, in batches, epochs or any other unit."""
         self._thread.raise_if_interrupted()
-        self._runner.member.work.report(done, total)
+        self._member.work.report(done, total)
         # Each call wakes the network's thread, which interrupts the training loop. Ten calls a
         # second are as many as a viewer can see.
         now = time.monotonic()
         if done >= total or now - self._progress_at >= PROGRESS_INTERVAL:
             self._progress_at = now
-            self._thread.call_soon(self._runner.member.progress, *training_steps(done, total, loss))
+            self._thread.call_soon(self._member.progress, *training_steps(done, total, loss))
 
     def statistics(self) -> PeerStatistics:
         """Return a snapshot of this peer's current state."""
-        return self._thread.call_sync(lambda: self._runner.member.statistics())
+        return self._thread.call_sync(lambda: self._member.statistics())
 
     def snapshot(self) -> PeerStatistics | None:
         """``statistics``, or None if the peer is not running: for recorders in other threads."""

@@ -55,7 +55,7 @@ class Restart:
             self._round_after_checkpoint = member.round
         return self._has_kept_checkpoint
 
-    def complete_update(self, trained: Arrays) -> dict[str, Array]:
+    def add_stored_controls(self, trained: Arrays) -> dict[str, Array]:
         """Add the control variates of a training that was resumed from the state directory."""
         arrays = {**trained, **self._resumed_controls}
         self._resumed_controls = {}

@@ -37,8 +37,8 @@ SiteCall = Callable[[str, Callable[[], Any], Any], Any]
 
 
 @dataclass(frozen=True, slots=True)
-class FirstRank:
-    """The first of a `Peer`. In a site with several processes, only rank 0 has them."""
+class SiteParts:
+    """The parts of a `Peer`. In a site with several processes, only rank 0 has them."""
 
     model: LocalModel
     runner: PeerRunner
@@ -57,7 +57,7 @@ class ScheduleLink:
         steps: this rank's, if the site has several.
 
     Attributes:
-        first: None at ranks other than 0.
+        parts: None at ranks other than 0.
         leave: leaves the swarm in order. ``restore_weights`` still works afterwards.
         result_warnings: what the program's last line repeats. Only rank 0 prints it.
         reports: the schedule's list, for ``correct_report``.
@@ -65,58 +65,58 @@ class ScheduleLink:
 
     def __init__(
         self,
-        first: FirstRank | None,
+        parts: SiteParts | None,
         origins: CallOrigins,
         leave: Callable[[], None],
         call: SiteCall = lambda name, function, kind: function(),
         steps: CorrectedSteps | None = None,
     ) -> None:
-        self.first = first
+        self.parts = parts
         self._origins = origins
         self._call = call
-        self._steps = steps if first is None else first.model.steps
+        self._steps = steps if parts is None else parts.model.steps
         self.leave = leave
         self.reports: list[RoundReport] = []
-        self.result_warnings = [] if first is None else first.runner.feed.warnings.about_result
+        self.result_warnings = [] if parts is None else parts.runner.feed.warnings.about_result
 
     def set_phase(self, phase: TrainerPhase) -> None:
         """Record whether a schedule runs, which also tells the sums in its hooks from others."""
         self._origins.trainer = phase
-        if self.first is not None:
-            self.first.runner.member.stranding.has_schedule = phase is not TrainerPhase.ENDED
+        if self.parts is not None:
+            self.parts.runner.member.stranding.has_schedule = phase is not TrainerPhase.ENDED
 
     def set_advice(self, advice: Advice) -> None:
         """Word the peer's advice with these phrases from now on."""
-        if self.first is not None:
-            self.first.runner.feed.advice = advice
+        if self.parts is not None:
+            self.parts.runner.feed.advice = advice
 
     def expect_metrics_every(self, rounds: int) -> None:
         """As ``SwarmMember.expect_metrics_every``."""
-        if self.first is not None:
-            self.first.runner.member.expect_metrics_every(rounds)
+        if self.parts is not None:
+            self.parts.runner.member.expect_metrics_every(rounds)
 
     def set_end_loss(self, loss: float | None) -> None:
         """Set ``LossCheck.end_loss`` for the next exchange."""
-        if self.first is not None:
-            self.first.runner.member.losses.end_loss = loss
+        if self.parts is not None:
+            self.parts.runner.member.losses.end_loss = loss
 
     def check_round_length(self, steps: int) -> None:
         """As ``RoundWork.check_length``, and issue the warning."""
-        if self.first is not None:
-            self.first.runner.member.work.check_length(steps)
-            self.first.runner.feed.warnings.issue()
+        if self.parts is not None:
+            self.parts.runner.member.work.check_length(steps)
+            self.parts.runner.feed.warnings.issue()
 
     def warn_of_whole_rounds(self, reason: str) -> None:
         """As ``RoundWork.warn``, and issue the warning."""
-        if self.first is not None:
-            self.first.runner.member.work.warn(reason)
-            self.first.runner.feed.warnings.issue()
+        if self.parts is not None:
+            self.parts.runner.member.work.warn(reason)
+            self.parts.runner.feed.warnings.issue()
 
     def compare_classes(self, classes: Mapping[Any, Any] | None) -> None:
         """Begin the ``ClassCheck``, unless the head is private, or the classes are agreed on."""
-        if self.first is None or not classes:
+        if self.parts is None or not classes:
             return
-        model, runner = self.first.model, self.first.runner
+        model, runner = self.parts.model, self.parts.runner
         if model.knows_data_classes or not runner.config.bittorrent.enable:
             return
         if not has_private_head(model.model, model.spec, len(classes)):
@@ -125,22 +125,22 @@ class ScheduleLink:
 
     def watch_final_model(self, model: Module) -> ReplacementWatch | None:
         """Begin to watch the model, once the peer has left; None where nothing is printed."""
-        first = self.first
-        if first is None or not (first.output.is_on and first.runner.config.bittorrent.enable):
+        parts = self.parts
+        if parts is None or not (parts.output.is_on and parts.runner.config.bittorrent.enable):
             return None
-        spec = first.model.spec
+        spec = parts.model.spec
         trained = {each.name for each in spec.tensors}.difference(spec.frozen)
         return ReplacementWatch(WeightSample(model, trained).is_changed, self.result_warnings)
 
     def print(self, text: str) -> None:
         """Print a line at rank 0, if progress is shown."""
-        if self.first is not None:
-            self.first.output.print(text)
+        if self.parts is not None:
+            self.parts.output.print(text)
 
     def print_corrections(self) -> None:
         """Print the plan's lines on the corrections for unlike data, if any is in force."""
-        if self.first is not None:
-            for line in self.first.model.corrections.plan_lines():
+        if self.parts is not None:
+            for line in self.parts.model.corrections.plan_lines():
                 self.print(f"  {line}")
 
     def expect_checkpoint(self, round_of: Callable[[int, int, PlanHistory | None], int]) -> None:
@@ -148,64 +148,64 @@ class ScheduleLink:
 
         The function also gets the swarm's number of rounds, and the result of ``load_plans``.
         """
-        if self.first is not None:
-            runner = self.first.runner
-            self.first.restart.checkpoint_round = lambda round: round_of(
+        if self.parts is not None:
+            runner = self.parts.runner
+            self.parts.restart.checkpoint_round = lambda round: round_of(
                 round, runner.config.rounds, load_plans(runner.local.state_dir)
             )
 
     def check_model(self) -> None:
         """Raise ConfigError if the model no longer has the tensors that the peer exchanges."""
-        self._ask("attach", lambda first: bool(first.model.arrays()), bool)
+        self._ask("attach", lambda parts: bool(parts.model.arrays()), bool)
 
     def use_optimizer(self, optimizer: object, *, trains: bool) -> None:
         """Correct the steps of a trainer's optimizers; with None, of those that the peer has."""
         is_new = self._steps is not None and self._steps.use(optimizer)
 
-        def follow(first: FirstRank) -> None:
-            first.model.check_optimizer(optimizer)
-            first.model.corrections.follow_optimizer(is_new=is_new, trains=trains)
-            first.runner.feed.warnings.issue()
+        def follow(parts: SiteParts) -> None:
+            parts.model.check_optimizer(optimizer)
+            parts.model.corrections.follow_optimizer(is_new=is_new, trains=trains)
+            parts.runner.feed.warnings.issue()
 
         self._ask("attach", follow, None)
 
     def has_other_start(self) -> bool:
         """Whether the run began with a model that computes other outputs than this site's."""
-        return self._ask("attach", lambda first: first.runner.has_other_start, bool)
+        return self._ask("attach", lambda parts: parts.runner.has_other_start, bool)
 
     def kept_training(self) -> KeptTraining:
         """As ``Restart.kept_training``."""
-        return self._ask("attach", lambda first: first.restart.kept_training(), KeptTraining)
+        return self._ask("attach", lambda parts: parts.restart.kept_training(), KeptTraining)
 
     def has_unfinished(self, round: int) -> bool:
         """As ``Restart.has_unfinished``."""
-        return self._ask("attach", lambda first: first.restart.has_unfinished(round), bool)
+        return self._ask("attach", lambda parts: parts.restart.has_unfinished(round), bool)
 
     def follows_checkpoint(self, round: int) -> bool:
         """As ``Restart.follows_checkpoint``."""
-        return self._ask("attach", lambda first: first.restart.follows_checkpoint(round), bool)
+        return self._ask("attach", lambda parts: parts.restart.follows_checkpoint(round), bool)
 
     def give_up_round(self) -> Ending | None:
         """Load the last aggregate if the rounds end for lack of members, and return that ending."""
 
-        def give_up(first: FirstRank) -> Ending | None:
-            member = first.runner.member
+        def give_up(parts: SiteParts) -> Ending | None:
+            member = parts.runner.member
             if member.stranding.ending is not None:
-                first.model.corrections.close()
-                first.model.reset(member.start_weights())
+                parts.model.corrections.close()
+                parts.model.reset(member.start_weights())
             return member.stranding.ending
 
         return self._ask("exchange", give_up, Ending | None)
 
     def resume_unfinished(self) -> None:
         """As ``Restart.resume_unfinished``."""
-        self._ask("attach", lambda first: first.restart.resume_unfinished(), None)
+        self._ask("attach", lambda parts: parts.restart.resume_unfinished(), None)
 
     def load_plans(self) -> PlanHistory | None:
         """Return the plans of this site's earlier starts, if its state directory has any."""
 
-        def load(first: FirstRank) -> PlanHistory | None:
-            state_dir = first.runner.state_dir
+        def load(parts: SiteParts) -> PlanHistory | None:
+            state_dir = parts.runner.state_dir
             return None if state_dir is None else load_plans(state_dir)
 
         return self._ask("attach", load, PlanHistory | None)
@@ -219,19 +219,19 @@ class ScheduleLink:
     @property
     def state_dir(self) -> Path | None:
         """The running peer's state directory, also a temporary one; None at a further rank."""
-        return None if self.first is None else self.first.runner.state_dir
+        return None if self.parts is None else self.parts.runner.state_dir
 
     def hold_reports(self, *, is_on: bool) -> None:
         """Choose whether a report without scores waits for ``release_report``."""
-        if self.first is not None:
-            self.first.runner.member.reports.waits_for_scores = is_on
+        if self.parts is not None:
+            self.parts.runner.member.reports.waits_for_scores = is_on
 
     def release_report(self, report: RoundReport) -> None:
         """Print and log the last report, with the scores that it has by now."""
-        if self.first is not None:
-            runner = self.first.runner
+        if self.parts is not None:
+            runner = self.parts.runner
             runner.call_soon(runner.member.reports.release, report)
-            self.first.output.show_round(report, is_complete=True)
+            self.parts.output.show_round(report, is_complete=True)
 
     def correct_report(self, adopted: RoundReport | None) -> None:
         """Replace the last report with ``SwarmMember.adopted``, if it is of that round."""
@@ -241,27 +241,27 @@ class ScheduleLink:
     def interrupted_by(self, is_stopping: Callable[[], bool]) -> AbstractContextManager[None]:
         """As ``NetworkThread.interrupted_by``. Calls then raise PeerStoppedError at every rank."""
         return (
-            nullcontext() if self.first is None else self.first.thread.interrupted_by(is_stopping)
+            nullcontext() if self.parts is None else self.parts.thread.interrupted_by(is_stopping)
         )
 
     def is_interrupted(self) -> bool:
         """Whether ``interrupted_by`` has stopped the peer; False if a rank has failed."""
         with suppress(PeerStoppedError):
-            return self._ask("exchange", lambda first: first.thread.is_interrupted, bool)
+            return self._ask("exchange", lambda parts: parts.thread.is_interrupted, bool)
         return False
 
     def set_away(self, *, is_away: bool) -> bool:
         """Choose whether the others wait for this site after it leaves; return rank 0's choice."""
 
-        def choose(first: FirstRank) -> bool:
-            first.thread.is_away = is_away or first.thread.is_interrupted
-            return first.thread.is_away
+        def choose(parts: SiteParts) -> bool:
+            parts.thread.is_away = is_away or parts.thread.is_interrupted
+            return parts.thread.is_away
 
         return self._ask("attach", choose, bool)
 
-    def _ask(self, name: str, function: Callable[[FirstRank], T], kind: Any) -> T:
+    def _ask(self, name: str, function: Callable[[SiteParts], T], kind: Any) -> T:
         def run() -> T:
-            assert self.first is not None, "only rank 0 runs this"
-            return function(self.first)
+            assert self.parts is not None, "only rank 0 runs this"
+            return function(self.parts)
 
         return cast("T", self._call(name, run, kind))

@@ -45,7 +45,7 @@ def test_the_program_of_init_learns_and_saves_its_model(capsys) -> None:
     output = capsys.readouterr().out
     assert "Saved the model in model-1.safetensors\n\nMessages of peer-1:" in output
     rounds = json.loads(Path("trial/peer-1/metrics.json").read_text())["rounds"]
-    assert len(rounds) == 20
+    assert len(rounds) == 100  # the default for its steps
     assert rounds[-1]["accuracy_after"] > 0.5
     assert "P2PFLWarning" not in output
     assert Path("model-1.safetensors").read_bytes() == Path("model-2.safetensors").read_bytes()

@@ -176,7 +176,7 @@ def claim_start(member: Member, base_hash: bytes) -> None:
         pass
 
     member.swarm_member.life.base_hash = base_hash
-    member.swarm_member.runner.context.storage.check_checkpoint = check_nothing
+    member.swarm_member.round_runner.context.storage.check_checkpoint = check_nothing
 
 
 def has_layers(report: RoundReport) -> bool:

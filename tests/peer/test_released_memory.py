@@ -77,7 +77,20 @@ async def run_async_rounds(peer):
             await peer.exchange(4)
 
 
-@pytest.mark.parametrize("train", [with_join, with_an_error, with_hooks, with_attach, with_trio])
+def with_an_error_in_trio(model, optimizer):
+    async def fail(peer):
+        with suppress(ZeroDivisionError):
+            async with peer:
+                raise ZeroDivisionError
+
+    peer = AsyncPeer(PeerConfig().with_values(**ALONE), model, optimizer=optimizer)
+    trio.run(fail, peer)
+    return peer
+
+
+@pytest.mark.parametrize(
+    "train", [with_join, with_an_error, with_hooks, with_attach, with_trio, with_an_error_in_trio]
+)
 def test_nothing_of_the_training_stays(train):
     model = nn.Linear(8, 2)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)

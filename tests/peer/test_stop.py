@@ -166,3 +166,12 @@ async def test_a_blocking_peer_in_a_trio_task_says_what_to_use(tmp_path):
         with pytest.raises(ConfigError, match="AsyncPeer"):
             peer.exchange(1)
         assert (await trio.to_thread.run_sync(peer.exchange, 1)).round == 1
+
+
+def test_a_peer_that_has_not_joined_is_not_due_and_can_be_left():
+    peer = Peer({"federate.min_work": 0.5}, nn.Linear(2, 2))
+    assert not peer.is_due
+    peer.stop()
+    with pytest.raises(PeerStoppedError):
+        peer.__enter__()
+    peer.__exit__(None, None, None)

@@ -20,7 +20,7 @@ from p2pfl_torrent.store import Store
 
 
 class SwarmChoice:
-    """Reacts to news of other swarms and of copies of this peer, until round 1 begins.
+    """Reacts to news of other swarms, and of another process with this peer's key.
 
     Args:
         has_begun: returns whether this peer has begun a round since it was started.

@@ -133,7 +133,7 @@ class SwarmMember:
 
     Attributes:
         life: takes this peer from round to round.
-        runner: takes the trained weights through the stages of a round.
+        round_runner: takes the trained weights through the stages of a round.
         losses: follows the losses that the program gives.
         classes: compares the classes of a trainer's data with those of the other sites.
         work: follows the steps that the program reports.
@@ -155,7 +155,9 @@ class SwarmMember:
         sensor: WorkSensor | None,
     ) -> None:
         config, setup = local.config, search.setup
-        self._local, self._swarm, self._nursery = local, swarm, nursery
+        self._local = local
+        self._swarm = swarm
+        self._nursery = nursery
         self.feed = local.feed
         self.genesis = genesis = swarm.genesis
         self.feed.names.announce({local.id: config.swarm.site_name})
@@ -168,9 +170,9 @@ class SwarmMember:
         self.layout = self.plan.layout
 
         self.refusals = search.refusals
-        self._connect(search)
-        self._start_lifecycle(setup, sensor)
-        self._start_rounds(make_scorer(local, genesis, self.layout, method, gradients), search)
+        self._make_connection(search)
+        self._make_lifecycle(setup, sensor)
+        self._make_rounds(make_scorer(local, genesis, self.layout, method, gradients), search)
 
         self.losses = LossCheck(config)
         self.work = RoundWork(
@@ -200,7 +202,7 @@ class SwarmMember:
         self._is_drawn: bool | None = None  # in the round that `rounds` has yielded
         self._farewell = Farewell.ENDED  # why this peer leaves, unless the run is over
 
-    def _connect(self, search: SwarmSearch) -> None:
+    def _make_connection(self, search: SwarmSearch) -> None:
         """Make the parts that talk to the other members. They start in ``join``."""
         local, genesis = self._local, self.genesis
         finished, *_ = self.store.last_round() or (0,)
@@ -233,7 +235,7 @@ class SwarmMember:
         self.refusals.follow_swarm(self._present, lambda: self.life.round > self.life.total)
         self._nursery.start_soon(self.refusals.run)
 
-    def _start_lifecycle(self, setup: SwarmSetup, sensor: WorkSensor | None) -> None:
+    def _make_lifecycle(self, setup: SwarmSetup, sensor: WorkSensor | None) -> None:
         """Make the parts that take this peer to the swarm's round, and from round to round."""
         local, genesis, connection, nursery = (
             self._local,
@@ -275,7 +277,7 @@ class SwarmMember:
         start_absences(local, genesis.swarm_id, self.life, nursery)
         self.value_sums = start_value_sums(local, genesis, self.life, connection, nursery)
 
-    def _start_rounds(self, ranker: ImportanceScorer, search: SwarmSearch) -> None:
+    def _make_rounds(self, ranker: ImportanceScorer, search: SwarmSearch) -> None:
         """Make the parts that run a round, store it, and report it."""
         local, plan, life, nursery = self._local, self.plan, self.life, self._nursery
         exchange, emit = self.connection.exchange, self.feed.emit
@@ -315,13 +317,14 @@ class SwarmMember:
             )
             self._reviews.append(self._decisions.review)
         late_tensors = None if self._decisions is None else self._decisions.late_tensors
-        self.runner = RoundRunner(context, life, self._record_round, late_tensors)
+        self.round_runner = RoundRunner(context, life, self._record_round, late_tensors)
         self.reports = RoundReports(
             local, plan, life, self.sites, self._reviews, is_new=not search.has_joined_before
         )
         self.stranding = StrandingWatch(life, nursery, self._is_exchanging_in_background)
+        # Without overlap, this is the round runner itself.
         self._user_rounds = choose_rounds(
-            self.runner, self.stranding.start_in_background, self.reports.skipped
+            self.round_runner, self.stranding.start_in_background, self.reports.skipped
         )
         nursery.start_soon(self._do_jobs)
 
@@ -342,15 +345,15 @@ class SwarmMember:
         """Carry out the machine's jobs. Sums, which others wait for, never wait for averages."""
         async for job in self.connection.exchange.jobs:
             if isinstance(job, ev.SumChunks):
-                await self.runner.do_job(job)
+                await self.round_runner.do_job(job)
             else:
-                self._nursery.start_soon(self.runner.do_job, job)
+                self._nursery.start_soon(self.round_runner.do_job, job)
 
     async def _record_round(
         self, report: RoundReport, close: ev.CloseRound | None, merged: MergedRound | None
     ) -> None:
         if close is not None and merged is not None:
-            await self._sharing.round_merged(self.runner.context, close, merged)
+            await self._sharing.round_merged(self.round_runner.context, close, merged)
         await self._storage.record_round(report, close, merged)
         await self.keeper.sign_round(report, close, merged)
         self.sites.end_round(report)
@@ -388,7 +391,9 @@ class SwarmMember:
         connection = self.connection
         # First, so that other peers can request them as soon as they connect.
         await restore_updates(self.store, connection.exchange, self.feed)
-        await connection.start(CheckpointSource(self.runner, self.checkpoints), self.shared_files)
+        await connection.start(
+            CheckpointSource(self.round_runner, self.checkpoints), self.shared_files
+        )
         if self._swarm.via is not None:
             connection.membership.record_received(self._swarm.statements, self._swarm.via)
         if not self._swarm.has_started and self.store.last_round() is None:
@@ -433,7 +438,7 @@ class SwarmMember:
             await self.connection.uplink_meter.measure()
             await self.connection.spread_meter.measure()
             self._nursery.start_soon(self.life.activity.run, self.sites.review)
-        self._resumed = self._with_old_remainder(await self.runner.resume())
+        self._resumed = self._with_old_remainder(await self.round_runner.resume())
         self._outliers.begin(self._resumed)
         await self.keeper.confirm()
         if self._earlier is not None:
@@ -478,7 +483,7 @@ class SwarmMember:
 
     def _with_old_remainder(self, weights: dict[str, Array]) -> dict[str, Array]:
         """Add what an earlier version has left unsent, unless this round's update has it."""
-        context, round = self.runner.context, self.life.round
+        context, round = self.round_runner.context, self.life.round
         if self.was_finished or context.registry.find(context.local, round) is not None:
             return weights
         try:
@@ -601,8 +606,8 @@ class SwarmMember:
         weights, self._resumed = self._resumed, None  # those were checked while this peer joined
         if not weights:
             self.checkpoints.map(self.life.round - 1).check()
-            weights = self.runner.start_weights()
-        return weights | self.runner.own_tensors()
+            weights = self.round_runner.start_weights()
+        return weights | self.round_runner.own_tensors()
 
     def _begin_training(self) -> None:
         self.work.begin(self.round, trio.current_time(), is_resumed=self.is_round_resumed)
@@ -617,7 +622,7 @@ class SwarmMember:
     ) -> ExchangeResult:
         """Share an update and merge those of all members; see ``RoundRunner.run``.
 
-        The result's weights are those of ``start_weights``. Once the model has them, pass the
+        The result has the next round's ``start_weights``. Once the model has them, pass the
         report to ``reports.finished``.
 
         If too few members remain, the round may stay open. ``stranding.ending`` then has the
@@ -636,7 +641,7 @@ class SwarmMember:
         self.value_sums.places.enter(self.round, Stage.EXCHANGED)
         if result.weights is None:
             return result
-        return replace(result, weights=result.weights | self.runner.own_tensors())
+        return replace(result, weights=result.weights | self.round_runner.own_tensors())
 
     async def _run_round(
         self, arrays: Arrays, num_samples: int, metrics: Mapping[str, float]
@@ -668,7 +673,7 @@ class SwarmMember:
             if not self.stranding.has_schedule:  # a schedule issues this warning itself
                 warning = describe_open_round(Ending.GIVEN_UP, self.life.round, self.life.total)
                 self.feed.emit(WarningIssued(f"{FINAL_MODEL}: stranded", warning))
-            result = await self.runner.abandoned_result(metrics, started_at)
+            result = await self.round_runner.abandoned_result(metrics, started_at)
             return replace(result, report=with_context(result.report, self.life.total, {}))
         # A program with its own loop trains an open round again. A schedule would use up its steps
         # that way, so it ends the rounds if no member is going to return.
@@ -792,7 +797,7 @@ class SwarmMember:
         last = self.reports.last
         is_empty = last is not None and (last.solo or last.untouched == len(self.layout.chunks))
         return FinalWeights(
-            self.runner.start_weights(),
+            self.round_runner.start_weights(),
             is_average=self.adopted is not None or not is_empty,
             has_noise=self.plan.has_noise,
             check=self.checkpoints.map(self.life.round - 1).check,

@@ -51,8 +51,11 @@ class NetworkThread:
         self._token: trio.lowlevel.TrioToken | None = None
         self._calls: trio.Nursery | None = None
         self._scope = trio.CancelScope()
-        self._is_finishing, self._is_scored = trio.Event(), trio.Event()
-        self._has_joined, self._has_left, self._has_ended = _Flag(), _Flag(), _Flag()
+        self._is_finishing = trio.Event()
+        self._is_scored = trio.Event()
+        self._has_joined = _Flag()
+        self._has_left = _Flag()
+        self._has_ended = _Flag()
         self._is_ending = False
         self.error: BaseException | None = None
         self.is_interrupted = False
@@ -225,7 +228,7 @@ class NetworkThread:
         """Let the peer leave in order, and wait until everything is closed.
 
         Args:
-            score_adopted: is called before that, if the final model was taken from other members.
+            score_adopted: is called before the logs are closed, if the peer took the others' model.
         """
         self._is_ending = True
         self._request(self._is_finishing.set)

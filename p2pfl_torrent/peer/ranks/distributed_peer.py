@@ -109,9 +109,9 @@ class DistributedPeer:
                 make = partial(FirstRankPeer, self._ranks, config, spread, steps)
             self._call("DistributedPeer", create, None)
         self._is_first = self._group is None or self._group.is_first
-        first = self._peer.schedule_link.first if self._is_first else None
+        parts = self._peer.schedule_link.parts if self._is_first else None
         self.schedule_link = ScheduleLink(
-            first, self._origins, weakly(self._leave_swarm), weakly(self._call), self._steps
+            parts, self._origins, weakly(self._leave_swarm), weakly(self._call), self._steps
         )
 
     def _run(self, task: str) -> None:

@@ -96,7 +96,7 @@ class WrappedPeer(Peer):
     @property
     def member(self) -> SwarmMember:
         """This peer in its swarm."""
-        return self._runner.member
+        return self._member
 
     def sum_arguments(self, arguments: SumArguments) -> Result:
         """As ``sum``, with checked arguments, and a result that can be sent to the other ranks."""

@@ -19,7 +19,7 @@ async def start_differently(member: Member, round: int) -> None:
     node = member.node
     state = {name: array + 1 for name, array in node.member.checkpoints.load(round - 1).items()}
     node.member.checkpoints.save(round - 1, state)
-    node.member.life.base_hash = model_hash(node.member.runner.context.plan.state, state)
+    node.member.life.base_hash = model_hash(node.member.round_runner.context.plan.state, state)
     node.member.store.finish_round(round - 1, "complete", node.member.life.base_hash, b"{}", ())
 
 

@@ -29,7 +29,7 @@ GROUPS = {"topology": {"type": "groups", "group_size": 2}}
 
 def miscompute(member: Member, rounds: Collection[int]) -> None:
     """Make a member's merges of these rounds a little wrong, as another library might."""
-    storage = member.swarm_member.runner.context.storage
+    storage = member.swarm_member.round_runner.context.storage
     write_checkpoint = storage.write_checkpoint
 
     async def write_wrongly(round, fill):
@@ -159,7 +159,7 @@ async def test_a_member_that_insists_on_another_result_harms_nobody(errors):
         return None
 
     def insist(member: Member) -> None:
-        member.swarm_member.runner._model_check.run = never_compare
+        member.swarm_member.round_runner._model_check.run = never_compare
 
     first, _, third = await run(3, 5, LAYERS, faulty={2}, rounds=range(6), prepare=insist)
     assert not errors
@@ -170,7 +170,7 @@ async def test_a_member_that_insists_on_another_result_harms_nobody(errors):
 async def test_a_site_that_always_merges_other_updates_is_only_warned(errors):
     async def before_exchange(member: Member, round: int) -> None:
         if round == 1 and member.number == 2:
-            merger = member.swarm_member.runner.merger
+            merger = member.swarm_member.round_runner.merger
             merge = merger.merge
             merger.merge = lambda close, *others: merge(
                 msgspec.structs.replace(close, contributions=close.contributions[1:]), *others

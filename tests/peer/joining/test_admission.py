@@ -194,7 +194,7 @@ class Spy:
                 counted(encode_member_message(Probe(about.swarm, encode_batch([record])))),
                 known,
             ),
-            "the state": (STATE, packed(GetState(about.swarm)), node.member.runner.base_hash),
+            "the state": (STATE, packed(GetState(about.swarm)), node.member.round_runner.base_hash),
         }
 
 

@@ -39,7 +39,7 @@ def shift_start(member: Member, shift: float, *, wins_ties: bool = False) -> Non
 
 def download_no_bases(member: Member) -> None:
     """Make a member's link too slow for the brief download of other bases than the start."""
-    storage = member.swarm_member.runner.context.storage
+    storage = member.swarm_member.round_runner.context.storage
     bases = storage.bases
     storage.bases = lambda manifests, *, fetch: bases(manifests, fetch=False)
 
