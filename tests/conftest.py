@@ -83,7 +83,7 @@ def _own_user_directory(tmp_path_factory: pytest.TempPathFactory) -> Generator[N
 
 
 @pytest.fixture(autouse=True, scope="session")
-def _own_temporary_directory() -> Generator[None]:
+def _own_temporary_directory() -> Generator[str]:
     """Delete what killed programs leave behind, which the same test would find in its next run."""
     with (
         tempfile.TemporaryDirectory(prefix="t", ignore_cleanup_errors=True) as directory,
@@ -91,6 +91,16 @@ def _own_temporary_directory() -> Generator[None]:
     ):
         os.chmod(directory, 0o1777)  # some programs run as another user
         patch.setenv("TMPDIR", directory)
+        yield directory
+
+
+@pytest.fixture(autouse=True)
+def _no_state_of_other_tests(_own_temporary_directory: str) -> Generator[None]:
+    """All tests are one command, so a peer would return to the state that another test has left."""
+    directory = tempfile.mkdtemp(prefix="", dir=_own_temporary_directory)
+    os.chmod(directory, 0o1777)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(tempfile, "tempdir", directory)
         yield
 
 

@@ -78,7 +78,7 @@ async def test_further_connections_close_if_the_link_is_the_limit(calm_world):
     assert sorted(seen[-2:]) == sorted(seen[-4:-2])  # and nobody has dialled again
 
 
-async def test_a_peer_of_an_earlier_release_is_not_dialled_again(calm_world):
+async def test_a_peer_without_the_protocol_is_not_dialled_again(calm_world):
     async def train(site, round):
         if site is sites[0]:
             site.peer.local.host.remove_handler(PROTOCOL_ID)
