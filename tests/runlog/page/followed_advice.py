@@ -90,7 +90,8 @@ def check_fleet(
 
     cut = run("cut", fleet.with_deadline(fleet.cut_share * patient.longest))
     deadline = Verdict(False, "none")
-    if seconds := cut.figure(rf"{blame}.*bittorrent.timeout to ([\d.]+)"):
+    # An exchange of a few seconds has too few samples to show a full link, so none may be blamed.
+    if seconds := cut.figure(rf"(?:{blame}|The exchange).*bittorrent.timeout to ([\d.]+)"):
         advised = run("advised", fleet.with_deadline(seconds))
         deadline = Verdict(
             advised.cut <= 1 and seconds <= 2 * advised.longest,

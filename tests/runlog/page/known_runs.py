@@ -9,6 +9,7 @@ SLOW_RATE = 10_000  # bytes per second
 SWARM = {"federate.mode": "swarm", "chunk.architecture": "uniform"}
 AUTO = {"federate.mode": "auto"}
 DEADLINE = {**SWARM, "bittorrent.timeout": 4}
+IMPATIENT = {**SWARM, "federate.absence_timeout": 0}  # the others go on without a killed site
 BEST = {"federate.shared_metrics": ["start_loss"], "federate.best_metric": "start_loss"}
 SECURE = {
     "federate.mode": "reduce",
@@ -54,8 +55,8 @@ PLANS = {
         (USUAL, USUAL, SitePlan(rate=5 * SLOW_RATE)), {"federate.mode": "reduce"}, chunks=64
     ),
     "leaves": with_last(fate="leaves"),
-    "is killed": with_last(fate="is killed"),
-    "restarts": with_last(fate="restarts"),
+    "is killed": with_last(IMPATIENT, fate="is killed"),
+    "restarts": with_last(IMPATIENT, fate="restarts"),
     "secure": with_last(SECURE),
     "narrow range": with_last({**SECURE, "federate.secure_range": 1}),
     "noise": with_last({**SWARM, "privacy.clip_norm": 1, "privacy.noise_multiplier": 2}),
