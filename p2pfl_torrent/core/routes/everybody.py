@@ -144,13 +144,17 @@ class EverybodyRoute(Route):
         if self.has_common_model and exchange.policy.picker.deadline_seconds:
             self._choose_stripes(known.manifest)
         effects = self._skip_if_merged(known.manifest.update)
+        return effects + exchange.announcer.forward_manifest(known, via, self._dependants())
+
+    def _dependants(self) -> Set[PeerId]:
+        """Return the members that may get another owner's update only through this peer.
+
+        There are none if everybody is connected with everybody.
+        """
+        exchange = self.exchange
         others = exchange.live.keys() - {self.local}
-        # If everybody is connected with everybody, the owner sends its manifest to all itself.
-        is_sent_by_owner = (
-            exchange.terms.topology.type == "full" and others <= exchange.uploader.fetchers
-        )
-        recipients = () if is_sent_by_owner else others
-        return effects + exchange.announcer.forward_manifest(known, via, recipients)
+        is_full = exchange.terms.topology.type == "full" and others <= exchange.uploader.fetchers
+        return set() if is_full else others
 
     def _choose_stripes(self, manifest: Manifest) -> None:
         """Divide an update among the owner's neighbours that can pass chunks on to each other.
@@ -173,6 +177,8 @@ class EverybodyRoute(Route):
         exchange.may_close |= known.is_complete
         exchange.gossip.add_update(known.manifest.update, now)
         exchange.announcer.add_chunk(known.manifest.update, chunk)
+        if known.is_complete and self._dependants():  # no further chunk is worth waiting for
+            exchange.announcer.hurry_for_subscribers()
 
     # --- updates that weights from other members contain ---------------------------------------
 

@@ -69,14 +69,16 @@ class PubsubAnnouncer(Announcer):
         if peer in self._subscribers:
             self._uploaded_at[peer] = now
 
+    def hurry_for_subscribers(self) -> None:
+        """As ``hurry``, if the announcement is published; streams keep their pace."""
+        if self._subscribers:
+            self.hurry()
+
     def _queue_news(self, peer: PeerId, update: UpdateId, *chunks: int) -> None:
         if peer in self._subscribers:
             pending = self._unpublished.setdefault(update, Bitfield(self._num_chunks))
             for chunk in chunks:
                 pending.add(chunk)
-            known = self._registry.get(update)
-            if known is not None and known.is_complete:  # no further chunk is worth waiting for
-                self.hurry()
         else:
             super()._queue_news(peer, update, *chunks)
 

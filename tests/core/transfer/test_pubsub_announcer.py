@@ -46,6 +46,20 @@ def test_a_healthy_ring_announces_no_new_chunk_on_its_streams(rate):
         assert not told_on_streams(node)
 
 
+def test_peers_that_are_all_connected_bundle_the_updates_that_they_complete():
+    names = "abcdefgh"
+    world = World(names)
+    for name in names:
+        world.feed(name, ev.SubscribersChanged(frozenset(names) - {name}))
+    world.begin(1)
+    for name in names:
+        world.publish(name)
+        world.run(0.01)
+    world.run(10.0)
+    assert is_complete(world)
+    assert max(len(node.sent(ev.PublishAvailability)) for node in world.peers) <= 3
+
+
 def test_peers_with_both_ways_share_a_swarm():
     world = ring("ac")
     world.play()
