@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import hashlib
 import inspect
+import multiprocessing.util
 import os
 import signal
 import sys
@@ -85,6 +86,7 @@ def _own_user_directory(tmp_path_factory: pytest.TempPathFactory) -> Generator[N
 @pytest.fixture(autouse=True, scope="session")
 def _own_temporary_directory() -> Generator[str]:
     """Delete what killed programs leave behind, which the same test would find in its next run."""
+    multiprocessing.util.get_temp_dir()  # outside of ours: Python deletes it when the process ends
     with (
         tempfile.TemporaryDirectory(prefix="t", ignore_cleanup_errors=True) as directory,
         pytest.MonkeyPatch.context() as patch,

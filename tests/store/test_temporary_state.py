@@ -3,14 +3,7 @@
 import os
 import time
 
-import pytest
-
 from p2pfl_torrent.store.temporary_state import KEPT_SECONDS, TemporaryState, make_lasting
-
-
-@pytest.fixture(autouse=True)
-def _own_temporary_directory(tmp_path, monkeypatch):
-    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
 
 
 def in_use(command):
@@ -51,7 +44,7 @@ def test_a_peer_takes_only_the_free_directories_of_its_command():
     running.delete()
 
 
-def test_leftovers_go_after_a_week_unless_they_are_in_use(tmp_path):
+def test_leftovers_go_after_a_week_unless_they_are_in_use():
     running = in_use("theirs")
     make_old(running.path, KEPT_SECONDS + 60)
     recent = leftover("theirs", KEPT_SECONDS - 60)
@@ -61,5 +54,5 @@ def test_leftovers_go_after_a_week_unless_they_are_in_use(tmp_path):
         leftover(command, KEPT_SECONDS + 60)
 
     assert taken_by("ours") == set()
-    assert set(tmp_path.iterdir()) == {running.path, recent, continued}
+    assert set(running.path.parent.iterdir()) == {running.path, recent, continued}
     running.delete()
