@@ -48,6 +48,11 @@ def a_plan(run: str, peers: int, cpus: float = 0.5) -> Plan:
     return replace(plan, peers=tuple(replace(peer, gpu=share) for peer in plan.peers))
 
 
+@pytest.fixture(autouse=True)
+def _no_state_of_other_tests() -> None:
+    """Keep one temporary directory for these tests, since their cluster has its folder there."""
+
+
 @pytest.fixture(scope="module")
 def proxy() -> Iterator[socket.socket]:
     """Stands in for the internet: HTTP requests of the cluster would arrive here."""
