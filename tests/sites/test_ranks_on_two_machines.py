@@ -13,7 +13,7 @@ RANK = """
 import ctypes, os, socket, sys, torch, torch.distributed as dist
 from torch.testing._internal.distributed import fake_pg  # stands for NCCL, which finds its own way
 from p2pfl_torrent import ConfigError, DistributedPeer, PeerConfig
-from p2pfl_torrent.learning.ranks import gloo_group
+from p2pfl_torrent.learning.ranks import rank_group
 
 rank, master = int(sys.argv[1]), sys.argv[3]
 assert ctypes.CDLL(None).unshare(0x4000000) == 0  # a host name of its own
@@ -27,7 +27,7 @@ for os.environ["MASTER_ADDR"] in (master, "localhost"):
             print("round", peer.exchange(1).round, flush=True)
     except ConfigError as error:
         print(error, flush=True)
-    gloo_group.CONNECT_TIMEOUT = 1
+    rank_group.CONNECT_TIMEOUT = 1
 input()
 """
 
