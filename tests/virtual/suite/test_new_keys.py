@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 
 import pytest
 
@@ -66,6 +67,18 @@ def test_a_site_that_returns_in_another_group_publishes_no_second_update(provoke
     outcome = provoke(case, has_changed_group)
     assert not outcome.problems
     assert len(keys_with_update("\n".join(outcome.log), 2)) == 1
+
+
+def test_a_site_that_returns_to_a_group_of_its_own_holds_up_no_round(provoke):
+    def is_alone_in_its_group(log):
+        found = re.findall(r" (s\d) ROUND 1: .* group (\d)", log)
+        groups = [group for _, group in found]
+        return groups.count(dict(found).get("s1")) == 1 and " s1 RoundStarted(round=2" in log
+
+    case = restart_case((2, 2, 2, 2, 25), {"topology.group_size": 3})
+    outcome = provoke(replace(case, seed=19), is_alone_in_its_group)
+    assert not outcome.problems
+    assert outcome.seconds < 200
 
 
 def test_with_overlap_a_round_that_turns_out_long_does_not_wait_for_the_old_key(provoke):

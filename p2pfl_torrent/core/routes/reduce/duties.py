@@ -392,8 +392,9 @@ class Duties:
         updates = state.inputs(chunk)
         duty.needs = list(updates.values())
         duty.task = duty.check = None
-        if state.has_one_author and not updates and state.exchange.phase == "training":
-            return  # an empty average would be final, and shut out even this peer's own update
+        is_only_author = state.has_one_author or len(state.live) == 1
+        if is_only_author and not updates and state.exchange.phase == "training":
+            return  # an empty average would shut out even this peer's own update
         senders = (peer for peer in state.live if not state.exchange.has_lost(peer))
         awaited = {*state.awaited(), *(updates.keys() & senders)}
         known = [update for contributor, update in updates.items() if contributor in awaited]
