@@ -158,6 +158,7 @@ class Membership:
         # Members that were asked to confirm a suspicion and have been silent since this time.
         self._silent_confirmers: dict[PeerId, float] = {}
         self._declared_dead_at: dict[PeerId, float] = {}
+        self._cleared_at: dict[PeerId, float] = {}  # when a new record last ended a suspicion
         self._circuit_due_at: dict[PeerId, float] = {}
         self._last_tick = now
         self._must_refute = False
@@ -195,6 +196,13 @@ class Membership:
             for peer in self.dead().intersection(self._declared_dead_at)
             if self._seen_since(peer, max(since, self._declared_dead_at[peer]))
         )
+
+    def unsteady(self, since: float) -> frozenset[PeerId]:
+        """Members that have refuted a suspicion after ``since``, whether they are live now or not.
+
+        Across a full link, members are suspected and return again and again.
+        """
+        return frozenset(peer for peer, time in self._cleared_at.items() if time > since)
 
     def left(self) -> frozenset[PeerId]:
         """Members that have left."""
@@ -562,6 +570,8 @@ class Membership:
             record = self.member_table.get(peer)
             if record and record.status == LEFT and (last := read_activity(record.addrs[1:])):
                 self.left_at_start[peer] = last.round
+        if self._roster.status_of(peer) in {"suspected", "dead"}:
+            self._cleared_at[peer] = now
         refuted = self._votes.record_replaced(peer)
         unseen = (
             refuted is not None

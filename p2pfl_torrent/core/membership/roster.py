@@ -58,6 +58,10 @@ class Roster:
         is_changed, self.is_changed = self.is_changed, False
         return is_changed or (before is not self._last_roster and before != self._last_roster)
 
+    def status_of(self, peer: PeerId) -> str:
+        """Return the status of a peer as of its last ``update``."""
+        return self._status.get(peer, "unknown")
+
     def with_status(self, status: str) -> frozenset[PeerId]:
         return frozenset(peer for peer, current in self._status.items() if current == status)
 
@@ -65,7 +69,8 @@ class Roster:
         """Update the status of a peer, and return the changes to report to the user."""
         self._votes.reset_counts()
         self._update_row(peer)
-        old, new = self._status.get(peer, "unknown"), self._votes.status_of(peer)
+        old = self.status_of(peer)
+        new = self._votes.status_of(peer)
         self._status[peer] = new
         if old == new:
             return []

@@ -216,6 +216,19 @@ def test_a_dead_member_is_sending_only_if_recent_bytes_have_followed_the_verdict
     assert not m.dead_but_sending(since=0)
 
 
+@pytest.mark.parametrize("witnesses", ["c", "cd"], ids=["suspected", "dead"])
+def test_a_member_that_has_refuted_stays_unsteady_if_it_is_declared_dead_again(witnesses) -> None:
+    m = swarm_of("abcd")
+    receive(m, *(suspicion(witness, "b") for witness in witnesses))
+    tick_until(m, 0, 2)
+    assert not m.unsteady(since=0)
+    receive(m, record("b", 2), record("c", 2), now=2)
+    receive(m, suspicion("c", "b", 2), suspicion("d", "b", 2), now=2)
+    assert tick_until(m, 2, 4) == "b dead"
+    assert m.unsteady(since=0) == {B}
+    assert not m.unsteady(since=3)
+
+
 def test_a_member_that_answers_is_not_declared_dead_but_told_its_suspicions() -> None:
     m = swarm_of("abcd")
     effects = m.receive_statements(encode_batch([suspicion("c", "b"), suspicion("d", "b")]), C, 0.0)
