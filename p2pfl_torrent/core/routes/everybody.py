@@ -81,7 +81,9 @@ class EverybodyRoute(Route):
         self._agreement: MergeAgreement | None = None  # of the current round, if there can be one
         self._slow_uplinks: SlowUplinks | None = None
         has_deadline = self.has_common_model and exchange.policy.picker.deadline_seconds
-        if has_deadline and self._deliveries is None:  # a slow owner offers fewer layers instead
+        # With layers, a slow owner offers fewer of them instead.
+        self._has_stripes = bool(has_deadline) and self._deliveries is None
+        if self._has_stripes:
             self._slow_uplinks = SlowUplinks(exchange)
         self._overlay: Neighbours = {}
         self._overlay_key: object = None  # the round and the members that it was computed for
@@ -137,11 +139,12 @@ class EverybodyRoute(Route):
 
     def update_published(self, manifest: Manifest, now: float) -> None:
         if self.exchange.terms.topology.type in MESHED_TOPOLOGIES:
-            self.exchange.uploader.start_super_seeding(manifest, self._all, now)
+            uploader = self.exchange.uploader
+            uploader.start_super_seeding(manifest, self._all, now, has_stripes=self._has_stripes)
 
     def update_added(self, known: KnownUpdate, via: PeerId) -> list[TransferEffect]:
         exchange = self.exchange
-        if self.has_common_model and exchange.policy.picker.deadline_seconds:
+        if self._has_stripes:
             self._choose_stripes(known.manifest)
         effects = self._skip_if_merged(known.manifest.update)
         return effects + exchange.announcer.forward_manifest(known, via, self._dependants())
@@ -162,8 +165,6 @@ class EverybodyRoute(Route):
         If their rosters differ, so do their stripes. That only makes the owner send chunks twice.
         """
         exchange = self.exchange
-        if exchange.layout.compression.is_layered:  # a slow owner offers fewer layers instead
-            return
         roster = list(exchange.joined)
         if self._overlay_key != (exchange.round, roster):
             self._overlay_key = exchange.round, roster

@@ -278,9 +278,14 @@ class Picker:
             risk = risk_of(known.manifest.owner)
             stripes = None if risk is Risk.NONE else self._stripes[update]
             if stripes and risk is Risk.SLOW_OWNER:
-                slow = (peer for peer in stripes.fetchers if risk_of(peer) is Risk.SLOW_OWNER)
+                # Taking over the stripe of a fast neighbour would make the owner send chunks twice.
+                measured = filter(self._is_measured, stripes.fetchers)
+                slow = (peer for peer in measured if risk_of(peer) is Risk.SLOW_OWNER)
                 stripes = stripes._replace(slow=frozenset(slow))
             self._order.set_risk(update, risk, stripes)
+
+    def _is_measured(self, peer: PeerId) -> bool:
+        return peer in self._holders and self._holders[peer].pipeline.rate is not None
 
     def _undivided_risk(self, manifest: Manifest) -> Risk:
         """Judge whether a neighbour may be too slow to send each chunk even once in time.

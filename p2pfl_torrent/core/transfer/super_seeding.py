@@ -4,7 +4,8 @@ Otherwise it would send some chunks twice while others exist only here, and in t
 would wait for those. Unlike in BitTorrent, the peer does not hide chunks, but defers requests:
 
 - Until each chunk of its own update was sent once, the peer defers requests for chunks that other
-  peers can send. New chunks go to fetchers that are likely to upload them to many others.
+  peers can send. New chunks go to fetchers that are likely to upload them to many others, unless
+  the fetchers have divided the update into ``Stripes``.
 - After that, it defers requests for a chunk that it is already sending to another fetcher.
 
 A deferred request is rejected with REJECT_TRY_OTHERS. If the fetcher repeats it later, it is
@@ -121,19 +122,27 @@ class SuperSeeding:
         self._ever_sent: set[int] = set()  # those that any fetcher was sent, connected or not
         self._only_copy: dict[int, PeerId] = {}  # chunks sent to one fetcher only
         self._own_bytes = 0  # size of the update
+        self._has_stripes = False
         self.uplink_rate = UplinkRate()
         self._last_first_copy = 0.0  # when a chunk was last sent for the first time
         self._in_transit: OrderedDict[Chunk, _InTransit] = OrderedDict()  # oldest first
         self._deferred: dict[PeerId, OrderedDict[Chunk, float]] = {}  # since when; oldest first
 
-    def start(self, update: bytes, chunks: Iterable[int], size: int, now: float) -> None:
+    def start(
+        self, update: bytes, chunks: Iterable[int], size: int, now: float, *, has_stripes: bool
+    ) -> None:
         """Begin to super-seed this peer's new update, which no other peer has yet.
 
         Args:
             chunks: those that other peers fetch.
             size: bytes of the whole update.
+            has_stripes: whether each fetcher requests a part of its own. A chunk that is refused
+                to one fetcher would then be requested by the others only after less important ones.
         """
-        self._own_update, self._unsent, self._own_bytes = update, set(chunks), size
+        self._own_update = update
+        self._unsent = set(chunks)
+        self._own_bytes = size
+        self._has_stripes = has_stripes
         self._ever_sent.clear()
         self._only_copy.clear()
         self._last_first_copy = now
@@ -177,7 +186,7 @@ class SuperSeeding:
         if chunk[0] != self._own_update:
             return self._owner_of(chunk[0]) in self._fetchers
         if chunk[1] in self._unsent:
-            return not self._relays_more(peer)
+            return not (self._has_stripes or self._relays_more(peer))
         return self._only_copy.get(chunk[1]) != peer
 
     def try_defer(self, peer: PeerId, chunk: Chunk, now: float) -> bool:

@@ -257,10 +257,10 @@ class UploadQueue:
         return request
 
     def start_super_seeding(
-        self, update: bytes, chunks: Iterable[int], size: int, now: float
+        self, update: bytes, chunks: Iterable[int], size: int, now: float, *, has_stripes: bool
     ) -> None:
-        """Begin to super-seed these chunks of this peer's new update."""
-        self._super_seeding.start(update, chunks, size, now)
+        """As ``SuperSeeding.start``."""
+        self._super_seeding.start(update, chunks, size, now, has_stripes=has_stripes)
 
     def should_defer(self, peer: PeerId, request: Request, now: float) -> bool:
         """Whether to defer a request to other peers. If it is repeated later, it is served."""

@@ -66,10 +66,14 @@ class Uploader:
         self._standing: dict[PeerId, int] = {}  # the bytes that each standing request asks for
         self._next_number = REQUEST_NUMBERS  # of a delivered piece
 
-    def start_super_seeding(self, manifest: Manifest, chunks: Iterable[int], now: float) -> None:
+    def start_super_seeding(
+        self, manifest: Manifest, chunks: Iterable[int], now: float, *, has_stripes: bool
+    ) -> None:
         """Begin to super-seed these chunks of this peer's new update, which no other peer has."""
         size = manifest.header.payload_bytes
-        self._uploads.start_super_seeding(manifest.update, chunks, size, now)
+        self._uploads.start_super_seeding(
+            manifest.update, chunks, size, now, has_stripes=has_stripes
+        )
 
     @property
     def narrow_seconds(self) -> float:

@@ -32,6 +32,11 @@ def test_the_stripe_of_a_slow_neighbour_is_divided_among_the_others():
     assert orders == ["863", "754"]
 
 
+def test_a_neighbour_that_has_sent_nothing_yet_keeps_its_stripe():
+    orders = [order_at(local, "abc", {"c": None, "other": 1e6}) for local in "ab"]
+    assert orders == ["630", "741"]
+
+
 def test_a_peer_whose_links_are_all_slow_requests_the_best_chunks_itself():
     assert set(order_at("a", "abc", {"b": 1e4, "c": 1e4})) == set("876")
 

@@ -28,7 +28,7 @@ class Scene:
         self.seeding = SuperSeeding(
             POLICY, self.here, lambda peer: peer in self.relays, {OWN: ME, OTHERS: C}.get
         )
-        self.seeding.start(OWN, range(chunks), SIZE, 0.0)
+        self.seeding.start(OWN, range(chunks), SIZE, 0.0, has_stripes=False)
         self.seeding.record_upload(A, (OWN, 0), 0.0)
         self.carry(SIZE // 10, 0.0, 5.0)
 
@@ -107,7 +107,7 @@ def test_a_fast_uplink_defers_nothing() -> None:
 
 def test_super_seeding_starts_again_with_the_next_update() -> None:
     scene = Scene(chunks=1)
-    scene.seeding.start(NEXT, range(2), SIZE, 50.0)
+    scene.seeding.start(NEXT, range(2), SIZE, 50.0, has_stripes=False)
     assert not scene.defers(B, (OTHERS, 0), now=50.0)  # the peer may be on another network by now
     scene.carry(SIZE // 10, 50.0, 55.0)
     assert scene.defers(B, (OTHERS, 0), now=55.0)

@@ -100,7 +100,7 @@ def test_a_returning_fetcher_gets_no_priority_for_its_pause() -> None:
 def slow_uplink(**about: float) -> UploadQueue:
     """A queue that took 4 seconds to send a tenth of its update, in a piece of chunk 0."""
     uploads = queue(**about)
-    uploads.start_super_seeding(b"u" * 32, range(3), 10_000, 0.0)
+    uploads.start_super_seeding(b"u" * 32, range(3), 10_000, 0.0, has_stripes=False)
     uploads.add(PEERS[0], request(0), 0.0)
     assert uploads.next(PEERS[0], 0.0) is not None
     uploads.finish_upload(PEERS[0], 1000, 4.0)
@@ -132,10 +132,11 @@ def test_an_uplink_with_nothing_else_to_send_defers_no_request() -> None:
     assert not uploads.should_defer(PEERS[1], request(4), 7.0)
 
 
-def test_new_chunks_go_to_fetchers_that_upload_much() -> None:
+@pytest.mark.parametrize("has_stripes", [False, True])
+def test_new_chunks_go_to_fetchers_that_upload_much_unless_each_has_a_stripe(has_stripes) -> None:
     received = dict.fromkeys(PEERS, 0)
     uploads = UploadQueue(UploadPolicy(), random.Random(1), received.__getitem__)
-    uploads.start_super_seeding(b"u" * 32, range(3), 10_000, 0.0)
+    uploads.start_super_seeding(b"u" * 32, range(3), 10_000, 0.0, has_stripes=has_stripes)
     uploads.add(PEERS[0], request(0), 0.0)
     assert uploads.next(PEERS[0], 0.0) is not None
     uploads.finish_upload(PEERS[0], 1000, 4.0)
@@ -144,7 +145,7 @@ def test_new_chunks_go_to_fetchers_that_upload_much() -> None:
     assert not uploads.should_defer(other, request(2, chunk=2), 4.0)  # no waiting fetcher uploads
     # more
     received[uploader] = 10_000
-    assert uploads.should_defer(other, request(2, chunk=2), 4.0)
+    assert uploads.should_defer(other, request(2, chunk=2), 4.0) != has_stripes
     assert not uploads.should_defer(uploader, request(4, chunk=2), 4.0)
 
 
@@ -176,7 +177,7 @@ def test_an_uploader_keeps_its_priority_after_a_pause() -> None:
 
 def test_a_fast_uplink_defers_no_request() -> None:
     uploads = queue()
-    uploads.start_super_seeding(b"u" * 32, range(3), 10_000, 0.0)
+    uploads.start_super_seeding(b"u" * 32, range(3), 10_000, 0.0, has_stripes=False)
     uploads.add(PEERS[0], request(0), 0.0)
     assert uploads.next(PEERS[0], 0.0) is not None
     uploads.add(PEERS[2], request(1, chunk=1), 0.5)
