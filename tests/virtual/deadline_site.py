@@ -11,6 +11,7 @@ import trio
 
 from p2pfl_torrent import RoundReport, WarningIssued
 from p2pfl_torrent.config import combine_sources
+from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from p2pfl_torrent.core.routes.reduce.round_state import RoundState
 from p2pfl_torrent.core.user_events import ChunkReceived, DeadlineSet, RoundClosed
@@ -56,6 +57,7 @@ class DeadlineSite:
             start weights that it names.
         slow_since: when its link has become slow; infinite if it has not.
         fast_since: when its link has stopped being slow; infinite while it is.
+        rounded: in that mode, the rounds and chunks of which it knew an average of layers.
         is_lost: whether it has ended a round alone, and then left the run.
         final: the model with which it has left.
     """
@@ -72,6 +74,7 @@ class DeadlineSite:
         self.averages: dict[tuple[int, int], dict[bytes, bytes]] = {}
         self.slow_since = math.inf
         self.fast_since = 0.0
+        self.rounded: set[tuple[int, int]] = set()
         self.is_lost = False
         self._case = case
         self._ledger = ledger
@@ -132,6 +135,8 @@ class DeadlineSite:
                 self.led[event.round] = set(route.state.committees.led_by(self.id))
                 for chunk in range(len(self.layout.chunks)):
                     self.averages[event.round, chunk] = _starts_of_averages(route.state, chunk)
+                    if any(each.file_depth != EXACT for each in route.state.tally.averages(chunk)):
+                        self.rounded.add((event.round, chunk))
 
     async def _train(self) -> None:
         weights = self.peer.member.start_weights()

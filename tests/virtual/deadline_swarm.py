@@ -27,7 +27,7 @@ from tests.virtual.deadline_cases import (
     TIMELY_COUNT,
 )
 from tests.virtual.deadline_site import DeadlineSite, Exchange
-from tests.virtual.ledger import TENSORS, Ledger, Weights
+from tests.virtual.ledger import TENSORS, Ledger, Weights, samples_of
 from tests.virtual.transfers import Transfers
 from tests.virtual.world import network, timeline
 
@@ -153,14 +153,15 @@ class DeadlineSwarm:
         return self._sites[0].layout.compression.needs_base
 
     def _check_lost_sites(self) -> Iterator[str]:
-        """Only a site with a slow link may be lost, and its user is warned."""
+        """Only a site with a slow link may be lost. It gets the final model, or a warning."""
+        common = {_to_bytes(site.final) for site in self._sites if not site.is_lost}
         for site in self._sites:
             if not site.is_lost:
                 continue
             self._exemptions[NOBODY_LOST] = "a slow site has ended a round alone"
             if not site.fast_since:
                 yield f"{site.name} is lost, although its link was never slow"
-            if not site.warnings(FINAL_MODEL):
+            if _to_bytes(site.final) not in common and not site.warnings(FINAL_MODEL):
                 yield f"{site.name} is lost, and has left without a warning about its model"
 
     def _check_final_model(self) -> Iterator[str]:
@@ -201,26 +202,49 @@ class DeadlineSwarm:
             is_new = trained[-1] == call.report.round
             if owner is site and call.report.untouched == entry.total:
                 is_new = False  # without any average, the call returns the site's own weights
-            if len(counted) < reported or (is_new and len(counted) > reported):
+            possible = counted | self._chunks_too_coarse(site, call, owner.number, trained[-1])
+            if len(possible) < reported or (is_new and len(counted) > reported):
                 yield f"{len(counted)} chunks of {owner.name} have counted, {reported} are reported"
             if entry.status == "dropped":
                 continue
             if site.led.get(round) and site.was_slow_in(call):
                 self._exemptions[TIMELY_COUNT] = SLOW_LEAD  # its average may not get through
                 continue
-            if lost := _timely_chunks(site, call, owner.id, round) - counted:
+            if lost := _timely_chunks(site, call, owner.id, round) - possible:
                 yield f"{len(lost)} timely chunks of {owner.name} were discarded"
 
     def _chunks_with(self, site: DeadlineSite, call: Exchange, owner: int, round: int) -> set[int]:
         """Return the chunks in which a call's average has some of a training."""
+        return set(self._shares(site, call, owner, round))
+
+    def _chunks_too_coarse(
+        self, site: DeadlineSite, call: Exchange, owner: int, round: int
+    ) -> set[int]:
+        """Return the chunks of layers whose rounding may have turned a training's share into 0.
+
+        That takes a share of less than half of the least one that the chunk shows.
+        """
+        numbers = range(len(self._sites))
+        share = samples_of(owner) / sum(map(samples_of, numbers))
+        shown = defaultdict(list)
+        for number in numbers:
+            for chunk, each in self._shares(site, call, number, round).items():
+                shown[chunk].append(each)
+        rounded = (chunk for chunk in shown if (call.report.round, chunk) in site.rounded)
+        return {chunk for chunk in rounded if share < min(shown[chunk]) / 2}
+
+    def _shares(
+        self, site: DeadlineSite, call: Exchange, owner: int, round: int
+    ) -> dict[int, float]:
+        """Return the share of a training in each chunk of a call's average that has any."""
         zeros = {name: np.zeros(self._case.values) for name in TENSORS}
         change = self._ledger.train(zeros, owner, round)
-        found = set()
+        found = {}
         for chunk in site.layout.chunks:
             trained = np.concatenate(site.layout.slices(change, chunk.index))
             merged = np.concatenate(site.layout.slices(call.average, chunk.index))
             if merged @ trained > LEAST_SHARE * (trained @ trained):
-                found.add(chunk.index)
+                found[chunk.index] = merged @ trained / (trained @ trained)
         return found
 
     def _log(self) -> list[str]:
