@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+import torch
 from safetensors.torch import load_file
 
 from p2pfl_torrent import cli
@@ -69,11 +70,15 @@ def test_the_ring_of_the_tutorial_averages_a_part_of_the_slow_update():
     typed = [words for block in page if block.language == "sh" for words in commands(block)]
     [arguments] = [words[words.index("up") + 1 :] for words in typed if "up" in words]
     assert main(["up", "--rounds", "1", "--skip-link-check", *arguments]) == 0
-    run = load_run(run_directory.find("ring").path)
+    path = run_directory.find("ring").path
+    run = load_run(path)
     reports = list(run.round(1).reports.values())
     slow = run.peers["peer-4"].peer
     assert "partial" in {own.status for each in reports for own in each.owners if own.owner == slow}
-    assert len({each.model_hash for each in reports}) == 1
+    first, *others = map(torch.load, path.glob("peers/*/work/model-*.pt"))
+    assert len(others) == 3
+    for saved in others:
+        torch.testing.assert_close(saved, first, rtol=0, atol=0)
 
 
 @pytest.mark.slow
