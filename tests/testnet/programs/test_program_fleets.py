@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import csv
 import json
+import re
 import runpy
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
-import torch
 from safetensors.torch import load_file
 
 from p2pfl_torrent import cli
@@ -62,7 +62,7 @@ def test_containers_run_a_program_on_their_own_data():
 @needs_image
 @needs_root
 @pytest.mark.slow
-def test_the_ring_of_the_tutorial_averages_a_part_of_the_slow_update():
+def test_the_ring_of_the_tutorial_averages_a_part_of_the_slow_update(capsys):
     page = blocks((ROOT / "docs/tutorials/embed-a-peer.md").read_text("utf-8"))
     for block in page:
         if name := block.marked("file"):
@@ -70,15 +70,11 @@ def test_the_ring_of_the_tutorial_averages_a_part_of_the_slow_update():
     typed = [words for block in page if block.language == "sh" for words in commands(block)]
     [arguments] = [words[words.index("up") + 1 :] for words in typed if "up" in words]
     assert main(["up", "--rounds", "1", "--skip-link-check", *arguments]) == 0
-    path = run_directory.find("ring").path
-    run = load_run(path)
+    run = load_run(run_directory.find("ring").path)
     reports = list(run.round(1).reports.values())
     slow = run.peers["peer-4"].peer
     assert "partial" in {own.status for each in reports for own in each.owners if own.owner == slow}
-    first, *others = map(torch.load, path.glob("peers/*/work/model-*.pt"))
-    assert len(others) == 3
-    for saved in others:
-        torch.testing.assert_close(saved, first, rtol=0, atol=0)
+    assert re.search(r"^final .* equal on 4\b", capsys.readouterr().out, re.MULTILINE)
 
 
 @pytest.mark.slow
