@@ -38,6 +38,8 @@ class FailureDetectorPolicy:
         first_contact: replaces ``probe_after`` and ``suspect_after`` for a new neighbour from which
             nothing was received yet. It is still being dialled, and a failed dial is reported as a
             lost edge.
+        first_contact_at_start: the same before the first round, when all peers connect at once. If
+            they share a few cores, false suspicions would add to the load, and cause further ones.
         suspect_after: silence that leads to a suspicion if a probe fails as well.
         probe_timeout: how long a probe may take.
         sync_timeout: how long a synchronisation of member tables may take.
@@ -58,6 +60,7 @@ class FailureDetectorPolicy:
 
     probe_after: float = 2.5
     first_contact: float = 10.0
+    first_contact_at_start: float = 30.0
     suspect_after: float = 4.0
     probe_timeout: float = 2.0
     sync_timeout: float = 5.0
@@ -94,6 +97,7 @@ class _Watched:
 
     Attributes:
         since: when it became watched, or its suspicion was refuted.
+        first_contact: its allowed silence until anything is received from it.
         was_seen: whether anything was received from it.
         edge_lost: whether the connection broke and nothing was received since.
         next_probe: earliest time of the next probe.
@@ -101,6 +105,7 @@ class _Watched:
     """
 
     since: float
+    first_contact: float = 0.0
     was_seen: bool = False
     edge_lost: bool = False
     next_probe: float = 0.0
@@ -122,13 +127,15 @@ class FailureDetector:
         self._watched: dict[PeerId, _Watched] = {}
         self._probing: set[PeerId] = set()
 
-    def watch(self, peers: Iterable[PeerId], now: float) -> None:
-        """Monitor exactly these peers for failure."""
+    def watch(self, peers: Iterable[PeerId], now: float, *, at_start: bool = False) -> None:
+        """Monitor exactly these peers for failure. ``at_start`` means before the first round."""
+        policy = self._policy
+        first_contact = policy.first_contact_at_start if at_start else policy.first_contact
         peers_to_watch = set(peers)
         for peer in self._watched.keys() - peers_to_watch:
             del self._watched[peer]
         for peer in sorted(peers_to_watch - self._watched.keys()):
-            self._watched[peer] = _Watched(since=now)
+            self._watched[peer] = _Watched(since=now, first_contact=first_contact)
 
     def is_watched(self, peer: PeerId) -> bool:
         return peer in self._watched
@@ -207,7 +214,7 @@ class FailureDetector:
         """How long a probe of this peer may take, in seconds."""
         watched = self._watched.get(peer)
         if watched is not None and not watched.was_seen:  # it may still be being dialled
-            return self.peer_timeout(self._policy.first_contact, peer)
+            return self.peer_timeout(watched.first_contact, peer)
         return self.peer_timeout(self._policy.probe_timeout, peer)
 
     def _round_trip(self, peer: PeerId) -> float:
@@ -280,7 +287,7 @@ class FailureDetector:
     def _allowed_silence(self, usual: float, peer: PeerId, watched: _Watched) -> float:
         """Return how long a peer may be silent, where ``usual`` seconds are allowed to others."""
         usual += self._ping_allowance()
-        seconds = usual if watched.was_seen else self._policy.first_contact
+        seconds = usual if watched.was_seen else watched.first_contact
         return watched.patience * self.peer_timeout(seconds, peer)
 
 

@@ -367,7 +367,8 @@ class Membership:
 
     def watch(self, neighbours: Iterable[PeerId], now: float) -> None:
         """Monitor these neighbours for failure, and no other peer."""
-        self._failure_detector.watch((peer for peer in neighbours if peer != self.local), now)
+        others = (peer for peer in neighbours if peer != self.local)
+        self._failure_detector.watch(others, now, at_start=self._round == 0)
 
     # --- events --------------------------------------------------------------------------------
 

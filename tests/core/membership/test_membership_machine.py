@@ -186,6 +186,7 @@ def test_a_suspicion_of_an_old_incarnation_is_ignored() -> None:
 
 def test_one_witness_is_enough_without_other_members() -> None:
     m = swarm_of("ab")
+    m.round_changed(1)
     m.watch([B], 0.0)
     changes = tick_until(m, 0.0, 12.0)
     assert changes == "b suspected, b dead"
@@ -565,3 +566,18 @@ def test_the_verdict_waits_four_seconds_for_a_circuit() -> None:
     m.edge_lost(B)
     m.probe_finished(B, False, 0.0)
     assert [tick / 4 for tick in range(40) if "b dead" in describe(m.tick(tick / 4))] == [4.0]
+
+
+@pytest.mark.parametrize(("round", "seconds"), [(0, 30.0), (1, 10.0)])
+def test_a_new_neighbour_has_longer_to_connect_before_the_first_round(round, seconds):
+    m = swarm_of("ab")
+    m.round_changed(round)
+    m.watch([B], 0.0)
+    m.round_changed(1)  # a dial that is running keeps its time
+    probes = (
+        (tick * POLICY.tick, effect.timeout)
+        for tick in range(1, 200)
+        for effect in m.tick(tick * POLICY.tick)
+        if isinstance(effect, ProbeMember)
+    )
+    assert next(probes) == (seconds, seconds)
