@@ -38,8 +38,8 @@ class FailureDetectorPolicy:
         first_contact: replaces ``probe_after`` and ``suspect_after`` for a new neighbour from which
             nothing was received yet. It is still being dialled, and a failed dial is reported as a
             lost edge.
-        first_contact_at_start: the same before the first round, when all peers connect at once. If
-            they share a few cores, false suspicions would add to the load, and cause further ones.
+        first_contact_in_crowd: the same while many peers connect at once. If they share a few
+            cores, false suspicions would add to the load, and cause further ones.
         suspect_after: silence that leads to a suspicion if a probe fails as well.
         probe_timeout: how long a probe may take.
         sync_timeout: how long a synchronisation of member tables may take.
@@ -60,7 +60,7 @@ class FailureDetectorPolicy:
 
     probe_after: float = 2.5
     first_contact: float = 10.0
-    first_contact_at_start: float = 30.0
+    first_contact_in_crowd: float = 30.0
     suspect_after: float = 4.0
     probe_timeout: float = 2.0
     sync_timeout: float = 5.0
@@ -127,15 +127,16 @@ class FailureDetector:
         self._watched: dict[PeerId, _Watched] = {}
         self._probing: set[PeerId] = set()
 
-    def watch(self, peers: Iterable[PeerId], now: float, *, at_start: bool = False) -> None:
-        """Monitor exactly these peers for failure. ``at_start`` means before the first round."""
-        policy = self._policy
-        first_contact = policy.first_contact_at_start if at_start else policy.first_contact
+    def watch(self, peers: Iterable[PeerId], now: float, *, in_crowd: bool = False) -> None:
+        """Monitor exactly these peers for failure. ``in_crowd``: many peers connect at once."""
         peers_to_watch = set(peers)
         for peer in self._watched.keys() - peers_to_watch:
             del self._watched[peer]
         for peer in sorted(peers_to_watch - self._watched.keys()):
-            self._watched[peer] = _Watched(since=now, first_contact=first_contact)
+            self._watched[peer] = _Watched(since=now, first_contact=self._policy.first_contact)
+        if in_crowd:
+            for watched in self._watched.values():
+                watched.first_contact = self._policy.first_contact_in_crowd
 
     def is_watched(self, peer: PeerId) -> bool:
         return peer in self._watched

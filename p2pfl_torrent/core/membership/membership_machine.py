@@ -82,6 +82,7 @@ from p2pfl_torrent.core.user_events import MemberChanged
 MAX_FOREIGN_RECORDS = 4  # after a restart, several members may each send an old one
 KEPT_RECORDS = 8  # of this process; a second process with its key names a recent one
 CIRCUIT_GRACE = 1.0  # further seconds before a verdict, since a circuit needs a second handshake
+CROWD = 20  # members; fewer connect quickly, and should notice a blocked path early
 NUM_DIRECT = 2
 """Members that get important statements directly too, since gossip may run through a dead one."""
 
@@ -368,7 +369,8 @@ class Membership:
     def watch(self, neighbours: Iterable[PeerId], now: float) -> None:
         """Monitor these neighbours for failure, and no other peer."""
         others = (peer for peer in neighbours if peer != self.local)
-        self._failure_detector.watch(others, now, at_start=self._round == 0)
+        in_crowd = self._round == 0 and len(self.member_table) > CROWD
+        self._failure_detector.watch(others, now, in_crowd=in_crowd)
 
     # --- events --------------------------------------------------------------------------------
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from itertools import pairwise
+from string import ascii_lowercase
 
 import pytest
 
@@ -186,7 +187,6 @@ def test_a_suspicion_of_an_old_incarnation_is_ignored() -> None:
 
 def test_one_witness_is_enough_without_other_members() -> None:
     m = swarm_of("ab")
-    m.round_changed(1)
     m.watch([B], 0.0)
     changes = tick_until(m, 0.0, 12.0)
     assert changes == "b suspected, b dead"
@@ -568,9 +568,9 @@ def test_the_verdict_waits_four_seconds_for_a_circuit() -> None:
     assert [tick / 4 for tick in range(40) if "b dead" in describe(m.tick(tick / 4))] == [4.0]
 
 
-@pytest.mark.parametrize(("round", "seconds"), [(0, 30.0), (1, 10.0)])
-def test_a_new_neighbour_has_longer_to_connect_before_the_first_round(round, seconds):
-    m = swarm_of("ab")
+@pytest.mark.parametrize(("size", "round", "seconds"), [(21, 0, 30), (21, 1, 10), (20, 0, 10)])
+def test_a_new_neighbour_has_longer_to_connect_while_many_join(size, round, seconds):
+    m = swarm_of(ascii_lowercase[:size])
     m.round_changed(round)
     m.watch([B], 0.0)
     m.round_changed(1)  # a dial that is running keeps its time
