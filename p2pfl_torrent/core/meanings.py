@@ -11,6 +11,9 @@ FROM_MODEL = "the model's "  # begins the subject of labels that were found in t
 # Begins the subject of a checksum that only serves to name a frozen tensor in a refusal. It is
 # adopted like a label.
 FROZEN_HINT = f"{FROM_MODEL}frozen "
+# The subject of a hex number whose bit i is set if the i-th frozen tensor by name is exchanged,
+# because it comes from the previous run.
+INHERITED = f"{FROM_MODEL}inherited tensors"
 LAYER = f"{FROM_MODEL}layer "  # begins the subject of a layer's class and settings
 EXTRA_STATE_OF = f"{FROM_MODEL}state "  # begins the subject of a hash of ``get_extra_state``
 DATA_CLASSES = "training set's class_to_idx"  # the name of the labels that a callback has found

@@ -179,6 +179,8 @@ class ExchangeSchedule(ABC):
         self._state_dir = self._link.state_dir
         self._link.set_phase(TrainerPhase.RUNNING)
         self._link.set_advice(self._advice())
+        if self._plan.steps_per_round is None and self._plan.total > self._plan.rounds:
+            self._link.place_rounds()
         self._link.compare_classes(training.classes)
         self._link.reports = self.reports
         self._result_warnings = self._link.result_warnings

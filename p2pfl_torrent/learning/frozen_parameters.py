@@ -142,11 +142,12 @@ class FrozenWatch:
                     whole[name] = checksum(whole_tensor(tensor))
         return whole
 
-    def changed(self) -> list[str]:
-        """Return the tensors that have changed or gone since ``watch``."""
+    def changed(self, names: Sequence[str]) -> list[str]:
+        """Return those of these tensors that have changed or gone since ``watch``."""
         tensors = named_tensors(self._model)
-        gone = [name for name in self._checksums if name not in tensors]
-        present = (name for name in self._checksums if name in tensors)
+        watched = [name for name in names if name in self._checksums]
+        gone = [name for name in watched if name not in tensors]
+        present = (name for name in watched if name in tensors)
         now = {name: checksum(tensors[name]) for name in present if has_values(tensors[name])}
         changed = [name for name, value in now.items() if value != self._checksums[name]]
         harmless = self._harmless(changed, tensors) if changed else []
@@ -214,5 +215,5 @@ def frozen_tasks(model: nn.Module) -> dict[str, Callable[[Sequence[str]], Any]]:
         "earlier hash": partial(hash_tensors, model, is_earlier_run=True),
         "effective": partial(effective_names, model),
         "watch": watch.watch,
-        "changed": lambda _: watch.changed(),
+        "changed": watch.changed,
     }

@@ -29,7 +29,7 @@ from p2pfl_torrent.core.model.tensors import (
     check_arrays,
 )
 from p2pfl_torrent.learning.norm_layers import RUNNING_STATISTICS, NormPolicy, local_tensors
-from p2pfl_torrent.learning.tensor_bytes import array_view
+from p2pfl_torrent.learning.tensor_bytes import array_view, checksum
 from p2pfl_torrent.learning.tensor_memory import TensorMemory
 from p2pfl_torrent.learning.wrappers import name_unwrapper
 
@@ -339,6 +339,11 @@ def local_names(model: nn.Module, policy: NormPolicy) -> set[str]:
 def tensor_to_array(tensor: torch.Tensor) -> Array | None:
     """Return a tensor as ``to_arrays`` does; None if it is of a kind that cannot be exchanged."""
     return None if _unsupported(tensor) else _to_array(_on_cpu(tensor))
+
+
+def array_checksum(array: Array) -> str:
+    """Return the ``checksum`` of the tensor with an array's values."""
+    return checksum(_to_tensor(array))
 
 
 def _has_infinity(tensor: torch.Tensor) -> bool:

@@ -27,6 +27,7 @@ from p2pfl_torrent.peer.member.swarm_member import SwarmMember
 from p2pfl_torrent.peer.model.local_model import Evaluate, LocalModel
 from p2pfl_torrent.peer.model.network_thread import free_ended_peers
 from p2pfl_torrent.peer.model.program_sensor import ProgramSensor
+from p2pfl_torrent.peer.model.weak_calls import weakly
 from p2pfl_torrent.peer.node.event_feed import DEFAULT_BACKLOG, EventFeed, Subscription
 from p2pfl_torrent.peer.node.stored_settings import (
     IS_OPEN,
@@ -92,6 +93,7 @@ class BasePeer(ABC):
             feed,
             ProgramSensor(),
             self._model.earlier_spec,
+            weakly(self._model.as_heir),
         )
         self._restart = Restart(self._model, self._runner, has_controls=controls is not None)
         self._output = ProgressOutput(self._runner, is_on=show_progress)
@@ -167,6 +169,7 @@ class BasePeer(ABC):
         model = self._model
         if runner.uses_earlier_spec and model.earlier_spec is not None:
             model.use_spec(model.earlier_spec)
+        model.inherit(member.genesis.terms.compared)
         model.use_state_dir(runner.local.state_dir)
         start = member.start_weights()
         if runner.start_note:
@@ -201,7 +204,7 @@ class BasePeer(ABC):
         arrays = model.arrays()
         is_shared = samples > 0 and member.is_drawn
         if is_shared and not member.has_published:
-            model.check_program(arrays, is_last=member.round >= member.life.total)
+            model.check_program(arrays, round=member.round, rounds=member.life.total)
             self._output.check_training(partial(model.is_as_loaded, arrays))
         arrays = self._restart.add_stored_controls(arrays)  # usually there are none
         if is_shared:

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from p2pfl_torrent.runlog.view.status_line import CallStatus, StatusLine
 
 INTERVAL = 0.25  # seconds between two updates of the status
+IDLE = 10  # the model may rest for less than this part of the run, as while gradients accumulate
 
 JOINING = "joins the swarm"
 EXCHANGING = "shares its update"
@@ -64,6 +65,7 @@ class ProgressOutput:
         )
         self._snapshot: PeerStatistics | None = None
         self._has_reported_idling = False
+        self._idle_rounds = 0  # the last ones, in a row
         self._has_trained = False
         if is_on:
             repeat_at_exit(runner.feed.warnings.about_result)
@@ -112,18 +114,24 @@ class ProgressOutput:
                     thread.join()
 
     def check_training(self, is_untrained: Callable[[], bool]) -> None:
-        """Print a line for the first update without training, and a last line if none has any."""
+        """Print a line once updates lack training, and a last line if none has any."""
         if self._events is None:
             return
         last_line = self._runner.feed.warnings.about_result
         if not is_untrained():
             self._has_trained = True
+            self._idle_rounds = 0
             if NEVER_TRAINED in last_line:
                 last_line.remove(NEVER_TRAINED)
-        elif not self._has_reported_idling:
+            return
+        self._idle_rounds += 1
+        if (
+            not self._has_reported_idling
+            and self._idle_rounds >= self._runner.config.rounds // IDLE
+        ):
             self._has_reported_idling = True
             self.print(UNTRAINED.format(self._runner.member.round))
-        elif not self._has_trained and NEVER_TRAINED not in last_line:
+        if self._idle_rounds > 1 and not self._has_trained and NEVER_TRAINED not in last_line:
             last_line.append(NEVER_TRAINED)  # one such update alone may come from a restart
 
     def show_round(self, report: RoundReport, *, is_complete: bool = False) -> None:

@@ -90,6 +90,11 @@ class ScheduleLink:
         if self.parts is not None:
             self.parts.runner.feed.advice = advice
 
+    def place_rounds(self) -> None:
+        """Record that the schedule, and not the program, decides where rounds end."""
+        if self.parts is not None:
+            self.parts.model.copy_check.knows_rounds = False
+
     def expect_metrics_every(self, rounds: int) -> None:
         """As ``SwarmMember.expect_metrics_every``."""
         if self.parts is not None:

@@ -75,10 +75,12 @@ class Unshared(msgspec.Struct, frozen=True):
         is_earlier_run: whether a version without this file has begun the run.
         transformers: outer models come first. None in version 1.
         adapter_settings: as in the genesis, but also if all frozen tensors are exchanged.
-        sent_frozen: checksums of the frozen tensors that are exchanged.
+        sent_frozen: checksums of the frozen tensors that are exchanged, as the run began. Those of
+            ``inherited`` are left out.
         sent_buffers: the names of the exchanged buffers. None before version 3.
         own_buffers: the site's own buffers whose values are in ``CONSTANTS``.
         sent_complex: the complex tensors, which are exchanged as pairs of floats.
+        inherited: the frozen tensors whose values come from the previous run's training.
     """
 
     version: int
@@ -91,6 +93,7 @@ class Unshared(msgspec.Struct, frozen=True):
     sent_buffers: tuple[str, ...] | None = None
     own_buffers: tuple[str, ...] = ()
     sent_complex: tuple[str, ...] = ()
+    inherited: tuple[str, ...] = ()
 
 
 def save_unshared(state_dir: Path, unshared: Unshared, constants: Arrays) -> None:

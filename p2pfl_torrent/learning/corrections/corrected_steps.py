@@ -446,7 +446,8 @@ class RestatedLayer:
         # After a restart, weights that differ from the swarm's show that a step has restated the
         # module before the checkpoint. Restating it again would apply the factors twice.
         for tensor, new in zip(tensors, [*restated, *statistics], strict=True):
-            tensor.copy_(torch.where(change.any(), tensor, new) if is_resumed else new)
+            # As in a fused step, autograd must see no new version: a graph may still be in use.
+            tensor.data.copy_(torch.where(change.any(), tensor, new) if is_resumed else new)
 
     def _earlier_share(self, like: torch.Tensor) -> torch.Tensor:
         """Return the share that the round's start still has in the statistics; 0 if unknown."""

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from p2pfl_torrent.config import PeerConfig, SiteNames
 from p2pfl_torrent.core.errors import ConfigError, JoinError
 from p2pfl_torrent.core.genesis import Genesis, PreviousRun
+from p2pfl_torrent.core.model.chunking_by_architecture import Architecture
 from p2pfl_torrent.core.model.tensors import Array, ModelSpec, model_hash
 from p2pfl_torrent.core.shared_metrics import BEST_ROUND, BEST_VALUE, MEANS
 from p2pfl_torrent.core.user_events import WarningIssued
@@ -34,6 +35,9 @@ SENT_IN_CLEAR = (
     "with all that these have learned from your data. To send none, give every site the same "
     "weights, and set federate.start_weights: same."
 )
+
+Heir = tuple[ModelSpec, Architecture, dict[str, Array]]
+"""A newcomer's model and weights, with the frozen tensors that a swarm has inherited."""
 
 
 def continues_model(config: PeerConfig) -> bool:

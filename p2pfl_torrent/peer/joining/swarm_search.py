@@ -22,7 +22,14 @@ from p2pfl_torrent.config.stored_runs import adopt_join_timeout
 from p2pfl_torrent.config.swarm_terms import swarm_terms
 from p2pfl_torrent.config.term_differences import explain_stored_differences
 from p2pfl_torrent.core.errors import GenesisMismatchError, JoinError, RemoteProtocolError
-from p2pfl_torrent.core.genesis import Genesis, PreviousRun, Terms, decode_genesis, encode_terms
+from p2pfl_torrent.core.genesis import (
+    Genesis,
+    PreviousRun,
+    Terms,
+    decode_genesis,
+    decode_terms,
+    encode_terms,
+)
 from p2pfl_torrent.core.meanings import not_compared, without_extra_state
 from p2pfl_torrent.core.membership.member_messages import (
     Join,
@@ -96,6 +103,7 @@ class SwarmSearch:
 
     Args:
         earlier_model: what a swarm of an earlier version has in place of ``setup.model``.
+        setup_of_heir: returns the setup for a swarm that has inherited tensors which are left out.
 
     Attributes:
         setup: what this peer derives from the swarm's terms.
@@ -105,7 +113,11 @@ class SwarmSearch:
     """
 
     def __init__(
-        self, config: PeerConfig, setup: SwarmSetup, earlier_model: ModelSpec | None = None
+        self,
+        config: PeerConfig,
+        setup: SwarmSetup,
+        earlier_model: ModelSpec | None = None,
+        setup_of_heir: Callable[[Terms], SwarmSetup | None] = lambda theirs: None,
     ) -> None:
         self._agreement = result_for_run(config)
         if self._agreement is not None:
@@ -117,6 +129,7 @@ class SwarmSearch:
         self.setup = setup
         self.uses_earlier_model = False
         self._earlier_model = earlier_model
+        self._setup_of_heir = setup_of_heir
         self.known_members: Mapping[PeerId, Sequence[str]] = {}
         self.refusals: Refusals
         self._config = config
@@ -246,12 +259,19 @@ class SwarmSearch:
     ) -> SwarmInfo:
         """Wait until another peer has begun the swarm, or proposes one to this peer."""
         responder = JoinResponder(
-            terms, proposed, self.refusals, is_restart=is_restart, can_start=False
+            terms,
+            proposed,
+            self.refusals,
+            is_restart=is_restart,
+            can_start=False,
+            adopt=self._inherit,
         )
         host.set_handler(PROTOCOL_ID, members_handler(host, responder.answer))
         while True:
             try:
-                found = await find_started_swarm(host, self._config.network.bootstrap, terms)
+                found = await find_started_swarm(
+                    host, self._config.network.bootstrap, self.setup.terms
+                )
             except OtherRunError as error:
                 await early.pause_after(error)
                 continue
@@ -410,7 +430,20 @@ class SwarmSearch:
     def fits(self, theirs: Terms) -> bool:
         """Whether this peer could adopt the terms of an existing swarm."""
         theirs = theirs.with_schedule(self.setup.terms.rounds)
-        return adapt_setup(self._config, self.setup, theirs) is not None
+        return bool(adapt_setup(self._config, self.setup, theirs) or self._adapt_as_heir(theirs))
+
+    def _inherit(self, theirs: Terms) -> Terms:
+        """Return this peer's terms, with the inherited tensors of a site that asks a newcomer."""
+        theirs = theirs.with_schedule(self.setup.terms.rounds)
+        self.setup = self._adapt_as_heir(theirs) or self.setup
+        return self.setup.terms
+
+    def _adapt_as_heir(self, theirs: Terms) -> SwarmSetup | None:
+        if (setup := self._setup_of_heir(theirs)) is None:
+            return None
+        if self._agreement is not None:
+            setup = dataclasses.replace(setup, model=with_result(setup.model, self._agreement))
+        return adapt_setup(self._config, setup, theirs)
 
     def _adapt_to(self, theirs: Terms) -> bool:
         """Adopt the terms of an existing swarm; return False if they are incompatible."""
@@ -421,7 +454,7 @@ class SwarmSearch:
             earlier = dataclasses.replace(self.setup, model=self._earlier_model)
             adapted = adapt_setup(self._config, earlier, theirs)
             self.uses_earlier_model |= adapted is not None
-        if adapted is None:
+        if adapted is None and (adapted := self._adapt_as_heir(theirs)) is None:
             return False
         self.setup = adapted
         return True
@@ -436,6 +469,7 @@ class JoinResponder:
         refusals: gets each request to join.
         is_restart: whether ``proposed`` is from before a restart. Then no other replaces it.
         can_start: False if this peer only accepts the proposals of others.
+        adopt: returns the terms with which to answer a request that has other ones.
 
     Attributes:
         announced: the genesis that this peer has sent to others; None if it has sent none.
@@ -449,7 +483,9 @@ class JoinResponder:
         *,
         is_restart: bool,
         can_start: bool = True,
+        adopt: Callable[[Terms], Terms] | None = None,
     ) -> None:
+        self._adopt = adopt
         self._can_start = can_start
         self._terms = terms
         self._proposed = proposed
@@ -476,6 +512,8 @@ class JoinResponder:
         return response
 
     def _answer_join(self, request: Join, sender: PeerId) -> MemberResponse:
+        if self._adopt is not None and request.terms != encode_terms(self._terms):
+            self._terms = self._adopt(decode_terms(request.terms))
         refusal = check_terms(request, self._terms, self._proposed)
         if refusal is not None:
             return refusal

@@ -15,7 +15,7 @@ import numpy as np
 from p2pfl_torrent.config import ChunkSection, PeerConfig, config_warnings
 from p2pfl_torrent.core.advice import FOR_ROUNDS
 from p2pfl_torrent.core.errors import ConfigError, P2PFLError, quoted, shorten
-from p2pfl_torrent.core.meanings import DATA_CLASSES, Compared
+from p2pfl_torrent.core.meanings import DATA_CLASSES, INHERITED, Compared
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunking_by_architecture import Architecture
 from p2pfl_torrent.core.model.own_tensors import own_part
@@ -54,7 +54,7 @@ from p2pfl_torrent.learning.state import (
 )
 from p2pfl_torrent.learning.weight_copies import Pair, find_master_weights, refresh_master_weights
 from p2pfl_torrent.learning.wrappers import OPACUS_PREFIX, name_unwrapper, without_opacus
-from p2pfl_torrent.peer.joining.start_weights import check_previous_base
+from p2pfl_torrent.peer.joining.start_weights import Heir, check_previous_base
 from p2pfl_torrent.peer.member.inputs import check_evaluate, scores
 from p2pfl_torrent.peer.member.swarm_member import FinalWeights
 from p2pfl_torrent.peer.model.program_checks import (
@@ -82,6 +82,8 @@ from p2pfl_torrent.wording import some_of
 
 Evaluate = Callable[[Any], Mapping[str, Any]]  # a function may ask for its model's own class
 """Scores a model. Reports show each score from before and after each merge."""
+
+_Description = tuple[UnsharedPart, ModelSpec, Architecture]
 
 CHANGED = (
     "The model was changed after the last exchange, so it differs from the swarm's. To end with "
@@ -120,6 +122,7 @@ class LocalModel:
     Attributes:
         steps: as the argument.
         watch: observes the program's training.
+        copy_check: reads that watch.
         corrections: for unlike data.
         knows_data_classes: whether ``same`` or ``agree`` settles the classes of the site's data.
         earlier_spec: what a swarm of an earlier version has in place of ``spec``, if that differs.
@@ -165,11 +168,11 @@ class LocalModel:
         self.knows_data_classes = "class_to_idx" in declared or bool(config.storage.agreement_dir)
         self._exchanged = _exchanged_module(config, model)
         self._tasks = frozen_tasks(self._exchanged)
+        self._config = config
+        self._same = same
+        self._heirs: dict[str, _Description] = {}  # by the swarm's entry ``INHERITED``
         with _explained(self._exchanged):
-            self._unshared = UnsharedPart(config, self._trained, self._exchanged, weakly(self._run))
-            spec, self.architecture = self._describe(config.chunk)
-            compared = self._unshared.watch() + self._meanings(config, spec, same)
-            self.spec: ModelSpec = msgspec.structs.replace(spec, compared=compared)
+            self._unshared, self.spec, self.architecture = self._describe_all()
             earlier = describe_by_storage(self._exchanged, self.spec, _stored_ties(config))
         self.earlier_spec = None if earlier == self.spec else earlier
         self._check_left_out(config.chunk)
@@ -184,7 +187,7 @@ class LocalModel:
         if config.bittorrent.enable and "ADALORA" in adapter_kinds(self._trained):
             warn_user(PRUNED)
         self.watch = ProgramWatch(self._trained)
-        self._copy_check = CopyCheck()
+        self.copy_check = CopyCheck()
         self._average_check = AverageCheck(config.chunk.exclude)
         self._kept_weights_check = KeptWeightsCheck()
         if config.bittorrent.enable:
@@ -192,7 +195,6 @@ class LocalModel:
                 partial(self._average_check.begin_training, self._trained),
                 self._kept_weights_check.begin_training,
             ]
-        self._config = config
         self._has_secure_sums = config.federate.secure_sums
         self._state_dir = config.storage.state_dir
         self._emit = emit
@@ -217,6 +219,26 @@ class LocalModel:
         )
         self._statistics = StatisticsCheck(self._config, self._trained, spec)
 
+    def as_heir(self, swarm: Compared) -> Heir | None:
+        """Return the model with the frozen tensors that a swarm has from its previous run.
+
+        Returns None unless this site, which lacks that run, has left them out.
+        """
+        entry = dict(swarm).get(INHERITED)
+        if entry is None or self._unshared.inherited or not self._unshared.frozen:
+            return None
+        if entry not in self._heirs:
+            self._heirs = {entry: self._describe_all(entry)}
+        _, spec, architecture = self._heirs[entry]
+        weights = copy_arrays(spec, to_arrays(self._exchanged, spec), self._state_dir)
+        return spec, architecture, weights
+
+    def inherit(self, swarm: Compared) -> None:
+        """Exchange the tensors of ``as_heir``, if the peer has joined with them."""
+        if (heir := self._heirs.get(dict(swarm).get(INHERITED, ""))) is not None:
+            self._unshared, spec, self.architecture = heir
+            self.use_spec(spec)
+
     @property
     def _trained(self) -> Module:
         """The module that the user trains, with the names of ``_exchanged``."""
@@ -226,35 +248,45 @@ class LocalModel:
         """As ``RunTask``. A single process has nothing to gather."""
         return None if task == "gather" else self._tasks[task](names)
 
-    def _describe(self, chunk: ChunkSection) -> tuple[ModelSpec, Architecture]:
+    def _describe_all(self, inherited: str = "") -> _Description:
+        """Describe the model with all that joining compares; the argument is as in UnsharedPart."""
+        run = weakly(self._run)
+        unshared = UnsharedPart(self._config, self._trained, self._exchanged, run, inherited)
+        spec, architecture = self._describe(self._config.chunk, unshared)
+        compared = unshared.watch() + self._meanings(spec, unshared)
+        return unshared, msgspec.structs.replace(spec, compared=compared), architecture
+
+    def _describe(
+        self, chunk: ChunkSection, unshared: UnsharedPart
+    ) -> tuple[ModelSpec, Architecture]:
         """Describe the model's exchanged tensors and its architecture.
 
         Raises:
             ConfigError: the model cannot be exchanged.
         """
-        model, earlier = self._exchanged, self._unshared.earlier_names
+        model, earlier = self._exchanged, unshared.earlier_names
         spec = describe(
             model,
             include=chunk.include,
             exclude=chunk.exclude,
             other_names=average_class_names(),
             norm_policy=chunk.norm_policy,
-            frozen=self._unshared.frozen,
-            own_buffers=self._unshared.own_buffers,
+            frozen=unshared.frozen,
+            own_buffers=unshared.own_buffers,
             despite_policy=earlier or (),
         )
         return spec, architecture_of(model, spec, is_earlier_run=earlier is not None)
 
-    def _meanings(self, config: PeerConfig, spec: ModelSpec, same: Any) -> Compared:
+    def _meanings(self, spec: ModelSpec, unshared: UnsharedPart) -> Compared:
         """Return the entries of the terms that state what the weights mean."""
-        same, classes = split_data_classes(same)
+        same, classes = split_data_classes(self._same)
         labels = class_labels(self._trained, spec)
-        if classes and not config.storage.agreement_dir:
+        if classes and not self._config.storage.agreement_dir:
             if not has_private_head(self._trained, spec, len(classes)):
                 labels[DATA_CLASSES] = classes
         entries = meanings(same, labels)
         has_layers = (same or {}).get("layers", True) is not None
-        return entries + self._unshared.structure(spec, has_layers=has_layers)
+        return entries + unshared.structure(spec, has_layers=has_layers)
 
     def _check_left_out(self, chunk: ChunkSection) -> None:
         """Warn if the settings leave out other tensors than the user will expect."""
@@ -315,11 +347,11 @@ class LocalModel:
         """Whether the model has adapters of PEFT."""
         return bool(adapter_kinds(self._trained))
 
-    def check_program(self, trained: Arrays, *, is_last: bool) -> None:
+    def check_program(self, trained: Arrays, *, round: int, rounds: int) -> None:
         """Raise UpdateError if the program's training would not end in the swarm's model."""
         if self._config.bittorrent.enable:
             is_unchanged = partial(self.is_as_loaded, trained)
-            self._copy_check.check(self.watch, self.spec, is_unchanged, is_last=is_last)
+            self.copy_check.check(self.watch, self.spec, is_unchanged, round=round, rounds=rounds)
             self._average_check.check(self.watch, self.spec)
             if not self._resets_optimizer:
                 self._kept_weights_check.check(self.watch, self._optimizer)

@@ -55,7 +55,8 @@ TRAINED_COPY = (
     "The optimizer trains a copy of the model, and the model that the peer was given has not "
     "changed in this round, so this site would share no training. Give the peer the same object "
     "that you train, and make the optimizer from that object's parameters. If this site is meant "
-    "to contribute nothing in a round, pass num_samples=0."
+    "to contribute nothing in a round, pass num_samples=0. If the copy is a personal model, do not "
+    "count its steps."
 )
 OUTSIDE_AVERAGE = (
     "The program's moving average ({0}) follows this site's own training, but is not exchanged, so "
@@ -75,9 +76,16 @@ TOLERANCE = 1e-4  # machines compute tables, such as position encodings, slightl
 
 
 class CopyCheck:
-    """Notices a program that trains a copy in place of the model."""
+    """Notices a program that trains a copy in place of the model.
+
+    A round may be two steps, so the patience is a share of the run.
+
+    Attributes:
+        knows_rounds: whether the program itself has said where its rounds end.
+    """
 
     def __init__(self) -> None:
+        self.knows_rounds = True
         self._has_changed = False  # the model, in any round
         self._suspect_rounds = 0  # the last ones, in a row
 
@@ -87,7 +95,8 @@ class CopyCheck:
         spec: ModelSpec,
         is_unchanged: Callable[[], bool],
         *,
-        is_last: bool,
+        round: int,
+        rounds: int,
     ) -> None:
         """Raise UpdateError if the model is as the round began, and a copy was trained."""
         if watch.has_trained or (watch.has_fresh_copy and watch.is_written) or not is_unchanged():
@@ -100,17 +109,19 @@ class CopyCheck:
             self._suspect_rounds = 0
             return
         self._suspect_rounds += 1
-        is_never_trained = is_last and not self._has_changed
-        if is_never_trained or self._suspect_rounds > self._allowed_rounds(watch):
+        is_never_trained = round >= rounds and not self._has_changed
+        if is_never_trained or self._suspect_rounds > self._allowed_rounds(watch, rounds):
             raise UpdateError(TRAINED_COPY)
 
-    def _allowed_rounds(self, watch: ProgramWatch) -> float:
+    def _allowed_rounds(self, watch: ProgramWatch, rounds: int) -> float:
         """Return for how many rounds in a row a sound program may train only a copy."""
-        if self._has_changed:  # it may take turns with a teacher of the same shapes
-            return 1
-        if _has_optimizer(watch):  # it may begin by training such a teacher
+        longest_turn = max(1, rounds // 2)
+        if self._has_changed:  # it may take turns with a personal model, or a teacher
+            return longest_turn
+        if _has_optimizer(watch):  # it may begin by training such a model
             return math.inf
-        return DISCARDED_ROUNDS if watch.has_fresh_copy else 0
+        first_turn = 0 if self.knows_rounds else longest_turn
+        return max(first_turn, DISCARDED_ROUNDS if watch.has_fresh_copy else 0)
 
 
 def _trains_copy(watch: ProgramWatch, spec: ModelSpec) -> bool:

@@ -19,6 +19,7 @@ from p2pfl_torrent.learning.state import Module
 
 FAR = 0.3  # standard deviations in the median channel; chance gives a site of 30 samples about 0.2
 LASTING = 3  # rounds; a gap that is due to noise changes its sign sooner
+TURNS = 10  # a layer may rest for this part of the run, while the program trains another network
 
 ADVICE_IF_FROZEN = (
     f"{NORM_KEY}: restate mends that if the layer's weight and bias are trained. Keep a "
@@ -47,8 +48,10 @@ class StatisticsCheck:
             for prefix in exchanged_norms(model, spec, NormValues._fields)
             if (f"{prefix}weight" in spec.frozen) == (f"{prefix}bias" in spec.frozen)
         ]
-        self._trained: deque[set[str]] = deque(maxlen=LASTING)  # layers, in each of the last rounds
-        self._steps: deque[int] = deque(maxlen=LASTING)
+        self._trainable = {each for each in self._restatable if f"{each}bias" not in spec.frozen}
+        self._patience = max(LASTING, config.rounds // TURNS)
+        self._trained: deque[set[str]] = deque(maxlen=self._patience)  # layers, by round
+        self._steps: deque[int] = deque(maxlen=self._patience)
         self._own: dict[str, Array] = {}
         self._rounds: deque[tuple[Arrays, Arrays]] = deque(maxlen=LASTING)  # the swarm's, and own
 
@@ -92,7 +95,10 @@ class StatisticsCheck:
 
     def _advice(self, prefix: str) -> str:
         """Return what to do about a layer's unlike statistics; empty if they need no check."""
-        if not any(prefix in layers for layers in self._trained):
+        is_trained = any(prefix in layers for layers in self._trained)
+        if not is_trained and prefix in self._trainable and len(self._trained) < self._patience:
+            return ""
+        if not is_trained:
             return ADVICE_IF_FROZEN
         by_steps = {0: ADVICE_IF_NO_STEP, 1: ADVICE_IF_ONE_STEP}
         return self._advice_if_trained or by_steps.get(max(self._steps), "")

@@ -15,6 +15,7 @@ from p2pfl_torrent.core.errors import UpdateError
 from p2pfl_torrent.core.meanings import (
     EXTRA_STATE_OF,
     FROZEN_HINT,
+    INHERITED,
     LAYER,
     Compared,
     settings_of_other_adapters,
@@ -36,6 +37,7 @@ from p2pfl_torrent.learning.state import (
 )
 from p2pfl_torrent.learning.tensor_bytes import checksum, has_values
 from p2pfl_torrent.learning.weight_copies import names_in_training
+from p2pfl_torrent.peer.model.inherited_tensors import as_entry, from_entry, trained_before
 from p2pfl_torrent.store import StoreError
 from p2pfl_torrent.store.checkpoints import checkpoint_files
 from p2pfl_torrent.store.stored_model import load_spec
@@ -91,22 +93,39 @@ class UnsharedPart:
     Args:
         model: the model that is trained.
         whole: ``model`` or, if that is sharded, ``SpreadModel.whole``.
+        inherited: a swarm's entry ``INHERITED``, for a site that lacks the previous run.
 
     Attributes:
         state_dir: in which ``record`` saves; None until a temporary one is chosen.
         frozen: names of the frozen tensors that are left out.
+        inherited: names of the frozen tensors that have an earlier run's training, and travel.
         own_buffers: names of the losses' class weights, which stay at the site.
         earlier_names: if an earlier version has begun the run in the state directory, the tensors
             that it has exchanged. That run keeps the rules of that version. Otherwise None.
     """
 
-    def __init__(self, config: PeerConfig, model: Module, whole: Module, run: RunTask) -> None:
+    def __init__(
+        self, config: PeerConfig, model: Module, whole: Module, run: RunTask, inherited: str = ""
+    ) -> None:
         self._chunk, self._model, self._whole, self._run = config.chunk, model, whole, run
         self.state_dir = Path(config.storage.state_dir) if config.storage.state_dir else None
         self.earlier_names = _earlier_names(self.state_dir)
+        frozen = frozen_names(model, is_earlier_run=self.earlier_names is not None)
+        stored = _stored_run(self.state_dir)
+        self._sent_frozen = None if stored is None else stored.sent_frozen
+        if inherited:
+            self.inherited = from_entry(inherited, frozen)
+        elif stored is not None:
+            self.inherited = set(stored.inherited)
+        else:
+            self.inherited = trained_before(config, frozen if self.earlier_names is None else ())
+        self.inherited -= {name for name in self.inherited if self._is_excluded(name)}
+        self._entry = inherited
         self.frozen: list[str] = []
         if config.chunk.frozen in ("compare", "local"):
-            self.frozen = frozen_names(model, is_earlier_run=self.earlier_names is not None)
+            self.frozen = [name for name in frozen if name not in self.inherited]
+            if self.inherited and stored is None:  # a stored run's genesis has the entry
+                self._entry = as_entry(self.inherited, frozen)
         # A stored run keeps the tensors with which it began.
         self.own_buffers = loss_buffers(model) - _stored_names(self.state_dir)
         self.own_buffers -= set(config.chunk.include)
@@ -131,6 +150,8 @@ class UnsharedPart:
             self._effective = self._run("effective", self._watched)
         if FROZEN_HASH in compared:
             compared |= frozen_hints(self._effective_checksums())
+        if self._entry:
+            compared[INHERITED] = self._entry
         return tuple(compared.items())
 
     def structure(self, spec: ModelSpec, *, has_layers: bool) -> Compared:
@@ -226,6 +247,8 @@ class UnsharedPart:
         adapters = tuple(
             self._store_adapter(file, shared, constants) for file in adapter_files(self._whole)
         )
+        if self._sent_frozen is None:
+            self._sent_frozen = self._sent_checksums(spec.frozen - self.inherited)
         tied_buffers = {alias for alias, name in spec.aliases if name in spec.buffers}
         unshared = Unshared(
             VERSION,
@@ -234,10 +257,11 @@ class UnsharedPart:
             is_earlier_run=self.earlier_names is not None,
             transformers=tuple(TransformersModel(**each) for each in inner_models(self._whole)),
             adapter_settings=self._settings,
-            sent_frozen=self._sent_checksums(spec.frozen),
+            sent_frozen=self._sent_frozen,
             sent_buffers=tuple(sorted(spec.buffers | tied_buffers)),
             own_buffers=own_buffers,
             sent_complex=tuple(n for n, each in state.items() if n in shared and each.is_complex()),
+            inherited=tuple(sorted(self.inherited)),
         )
         save_unshared(self.state_dir, unshared, constants)
 
@@ -278,6 +302,13 @@ def _stored_names(state_dir: Path | None) -> set[str]:
         if state_dir is not None and (spec := load_spec(state_dir)) is not None:
             return _names_in(spec)
     return set()
+
+
+def _stored_run(state_dir: Path | None) -> Unshared | None:
+    with suppress(StoreError):  # the peer writes the file again
+        if state_dir is not None and any(checkpoint_files(state_dir)):
+            return load_unshared(state_dir)
+    return None
 
 
 def _earlier_names(state_dir: Path | None) -> set[str] | None:

@@ -27,6 +27,7 @@ from p2pfl_torrent.peer.blocking_peer import Peer
 from p2pfl_torrent.peer.member.inputs import scores
 from p2pfl_torrent.peer.member.swarm_member import FinalWeights, SwarmMember
 from p2pfl_torrent.peer.model.local_model import Evaluate, LocalModel
+from p2pfl_torrent.peer.model.unshared_part import UnsharedPart
 from p2pfl_torrent.peer.ranks.site_ranks import RankSteps, SiteRanks, Task
 from p2pfl_torrent.peer.sum_result import SumArguments
 from p2pfl_torrent.runlog.sources.user_warnings import warn_user
@@ -141,8 +142,10 @@ class _SiteModel(LocalModel):
     def _run_on(self, task: str, spec: ModelSpec) -> Any:
         return self._run(task, [tensor.name for tensor in spec.tensors])
 
-    def _describe(self, chunk: ChunkSection) -> tuple[ModelSpec, Architecture]:
-        spec = super()._describe(chunk)[0]
+    def _describe(
+        self, chunk: ChunkSection, unshared: UnsharedPart
+    ) -> tuple[ModelSpec, Architecture]:
+        spec = super()._describe(chunk, unshared)[0]
         if names := self._run_on("differing", spec):
             # Copies with different seeds look like experts. But joining makes copies equal for
             # good, while experts differ again at the first exchange, and are refused then.
@@ -155,7 +158,7 @@ class _SiteModel(LocalModel):
                 "DTensors, or list them in chunk.exclude. Otherwise use one seed at all ranks."
             )
         self._run_on("gather", spec)
-        return super()._describe(chunk)  # which tensors are masks depends on their values
+        return super()._describe(chunk, unshared)  # which tensors are masks depends on their values
 
     def arrays(self) -> dict[str, Array]:
         self._run_on("gather", self.spec)
