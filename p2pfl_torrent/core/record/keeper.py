@@ -72,7 +72,8 @@ class RecordKeeper:
         self._verify, self._name, self._store = verify, name, store
         self._weights = weights_spec(context.plan.state)
         self._underway: set[PeerId] = set()
-        self._merged_at: dict[PeerId, int] = {}  # the record's size after the last merge with each
+        self._merged_at: dict[PeerId, int] = {}  # the record's size when each last had all of it
+        self._is_leaving = False
 
     # --- signing -----------------------------------------------------------------------------
 
@@ -131,7 +132,11 @@ class RecordKeeper:
         return reply_to(message, self.record)
 
     def _begin_merge(self, member: PeerId) -> None:
-        """Merge with a member in the background, again and again while this record grows."""
+        """Merge with a member in the background.
+
+        Only a peer that leaves begins again while its record grows. During the rounds, signatures
+        can arrive faster than a slow link's responses, so the merge would never end.
+        """
 
         def send(request: Sync, steps: int, size: int) -> None:
             self._underway.add(member)
@@ -145,10 +150,10 @@ class RecordKeeper:
             reply = self._merge(decode_sync(data))
             if steps and (reply.entries or reply.spans):
                 send(reply, steps, size)
-            elif steps and self.record.size > size:
+            elif steps and self._is_leaving and self.record.size > size:
                 send(first_request(self.record, self._life.round), steps, self.record.size)
             else:
-                self._merged_at[member] = self.record.size
+                self._merged_at[member] = size
 
         if member not in self._underway:
             send(first_request(self.record, self._life.round), MAX_STEPS, self.record.size)
@@ -179,6 +184,7 @@ class RecordKeeper:
         life, now = self._life, self._requests.now
         if life.round <= 1:
             return
+        self._is_leaving = True
         await self.confirm()
         until = now() + max(LEAST_CLOSING, life.patience.linger)
         await self._collect_from_neighbours(until)
