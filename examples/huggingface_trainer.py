@@ -35,7 +35,7 @@ with tempfile.TemporaryDirectory() as folder:
         report_to="none",
         use_cpu=True,
     )
-    callback = HuggingFaceCallback(address=address)  # averages after each epoch
+    callback = HuggingFaceCallback(address=address)  # averages several times in an epoch
     Trainer(model, arguments, train_dataset=data, callbacks=[callback]).train()
     for report in callback.reports:
         print(f"round {report.round}: model {report.model_hash[:16]}")

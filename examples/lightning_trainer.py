@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from p2pfl_torrent import LightningCallback
 
-EPOCHS = 20  # the callback averages after each
+EPOCHS = 20  # the callback averages five times in each
 
 place, address = int(sys.argv[1]), sys.argv[2:]
 images, labels = map(torch.tensor, load_digits(return_X_y=True))

@@ -107,7 +107,7 @@ ON_THE_PAGE_OF_LOGS = {
 
 MEMBERS = {
     "Site": (
-        *("step", "share_metrics", "close"),
+        *("step", "mean", "share_metrics", "close"),
         *("steps_done", "is_between_rounds", "is_finished", "peer"),
     ),
     "Peer": (

@@ -17,6 +17,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 import p2pfl_torrent.overlay  # noqa: F401 - on Python 3.14, libp2p cannot be imported before it
+from p2pfl_torrent.system.exit_code import unfinished_loops
 from tests.example_counts import scaled
 from tests.skipping_clock import SkippingClock
 
@@ -104,6 +105,13 @@ def _no_state_of_other_tests(_own_temporary_directory: str) -> Generator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(tempfile, "tempdir", directory)
         yield
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _own_exit_code() -> Generator[None]:
+    """Tests end loops early on purpose, which would make pytest exit with 1."""
+    yield
+    unfinished_loops.clear()
 
 
 def pytest_configure() -> None:

@@ -28,7 +28,7 @@ def test_two_peers_end_with_the_same_model(name: str, tmp_path: Path) -> None:
     shown = two_terminals(EXAMPLES / f"{name}.py", tmp_path)
     models = [re.findall(r"^round (\d+): .*model (\w{16})$", out, re.MULTILINE) for out in shown]
     assert models[0] == models[1]
-    rounds = 20 if name == "lightning_trainer" else 3
+    rounds = {"lightning_trainer": 100, "huggingface_trainer": 12}.get(name, 3)
     assert [int(number) for number, _ in models[0]] == list(range(1, rounds + 1))
     assert not any("P2PFLWarning" in path.read_text() for path in tmp_path.glob("err-*"))
     if name == "study":

@@ -1,14 +1,17 @@
-"""Remembers the long values of ``same``, so that messages can show more than their hashes.
+"""Remembers the long values of ``same`` and the layers' names, so that messages can show them.
 
 Only this site's messages use them. The terms, which other peers get, have just the hash.
 """
 
 from __future__ import annotations
 
+import base64
 import hashlib
 from collections import deque
+from collections.abc import Collection
 
 from p2pfl_torrent.core.errors import shorten
+from p2pfl_torrent.core.meanings import TAG_LENGTH
 
 MAX_KEPT = 64  # values; a peer has 16 at most, and a process may run several peers
 MAX_SHOWN = 300  # characters of a value that is shown whole
@@ -16,6 +19,7 @@ SAMPLES = 8  # entries that are shown of a longer one, each with a hash of those
 MAX_SAMPLE = 24  # characters
 
 _kept: deque[tuple[str, str]] = deque(maxlen=MAX_KEPT)
+_layers: dict[str, str] = {}  # paths by their tags
 
 
 def remember(hashed: str, text: str) -> None:
@@ -40,3 +44,17 @@ def own_value(hashed: str) -> str:
     """Return a remark with the value behind one of this site's terms; empty if there is none."""
     text = dict(_kept.copy()).get(hashed)
     return f" (this site has {text})" if text else ""
+
+
+def remember_layer(path: str) -> str:
+    """Keep a layer's path, and return the tag that stands for it."""
+    digest = hashlib.sha256(path.encode(errors="surrogatepass")).digest()
+    tag = base64.b85encode(digest[:4]).decode()[-TAG_LENGTH:]
+    _layers[tag] = path
+    return tag
+
+
+def first_layer(tags: Collection[str]) -> tuple[str, str]:
+    """Return the tag and the path of the first of these layers of this site's model."""
+    known = (each for each in _layers.copy().items() if each[0] in tags)
+    return next(known, (min(tags), "?"))

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from p2pfl_torrent.config.config_schema import OWN_NAME, terms_by_key
 from p2pfl_torrent.config.open_keys import TIMING_KEYS
-from p2pfl_torrent.config.own_values import own_value
+from p2pfl_torrent.config.own_values import first_layer, own_value
 from p2pfl_torrent.config.sections import Sections
 from p2pfl_torrent.core.decoding import MALFORMED, prepared
 from p2pfl_torrent.core.errors import shorten
@@ -25,10 +25,13 @@ from p2pfl_torrent.core.meanings import (
     AGREED,
     EXTRA_STATE_OF,
     FROZEN_HINT,
+    INHERITED,
     LAYER,
+    LAYERS,
     START_AGAIN,
     adopt_meanings,
     is_meaning,
+    other_layers,
 )
 from p2pfl_torrent.core.membership.registered_topologies import is_registered
 from p2pfl_torrent.core.model.codecs import CODECS
@@ -117,13 +120,14 @@ def tensor_order_in_swarm(spec: ModelSpec, term: str) -> list[str] | None:
     return order if reorder_spec(spec, order).fingerprint() == outline.fingerprint else None
 
 
-_WAYS_OUT = {
-    LAYER: 'build the same network at every site, or pass same={"layers": None} if it may differ',
-    EXTRA_STATE_OF: (
-        "that is a hash of what get_extra_state returns, which is not exchanged: give it the same "
-        "value at every site, or list it in chunk.exclude if each site has its own"
-    ),
-}
+_SAME_NETWORK = (
+    'build the same network at every site, or pass same={"layers": None} if it may differ'
+)
+_SAME_STATE = (
+    "that is a hash of what get_extra_state returns, which is not exchanged: give it the same "
+    "value at every site, or list it in chunk.exclude if each site has its own"
+)
+_NOT_LISTED = (FROZEN_HINT, INHERITED, LAYER, LAYERS, EXTRA_STATE_OF)
 
 
 def explain_differences(ours: Terms, theirs: Terms) -> str:
@@ -362,7 +366,7 @@ def _frozen_differences(ours: dict[str, str], theirs: dict[str, str]) -> list[st
         f"{shorten(key)} is {ours.get(key, 'unset')} here and "
         f"{shorten(theirs.get(key, 'unset'))} there{own_value(ours.get(key, ''))}"
         for key in sorted(ours.keys() | theirs.keys())
-        if ours.get(key) != theirs.get(key) and not key.startswith((FROZEN_HINT, *_WAYS_OUT))
+        if ours.get(key) != theirs.get(key) and not key.startswith(_NOT_LISTED)
     ]
     if here != there and None in (here, there):
         where = "there" if here is None else "here"
@@ -378,11 +382,14 @@ def _frozen_differences(ours: dict[str, str], theirs: dict[str, str]) -> list[st
 
 def _structure_differences(ours: dict[str, str], theirs: dict[str, str]) -> list[str]:
     """Describe the first layer and the first extra state that both sites have, and that differ."""
-    differing = [key for key, value in ours.items() if theirs.get(key, value) != value]
     found = []
-    for prefix, way_out in _WAYS_OUT.items():
-        if key := next((key for key in differing if key.startswith(prefix)), None):
-            found.append(f"{key} is {ours[key]} here and {shorten(theirs[key])} there ({way_out})")
+    if layers := other_layers(ours, theirs):
+        tag, path = first_layer(layers)
+        here, there = layers[tag]
+        found.append(f"{LAYER}{path!a} is {here} here and {shorten(there)} there ({_SAME_NETWORK})")
+    differing = (key for key, value in ours.items() if theirs.get(key, value) != value)
+    if key := next((key for key in differing if key.startswith(EXTRA_STATE_OF)), None):
+        found.append(f"{key} is {ours[key]} here and {shorten(theirs[key])} there ({_SAME_STATE})")
     return found
 
 

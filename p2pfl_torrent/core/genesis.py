@@ -274,7 +274,7 @@ class Genesis(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defa
         previous: None, and not encoded, unless the initial weights are the model of another run.
         preferred: whether the creator is the first listed site, with ``start_weights: listed``.
         has_open_rounds: whether the number of rounds is only a proposal, which a site may still
-            lower or fix before round 1; False is not encoded.
+            raise or fix before round 1; False is not encoded.
     """
 
     terms: Terms
@@ -300,8 +300,8 @@ class Genesis(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defa
 
     @property
     def rounds_rank(self) -> tuple[bool, int]:
-        """Sorts swarms by their number of rounds: a fixed one, then the smallest proposal."""
-        return self.has_open_rounds, self.terms.rounds.total if self.has_open_rounds else 0
+        """Sorts swarms by their number of rounds: a fixed one, then the largest proposal."""
+        return self.has_open_rounds, -self.terms.rounds.total if self.has_open_rounds else 0
 
     @property
     def rank(self) -> tuple[int, ...]:

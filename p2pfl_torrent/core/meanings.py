@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 Compared = tuple[tuple[str, str], ...]
 
@@ -14,7 +14,10 @@ FROZEN_HINT = f"{FROM_MODEL}frozen "
 # The subject of a hex number whose bit i is set if the i-th frozen tensor by name is exchanged,
 # because it comes from the previous run.
 INHERITED = f"{FROM_MODEL}inherited tensors"
-LAYER = f"{FROM_MODEL}layer "  # begins the subject of a layer's class and settings
+LAYER = f"{FROM_MODEL}layer "  # begins the subject of a single layer, in stored runs
+# Begins a subject that goes on with a class and its settings. The value has a tag for each layer.
+LAYERS = f"{FROM_MODEL}layers "
+TAG_LENGTH = 3  # characters
 EXTRA_STATE_OF = f"{FROM_MODEL}state "  # begins the subject of a hash of ``get_extra_state``
 DATA_CLASSES = "training set's class_to_idx"  # the name of the labels that a callback has found
 OF_ADAPTER = " of the adapter "  # stands between a setting's key and its adapter's name
@@ -41,9 +44,28 @@ def adopt_meanings(ours: Compared, theirs: Compared) -> Compared:
     swarm = dict(theirs)
     adopted = {subject: value for subject, value in theirs if subject.startswith(FROM_MODEL)}
     adopted |= {each: swarm[each] for each in settings_of_other_adapters(swarm, dict(ours))}
-    binding = ((each, value) for each, value in ours if not each.startswith(FROZEN_HINT))
+    binding = (entry for entry in ours if not entry[0].startswith((FROZEN_HINT, LAYERS)))
+    if other_layers(dict(ours), swarm):
+        adopted |= {each: value for each, value in ours if each.startswith(LAYERS)}
     adopted |= {each: value for each, value in binding if each in swarm or not is_meaning(each)}
     return theirs if adopted == swarm else tuple(adopted.items())
+
+
+def other_layers(ours: Mapping[str, str], theirs: Mapping[str, str]) -> dict[str, tuple[str, str]]:
+    """Return both descriptions of each layer that two sites have, and that differs, by its tag."""
+    here = _layers_by_tag(ours)
+    there = _layers_by_tag(theirs)
+    differing = (tag for tag in here if tag in there and here[tag].isdisjoint(there[tag]))
+    return {tag: (min(here[tag]), min(there[tag])) for tag in differing}
+
+
+def _layers_by_tag(entries: Mapping[str, str]) -> dict[str, set[str]]:
+    """Return a set for each tag, since two layers may happen to have the same one."""
+    found: dict[str, set[str]] = {}
+    for subject, tags in entries.items():
+        for begin in range(0, len(tags), TAG_LENGTH) if subject.startswith(LAYERS) else ():
+            found.setdefault(tags[begin : begin + TAG_LENGTH], set()).add(subject[len(LAYERS) :])
+    return found
 
 
 def settings_of_other_adapters(subjects: Iterable[str], known: Iterable[str]) -> list[str]:

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_left
-from dataclasses import dataclass, replace
+from collections import deque
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
 from itertools import pairwise
+
+LEAST_STEPS = 2  # of a round; BatchNorm is corrected only from the second on
 
 
 @dataclass(frozen=True, slots=True)
@@ -17,6 +21,7 @@ class StepPlan:
         steps_per_round: None if the steps are divided evenly. The last round may have fewer.
         samples: the site's training samples.
         epoch: the steps of an epoch, if the length of the training is known to be in epochs.
+        ends: the last step of each round, if ``with_stops`` has moved them.
     """
 
     total: int
@@ -24,10 +29,13 @@ class StepPlan:
     steps_per_round: int | None
     samples: int
     epoch: int | None = None
+    ends: tuple[int, ...] = field(default=(), compare=False)
 
     def end_of(self, round: int) -> int:
         """Return the steps of all rounds up to and including this one."""
         round = min(round, self.rounds)
+        if round > 0 and len(self.ends) == self.rounds:
+            return self.ends[round - 1]
         if self.steps_per_round is None:
             return round * self.total // self.rounds
         return min(round * self.steps_per_round, self.total)
@@ -39,6 +47,39 @@ class StepPlan:
     def has_steps(self, round: int) -> bool:
         """Whether the site trains in a round. A site with few steps sits some rounds out."""
         return round > self.rounds or self.end_of(round) > self.end_of(round - 1)
+
+    def with_stops(self, stops: Iterable[int], first_round: int = 1) -> StepPlan:
+        """Return the plan in which rounds end at these steps, as far as there are rounds for that.
+
+        A stop ends the last round that an even division would end by then. So sites with equally
+        many epochs end each of them in the same round, however many steps they have. A site with
+        few steps takes each one early, and sits out the rounds up to that one.
+
+        Args:
+            first_round: the earlier rounds keep their ends.
+        """
+        total = self.total
+        rounds = self.rounds
+        ends = [self.end_of(round) for round in range(1, first_round)]
+        pending = deque(sorted(set(stops)))
+        for round in range(first_round, rounds):
+            last = ends[-1] if ends else 0
+            even = -(-round * total // rounds)
+            due = []
+            while pending and pending[0] * rounds < (round + 1) * total:
+                due.append(pending.popleft())
+            due = [stop for stop in due if stop > last]
+            # A stop that is left over goes first only if the next round is free for this one's own.
+            is_next_taken = (pending[0] if pending else total) * rounds < (round + 2) * total
+            choices = [stop for stop in due if stop >= even and is_next_taken] or due
+            pending.extendleft(reversed(due))
+            latest = -(-(round + 1) * total // rounds) - 1
+            ends.append(choices[0] if choices else max(even, min(last + LEAST_STEPS, latest)))
+        return replace(self, ends=(*ends, total))
+
+    def can_follow(self, period: int) -> bool:
+        """Whether there are enough rounds to end one every ``period`` steps."""
+        return period * self.rounds >= self.total
 
     def with_added_round(self) -> StepPlan:
         """Return the plan with one more round, of at least the usual length."""

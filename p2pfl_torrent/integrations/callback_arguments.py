@@ -9,12 +9,14 @@ from functools import cached_property
 from typing import Any
 
 from p2pfl_torrent.config import ConfigSources, PeerConfig, combine_sources
+from p2pfl_torrent.config.open_keys import FROZEN
 from p2pfl_torrent.core.errors import ConfigError, quoted
 from p2pfl_torrent.core.user_input import is_sequence
 from p2pfl_torrent.learning.optimizers import Optimizers
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer import DistributedPeer, Peer
 from p2pfl_torrent.peer.entry_point import PeerPlan, plan_peer
+from p2pfl_torrent.peer.node.stored_settings import is_open
 
 PeerSource = ConfigSources | Peer | DistributedPeer | None
 """The first argument of a callback."""
@@ -83,9 +85,13 @@ class CallbackArguments:
             raise ConfigError(f"The callback's first argument is its {name}: leave out {name}=.")
         self._options[name] = value
 
-    def plan_peer(self, model: Module, optimizer: Optimizers | None) -> PeerPlan:
-        """Return the plan of a peer for a trainer."""
+    def plan_peer(
+        self, model: Module, optimizer: Optimizers | None, *, unfreezes: bool = False
+    ) -> PeerPlan:
+        """Return the plan of a peer for a trainer; ``unfreezes`` is as in ``Training``."""
         options: dict[str, Any] = {"optimizer": optimizer, **self._options}
+        if unfreezes and is_open(self.config, FROZEN):
+            options[FROZEN] = "send"
         return plan_peer(self._caller, model, options.pop("address", None), **options)
 
 

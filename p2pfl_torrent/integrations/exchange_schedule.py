@@ -8,9 +8,10 @@ import os
 import sys
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +20,6 @@ from p2pfl_torrent.config.open_keys import proposes_rounds, with_rounds
 from p2pfl_torrent.core.advice import Advice
 from p2pfl_torrent.core.errors import ConfigError, PeerStoppedError
 from p2pfl_torrent.core.lifecycle.ending import Ending
-from p2pfl_torrent.core.loss_history import is_at_end
 from p2pfl_torrent.core.resumption import Weights, decide_resumption
 from p2pfl_torrent.core.round.short_rounds import least_steps
 from p2pfl_torrent.core.round_report import RoundReport
@@ -30,7 +30,6 @@ from p2pfl_torrent.integrations.round_counts import how_to_set_rounds
 from p2pfl_torrent.integrations.sample_counts import SampleCount
 from p2pfl_torrent.learning.optimizers import Optimizers
 from p2pfl_torrent.learning.ranks.rank_group import count_ranks
-from p2pfl_torrent.learning.running_loss import RunningLoss
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer import DistributedPeer, Peer
 from p2pfl_torrent.peer.entry_point import PeerPlan
@@ -73,6 +72,10 @@ class Training:
             in another thread.
         classes: the ``class_to_idx`` of the training set, if it has one.
         obstacle: returns why the site must take all steps of a plan, and what to do; or else "".
+        unfreezes: whether the trainer plans to train parameters that are frozen now.
+        saving_steps: between two of the trainer's checkpoints; infinite as ``validation_steps``.
+        skipped: of ``step``, those by which the loader lags behind.
+        accumulation: the steps in one step of the optimizer.
     """
 
     model: Module
@@ -93,6 +96,10 @@ class Training:
     is_stopping: Callable[[], bool] = lambda: False
     classes: Mapping[Any, Any] | None = None
     obstacle: Callable[[StepPlan], str] = lambda plan: ""
+    unfreezes: bool = False
+    saving_steps: float = math.inf
+    skipped: int = 0
+    accumulation: int = 1
 
 
 class ExchangeSchedule(ABC):
@@ -127,7 +134,6 @@ class ExchangeSchedule(ABC):
         self._kept_steps = 0  # of the current round, from before a restart
         self._is_reported = False  # whether the peer has the progress of the step to be counted
         self._evaluated: dict[str, float] = {}
-        self._end_loss = RunningLoss()  # of the current round's last steps
         self._has_finished_before = False
         self._has_own_training = False  # whether the model had any when the round began
         self._result_warnings: list[str] = []
@@ -176,6 +182,7 @@ class ExchangeSchedule(ABC):
             self._join()
         else:
             self._stored = self._link.load_plans()
+        self._place_ends()
         self._state_dir = self._link.state_dir
         self._link.set_phase(TrainerPhase.RUNNING)
         self._link.set_advice(self._advice())
@@ -201,6 +208,33 @@ class ExchangeSchedule(ABC):
     @abstractmethod
     def _make_plan(self) -> StepPlan:
         """Return the plan for ``_training``; ConfigError if that does not fit the rounds."""
+
+    @abstractmethod
+    def _known_stops(self) -> Iterable[int]:
+        """Return the steps after which the program is known to validate or save."""
+
+    def _place_ends(self) -> None:
+        """Let rounds end at ``_known_stops``, or where they did before a restart."""
+        plan = replace(self._plan, ends=())
+        stored = None if self._stored is None else self._stored.current
+        if stored is not None and (stored.total, stored.rounds) == (plan.total, plan.rounds):
+            self._plan = replace(plan, ends=() if plan.steps_per_round else stored.ends)
+        elif plan.steps_per_round is None:
+            stops = list(self._known_stops())
+            self._plan = plan.with_stops(stops) if stops or plan.total < plan.rounds else plan
+
+    @property
+    def _is_at_planned_start(self) -> bool:
+        """Whether the next step is the first of a round that begins and ends as planned."""
+        plan = self._plan
+        is_at_start = not self.is_over and self.step_count == plan.end_of(self._round - 1)
+        return is_at_start and self._round_end == plan.end_of(self._round)
+
+    def _move_ends(self, further_stops: Iterable[int]) -> None:
+        """Let this round and later ones end at further steps too, if ``_is_at_planned_start``."""
+        self._plan = self._plan.with_stops([*self._known_stops(), *further_stops], self._round)
+        self._round_end = self._plan.end_of(self._round)
+        self._link.save_plans(self._history)
 
     @abstractmethod
     def _advice(self) -> Advice:
@@ -272,6 +306,7 @@ class ExchangeSchedule(ABC):
         """Return the round of the checkpoint's step, while the peer joins the swarm's round."""
         self._stored = stored
         self._take_rounds(rounds)
+        self._place_ends()
         return self._plan.round_of(self._checkpoint_step(round))
 
     def _checkpoint_step(self, round: int) -> int:
@@ -317,10 +352,12 @@ class ExchangeSchedule(ABC):
         rounds = self._plan.rounds
         steps = self.planned_steps
         first = self._plan.end_of(1)
-        last = steps - self._plan.end_of(rounds - 1)
+        lengths = {
+            end - begin for begin, end in pairwise(map(self._plan.end_of, range(rounds + 1)))
+        }
         self._link.print(
             f"plan: {counted(steps, 'step')} in {counted(rounds, 'round')} of "
-            f"{'' if first == last else 'up to '}{counted(max(first, last), 'step')}"
+            f"{'' if len(lengths) == 1 else 'up to '}{counted(max(lengths), 'step')}"
         )
         if steps < rounds:
             self._link.print(f"  this site sits out {counted(rounds - steps, 'round')}")
@@ -447,6 +484,7 @@ class ExchangeSchedule(ABC):
         same = with_data_classes(options.get("same"), self._training.classes)
         peer = replace(self._peer_plan, options={**options, "same": same}).make_peer()
         peer.schedule_link.expect_checkpoint(self._checkpoint_round)
+        peer.schedule_link.expect_steps(self._plan.total)
         with self._waiting(peer):
             self._peer = peer.__enter__()
         self._take_rounds(peer.config.rounds)
@@ -573,13 +611,6 @@ class ExchangeSchedule(ABC):
         """Whether the trainer can skip so many steps now. All ranks must get the same answer."""
         return True
 
-    def add_loss(self, loss: Any) -> None:
-        """Take the loss of the step that ``step`` is about to count: a number or a tensor."""
-        step = self.step_count + 1 - self._round_begin
-        steps = self._round_end - self._round_begin
-        if not self.is_over and steps > 1 and is_at_end(step, steps):
-            self._end_loss.add(loss)
-
     def step(self, loss: Callable[[], float | None]) -> bool:
         """Count one step. Returns ``is_over``.
 
@@ -612,7 +643,6 @@ class ExchangeSchedule(ABC):
 
     def _end_round(self, loss: Callable[[], float | None]) -> None:
         value = loss()
-        self._link.set_end_loss(self._end_loss.take_own_mean())
         metrics = self._evaluated | ({} if value is None else {"loss": value})
         is_solo = self._is_solo(self._exchange(self._count_samples(), metrics))
         if not self.is_over:
@@ -684,6 +714,10 @@ class ExchangeSchedule(ABC):
     def _close_at_exit(self, cause: BaseException) -> None:
         self.close(cause)
 
+    def abandon(self) -> None:
+        """Close this schedule, since the program has begun another one in its place."""
+        self.close()
+
     def _unregister(self) -> None:
         atexit.unregister(self._at_exit)
         _joined.pop(self, None)
@@ -694,4 +728,4 @@ def _close_abandoned() -> None:
     for schedule, (process, thread) in list(_joined.items()):
         has_ended = thread is threading.current_thread() or not thread.is_alive()
         if has_ended and process == os.getpid():  # a forked child has only a copy of the peer
-            schedule.close()
+            schedule.abandon()

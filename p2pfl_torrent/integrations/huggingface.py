@@ -54,9 +54,8 @@ class HuggingFaceCallback(TrainerCallback):
 
     Args:
         peer: another peer's address, a configuration, a list of files, or a peer that has joined.
-        steps_per_round: optimizer steps per round. By default, the trainer's steps are divided
-            evenly among the rounds, and there is a round for each epoch. With ``max_steps``, the
-            sites agree on the number of rounds as with `attach`.
+        steps_per_round: optimizer steps per round. By default, the sites agree on the number of
+            rounds as with `attach`, and rounds end where the trainer validates or saves.
         num_samples: the update's weight in the average; None for the size of the training set.
         address, peers, rounds, topology, importance, deadline, state_dir, listen: as `join`.
         config, evaluate, options: as `join`.
@@ -67,6 +66,8 @@ class HuggingFaceCallback(TrainerCallback):
     Raises:
         ConfigError: when the training begins, if the trainer's settings do not fit the swarm's.
     """
+
+    _is_stepping = False
 
     def __init__(
         self,
@@ -166,6 +167,7 @@ class HuggingFaceCallback(TrainerCallback):
             counts_epochs=args.max_steps <= 0,
             validates=args.eval_strategy != "no",
             validation_steps=validation_steps,
+            saving_steps=_saving_steps(args, state, epoch),
             adds_validations=_shares_validations(self._schedule),
             how_to_share=HOW_TO_SHARE,
             is_stopping=partial(self._is_stopping, args),
@@ -207,8 +209,6 @@ class HuggingFaceCallback(TrainerCallback):
     ) -> None:
         """Count a step. A round's last one counts when the trainer has logged its loss."""
         self._losses.count_step()
-        if (loss := self._losses.take_step_loss()) is not None:
-            self._schedule.add_loss(loss)
         if skipped := self._schedule.shorten_if_due():
             _skip(state, kwargs["lr_scheduler"], self._losses, skipped)
         self._flow.count_step(args, state, control, skipped)
@@ -227,7 +227,14 @@ class HuggingFaceCallback(TrainerCallback):
     def _step(self, args: TrainingArguments, state: TrainerState, control: TrainerControl) -> None:
         """Exchange the model at the end of a round, and validate the result if that is shared."""
         schedule = self._schedule
-        if schedule.step(self._losses.take_mean):
+        should_evaluate = control.should_evaluate
+        self._is_stepping = True
+        try:
+            is_over = schedule.step(self._losses.take_mean)
+        finally:
+            self._is_stepping = False
+        control.should_evaluate = should_evaluate  # the trainer's evaluate() clears it
+        if is_over:
             control.should_training_stop = True
             if args.eval_strategy != "epoch":  # which validates after any stop
                 control.should_evaluate |= schedule.needs_final_scores
@@ -265,6 +272,8 @@ class HuggingFaceCallback(TrainerCallback):
         **kwargs: Any,
     ) -> None:
         """Keep the results as the last round's scores, and as metrics to share in this round."""
+        if self._is_stepping:  # the argument `evaluate` has called the trainer
+            return
         metrics = metrics or {}
         names = [
             name for name in metrics if name.startswith("eval_") and not name.endswith(_TIMINGS)
@@ -323,6 +332,13 @@ def _validation_steps(args: TrainingArguments, state: TrainerState, epoch: float
     if args.eval_strategy == "steps":
         return float(state.eval_steps)  # unlike the argument, it is never a share of all steps
     return epoch if args.eval_strategy == "epoch" else math.inf
+
+
+def _saving_steps(args: TrainingArguments, state: TrainerState, epoch: float) -> float:
+    """Return ``Training.saving_steps``."""
+    if args.save_strategy == "steps":
+        return float(state.save_steps)
+    return epoch if args.save_strategy == "epoch" else math.inf
 
 
 def _obstacle(steps_by_metric: bool, validation_steps: float, plan: StepPlan) -> str:

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any
 
 from lightning.pytorch import Callback, LightningModule, Trainer
-from lightning.pytorch.callbacks import Timer
+from lightning.pytorch.callbacks import BaseFinetuning, Timer
 from lightning.pytorch.strategies import DeepSpeedStrategy
 
 from p2pfl_torrent.config import ConfigSources
@@ -146,10 +146,14 @@ class LightningCallback(Callback):
             converts_steps=True,
             validates=trainer.enable_validation,
             validation_steps=_validation_steps(trainer),
+            saving_steps=_saving_steps(trainer),
+            skipped=skipped,
+            accumulation=trainer.accumulate_grad_batches,
             how_to_share=HOW_TO_SHARE,
             is_stopping=partial(self._is_stopping, trainer),
             classes=classes_of_data(trainer.train_dataloader),
             obstacle=progress.obstacle,
+            unfreezes=any(isinstance(each, BaseFinetuning) for each in _callbacks(trainer)),
         )
         self._loss = RunningLoss()
         self._schedule.begin(training)
@@ -203,7 +207,6 @@ class LightningCallback(Callback):
         if loss is not None:
             loss = trainer.accumulate_grad_batches * loss  # Lightning has divided it
             self._loss.add(loss)
-            self._schedule.add_loss(loss)
         if self._progress is not None:
             done = self._schedule.step_count
             self._progress.count_batch(done)
@@ -300,6 +303,17 @@ def _validation_steps(trainer: Trainer) -> float:
     return epochs * batches if batches == trainer.num_training_batches else math.inf
 
 
+def _saving_steps(trainer: Trainer) -> float:
+    """Return ``Training.saving_steps``."""
+    periods = []
+    for saver in trainer.checkpoint_callbacks:
+        if steps := getattr(saver, "_every_n_train_steps", 0):
+            periods.append(steps * trainer.accumulate_grad_batches)
+        elif epochs := getattr(saver, "_every_n_epochs", 0):
+            periods.append(epochs * trainer.num_training_batches)
+    return float(min(periods, default=math.inf))
+
+
 def _batches_in(trainer: Trainer, steps: float) -> float:
     """Return the batches of so many optimizer steps. An epoch's last step may have fewer."""
     epoch, parts = trainer.num_training_batches, trainer.accumulate_grad_batches
@@ -309,9 +323,13 @@ def _batches_in(trainer: Trainer, steps: float) -> float:
     return epochs * epoch + rest * parts
 
 
+def _callbacks(trainer: Trainer) -> list[Callback]:
+    return list(getattr(trainer, "callbacks", ()))
+
+
 def _is_out_of_time(trainer: Trainer) -> bool:
     """Whether ``max_time`` is over, and no minimum keeps the trainer going."""
-    timers = [each for each in getattr(trainer, "callbacks", ()) if isinstance(each, Timer)]
+    timers = [each for each in _callbacks(trainer) if isinstance(each, Timer)]
     has_epochs = trainer.current_epoch >= (trainer.min_epochs or 0)
     has_steps = trainer.global_step >= (trainer.min_steps or 0)
     seconds = (timer.time_remaining() for timer in timers)

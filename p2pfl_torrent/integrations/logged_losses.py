@@ -21,23 +21,10 @@ class LoggedLosses:
         self._logged_at = state.global_step
         self._unlogged = self._round_steps = self._all_steps = self._skipped = 0
         self._round_sum = self._all_sum = self._padding = 0.0
-        self._earlier_steps: Any = 0.0  # the trainer's sum of unlogged losses, after the last step
 
     def count_step(self) -> None:
         """Count a step that was trained."""
         self._unlogged += 1
-
-    def take_step_loss(self) -> Any:
-        """Return this rank's loss in the last step; None if the trainer does not show it.
-
-        Call this once after each step. The result is a tensor, so that nobody waits for the device.
-        """
-        unlogged = getattr(self._trainer, "_tr_loss", None)
-        if unlogged is None:
-            return None
-        loss = unlogged - self._earlier_steps
-        self._earlier_steps = unlogged.clone()
-        return loss
 
     def skip(self, steps: int) -> None:
         """Count steps that were skipped."""
@@ -56,7 +43,6 @@ class LoggedLosses:
         self._all_steps += self._unlogged
         self._logged_at = step
         self._unlogged = 0
-        self._earlier_steps = 0.0  # logging has reset the trainer's sum
         self._pad_total()
 
     def take_mean(self) -> float | None:

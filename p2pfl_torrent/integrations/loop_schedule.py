@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 from typing import Any
 
+from p2pfl_torrent.config.open_keys import proposes_rounds
 from p2pfl_torrent.core.advice import Advice
-from p2pfl_torrent.core.errors import ConfigError
+from p2pfl_torrent.core.errors import ConfigError, P2PFLError
 from p2pfl_torrent.core.lifecycle.ending import Ending
+from p2pfl_torrent.core.pauses import Forecast, Stops, epoch_ends, steps_of
 from p2pfl_torrent.core.step_plan import StepPlan
 from p2pfl_torrent.core.value_sums.places import TrainerPhase
 from p2pfl_torrent.integrations.caller_advice import advice_for_loop
 from p2pfl_torrent.integrations.exchange_schedule import ExchangeSchedule, Training
+from p2pfl_torrent.integrations.loop_pauses import LoopPauses
 from p2pfl_torrent.integrations.loop_schedulers import LoopScheduler
 from p2pfl_torrent.integrations.round_counts import check_plan
 from p2pfl_torrent.learning.state import Module
@@ -20,6 +25,7 @@ from p2pfl_torrent.peer.entry_point import PeerPlan
 from p2pfl_torrent.runlog.sources.departures import STOP_TOGETHER, LoopEnded
 from p2pfl_torrent.runlog.sources.error_output import uncaught_error
 from p2pfl_torrent.runlog.sources.user_warnings import warn_user
+from p2pfl_torrent.system.exit_code import unfinished_loops
 
 UNDONE = (
     "{}, so site.step() undoes further training. To save that time, leave the loop when "
@@ -49,9 +55,8 @@ CONTAINERS = ("ParameterDict", "ParameterList")
 
 WITHIN_ROUND = (
     "The model is in evaluation mode within a round. If the program validates there, its scores "
-    "and its best checkpoint come from this site's own training, not from the swarm's model. Tell "
-    "attach when to average, with steps_per_round=1 if a step is an epoch, or validate only if "
-    "site.is_between_rounds."
+    "and its best checkpoint come from this site's own training, not from the swarm's model. Call "
+    "site.step() before the validation, and pass epochs= to attach."
 )
 BEFORE_STEP = (
     "The model is in evaluation mode at site.step(). If the program validates before site.step(), "
@@ -76,7 +81,7 @@ class LoopSchedule(ExchangeSchedule):
 
     Args:
         peer: a peer that has joined, or the plan of one to run until the last round.
-        steps_per_round, total_steps, num_samples: as ``attach``.
+        steps_per_round, total_steps, num_samples, epochs: as ``attach``.
         knows_rounds: whether the program itself has said when to average.
         has_checkpoints: whether the program has passed ``steps_done``.
 
@@ -91,6 +96,7 @@ class LoopSchedule(ExchangeSchedule):
         total_steps: int | None,
         num_samples: int,
         *,
+        epochs: int | None,
         knows_rounds: bool,
         has_checkpoints: bool,
         schedulers: list[Any],
@@ -115,6 +121,14 @@ class LoopSchedule(ExchangeSchedule):
         self.short_round_check = ShortRoundCheck()
         self._is_unaware = not knows_rounds and total > rounds
         self._validation: ValidationCheck | None = None
+        self._has_warned_of_validation = False
+        self._epochs = epochs
+        self._has_set_rounds = not proposes_rounds(peer.config)
+        self._pauses: LoopPauses | None = None
+        self._stops: Stops = ()  # those that the plan follows
+        self._means = 0  # calls of `Site.mean` since the last step
+        self._usual_means = 0  # between two steps, when there last were any
+        self._token = object()  # in `unfinished_loops`
 
     def advance_schedulers(self, steps: int) -> None:
         """Advance the loop's schedulers past the steps of missed rounds."""
@@ -124,6 +138,8 @@ class LoopSchedule(ExchangeSchedule):
     def trust_validation(self) -> None:
         """Record that the program knows where its rounds end."""
         self._validation = None
+        if self._pauses is not None:
+            self._pauses.trust()
 
     @property
     def has_peer(self) -> bool:
@@ -147,6 +163,9 @@ class LoopSchedule(ExchangeSchedule):
 
     def _make_plan(self) -> StepPlan:
         return self._plan
+
+    def _known_stops(self) -> list[int]:
+        return epoch_ends(self._plan.total, self._epochs or 1)
 
     def _take_rounds(self, rounds: int) -> None:
         super()._take_rounds(rounds)
@@ -210,14 +229,69 @@ class LoopSchedule(ExchangeSchedule):
         self._link.set_phase(TrainerPhase.NONE)  # the calling line identifies a sum
         if not self.is_over:
             self._check_changed_total()
+        unfinished_loops.add(self._token)
         if self.config.bittorrent.enable and not self.is_over:
             self._validation = ValidationCheck(
                 training.model, checks_within_rounds=self._is_unaware
             )
+            self._watch_pauses()
         self._leave_if_over()
+
+    def _watch_pauses(self) -> None:
+        link = self._link
+        plan = self._plan
+        if link.parts is None or self.config.federate.overlap:  # then only the last model is common
+            return
+        is_even = self._has_set_rounds and plan.total % plan.rounds == 0
+        self._pauses = LoopPauses(
+            self._training.model,
+            lambda: not self.is_between_rounds or link.has_trained(),
+            Forecast(self.step_count, keeps_even_ends=is_even),
+            can_move_ends=self._can_move_ends,
+            guesses_epoch=not (self._epochs or plan.ends),
+        )
+
+    @property
+    def _can_move_ends(self) -> bool:
+        """Whether rounds follow the loop. Short rounds would shift its count against the plan."""
+        plan = self._plan
+        federate = self.config.federate
+        is_divided = plan.steps_per_round is None and plan.total > plan.rounds > 1
+        is_plain = self.config.bittorrent.enable and federate.min_work == 1 and not federate.overlap
+        return is_divided and is_plain
+
+    def _follow_pauses(self) -> None:
+        """Record what the loop has done since its last step, and move the ends of rounds to fit.
+
+        Ends move only at a round's first step, where the ranks agree on rank 0's forecast.
+        """
+        pauses = self._pauses
+        plan = self._plan
+        if pauses is not None and (warning := pauses.begin_step(self.step_count, plan)):
+            # A loop that can resume may well mean to save its checkpoints within rounds.
+            self._warn_of_validation(warning, is_meant=self._has_checkpoints)
+        if not (self._can_move_ends and self._is_at_planned_start):
+            return
+        forecast = partial(pauses.stops, self.step_count, plan) if pauses else tuple
+        stops: Stops = self._link.at_first_rank(forecast, Stops)
+        if stops != self._stops:
+            self._stops = stops
+            self._move_ends(steps_of(stops, plan.total))
+
+    def _warn_of_validation(self, warning: str, *, is_meant: bool = False) -> None:
+        if self._has_warned_of_validation:
+            return
+        self._has_warned_of_validation = True
+        if is_meant:
+            self._link.print(warning)
+        else:
+            self._warn_of_result(warning)
 
     def step(self, loss: Callable[[], float | None]) -> bool:
         self._calls += 1
+        if not self.is_over:
+            self._usual_means = self._means or self._usual_means
+            self._means = 0
         if self.awaits_restart:
             self.peer.restore_weights()
             self._raise_if_stranded()
@@ -235,14 +309,17 @@ class LoopSchedule(ExchangeSchedule):
                     cause = "The swarm's last round is over"
                 warn_user(UNDONE.format(cause))
             return True
+        self._follow_pauses()
         self._watch_schedulers()
         if self.may_shorten:
             self._shorten()
         check = self._validation
         if check is not None and (warning := check.check_step(ends_round=self.is_last_step)):
             self._validation = None
-            self._warn_of_result(warning)
+            self._warn_of_validation(warning)
         super().step(loss)
+        if self._pauses is not None:
+            self._pauses.end_step()
         self._leave_if_over()
         # A loop with checkpoints saves this step first, and gets the error in its next call.
         if not self._has_checkpoints or self.step_count >= self.planned_steps:
@@ -252,6 +329,7 @@ class LoopSchedule(ExchangeSchedule):
     def _raise_if_stranded(self) -> None:
         if (error := self.stranding_error()) is not None:
             self._has_raised = True
+            self.allow_early_end()
             raise error
 
     def _watch_schedulers(self) -> None:
@@ -283,11 +361,36 @@ class LoopSchedule(ExchangeSchedule):
                 scheduler.finish()
         self._schedulers = []
         self._given_schedulers = []
+        if self._pauses is not None:
+            self._pauses.close()
+            self._pauses = None
 
     def _leave_if_over(self) -> None:
         if self.is_over:
             self._release_optimizer()
+            if not (self.ending is Ending.FINISHED and self._means < self._usual_means):
+                self._leave()
+            if not self.awaits_restart:
+                self.allow_early_end()
+
+    def count_mean(self) -> None:
+        """Record a call of ``Site.mean``. The site leaves after the last validation's last one."""
+        self._means += 1
+        self._leave_if_over()
+
+    def _leave_if_finished(self) -> None:
+        """Leave in order if the site has only stayed for calls of ``Site.mean``."""
+        if self.has_peer and self.ending is Ending.FINISHED:
             self._leave()
+
+    def allow_early_end(self) -> None:
+        """Leave the exit code to the program, which knows where its loop has ended."""
+        unfinished_loops.discard(self._token)
+
+    def abandon(self) -> None:
+        self.allow_early_end()
+        self._leave_if_finished()
+        super().abandon()
 
     def _leave(self) -> None:
         """Leave a swarm that this schedule has joined, but keep the peer for its final weights."""
@@ -306,6 +409,8 @@ class LoopSchedule(ExchangeSchedule):
                 is_orderly = isinstance(error, StopIteration | None)
                 if is_orderly and not self._has_missed_its_steps:
                     self._leave()
+            elif error is None:
+                self._leave_if_finished()
         finally:
             self.close()
             self.allow_tuning()
@@ -320,6 +425,11 @@ class LoopSchedule(ExchangeSchedule):
         super().close(cause)
 
     def _close_at_exit(self, cause: BaseException) -> None:
+        if self.is_over:
+            with suppress(P2PFLError, RuntimeError):  # the ranks or the threads may have ended
+                self._leave_if_finished()
+            self.close(cause)
+            return
         is_mistaken = isinstance(cause, LoopEnded) and self._has_missed_its_steps
         self.close(SystemExit() if is_mistaken else cause)  # so that the others wait for it
         if uncaught_error() is None:  # an error tells the user enough
@@ -328,7 +438,8 @@ class LoopSchedule(ExchangeSchedule):
     def _warn_of_early_end(self) -> None:
         advice = (
             f"Start it again to continue. {STOP_TOGETHER} If the loop is complete, correct "
-            "total_steps, and call site.step() after each step."
+            "total_steps, and call site.step() after each step. The exit code is not 0 unless the "
+            "program calls site.close()."
         )
         if self._has_missed_its_steps:
             advice = (

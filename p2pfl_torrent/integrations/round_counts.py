@@ -8,13 +8,12 @@ from p2pfl_torrent.config import OVERRIDES_VARIABLE
 from p2pfl_torrent.config.config_schema import FederateSection
 from p2pfl_torrent.config.peer_config import keys_from_environment, merge_sources
 from p2pfl_torrent.core.errors import ConfigError
-from p2pfl_torrent.core.step_plan import StepPlan
+from p2pfl_torrent.core.step_plan import LEAST_STEPS, StepPlan
 from p2pfl_torrent.peer.entry_point import PeerPlan
 
 FEW_ROUNDS = FederateSection().total_round_num
 USUAL_ROUNDS = 100
 MOST_STEPS = 100  # of a round; the sites drift apart in longer ones
-LEAST_STEPS = 2  # of a round; BatchNorm is corrected only from the second on
 
 
 def advised_rounds(total_steps: int, *, has_noise: bool) -> int:
@@ -28,19 +27,35 @@ def advised_rounds(total_steps: int, *, has_noise: bool) -> int:
     return max(1, min(usual, total_steps // LEAST_STEPS))
 
 
-def with_default_rounds(plan: PeerPlan, total_steps: int, steps_per_round: int | None) -> PeerPlan:
+def rounds_for_epochs(total_steps: int, epochs: int) -> int:
+    """Return the multiple of the epochs that is nearest to ``advised_rounds``, without noise."""
+    in_epoch = round(advised_rounds(total_steps, has_noise=False) / epochs)
+    return epochs * max(1, min(in_epoch, total_steps // epochs // LEAST_STEPS))
+
+
+def with_default_rounds(
+    plan: PeerPlan, total_steps: int, steps_per_round: int | None, epochs: int | None = None
+) -> PeerPlan:
     """Return the plan with a number of rounds that suits the program, unless the user has set it.
 
     Without ``steps_per_round``, that number is only this site's proposal.
     """
-    keys = merge_sources(*plan.sources, keys_from_environment(OVERRIDES_VARIABLE)).keys
-    if "total_round_num" in keys.get("federate", {}):
+    if has_set_rounds(plan):
         return plan
-    if steps_per_round is None:
-        rounds = advised_rounds(total_steps, has_noise=plan.config.privacy.noise_multiplier > 0)
-    else:
+    has_noise = plan.config.privacy.noise_multiplier > 0
+    if steps_per_round is not None:
         rounds = math.ceil(total_steps / steps_per_round)
+    elif epochs is None or has_noise:
+        rounds = advised_rounds(total_steps, has_noise=has_noise)
+    else:
+        rounds = rounds_for_epochs(total_steps, epochs)
     return plan.with_rounds(rounds, is_proposal=steps_per_round is None)
+
+
+def has_set_rounds(plan: PeerPlan) -> bool:
+    """Whether the user has set the number of rounds."""
+    keys = merge_sources(*plan.sources, keys_from_environment(OVERRIDES_VARIABLE)).keys
+    return "total_round_num" in keys.get("federate", {})
 
 
 def how_to_set_rounds(rounds: int) -> str:

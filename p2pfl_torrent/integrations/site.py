@@ -10,8 +10,8 @@ from types import TracebackType
 from typing import Any
 
 from p2pfl_torrent.config import ConfigSources
-from p2pfl_torrent.core.errors import ConfigError, PeerStoppedError, UpdateError, quoted
-from p2pfl_torrent.core.number_conversion import as_int
+from p2pfl_torrent.core.errors import ConfigError, PeerStoppedError, SumError, UpdateError, quoted
+from p2pfl_torrent.core.number_conversion import as_float, as_int
 from p2pfl_torrent.integrations.exchange_schedule import Training
 from p2pfl_torrent.integrations.loop_schedule import LoopSchedule
 from p2pfl_torrent.integrations.loop_schedulers import list_schedulers
@@ -25,6 +25,7 @@ from p2pfl_torrent.peer.entry_point import Addresses, Deadline, PeerPlan, given_
 from p2pfl_torrent.peer.member.inputs import metric_values
 from p2pfl_torrent.peer.model.local_model import Evaluate
 from p2pfl_torrent.runlog.sources.error_output import print_errors_briefly
+from p2pfl_torrent.runlog.sources.user_warnings import warn_user
 
 
 class _Omitted(int):
@@ -33,6 +34,10 @@ class _Omitted(int):
 
 _NO_CHECKPOINTS = _Omitted(0)
 SAVED_COPY = "This site is a saved copy, and is in no swarm: call attach again."
+OWN_MEAN = (
+    "This site has left the swarm, so site.mean returns its own value. For further means after the "
+    "last round, join in a with block, and give attach that peer in place of the model."
+)
 
 
 def attach(
@@ -41,6 +46,7 @@ def attach(
     *,
     num_samples: int,
     total_steps: int | None = None,
+    epochs: int | None = None,
     steps_per_round: int | None = None,
     steps_done: int = _NO_CHECKPOINTS,
     scheduler: Any = None,
@@ -60,7 +66,7 @@ def attach(
 ) -> Site:
     """Join a swarm now, and return a `Site` that exchanges the model from your own loop::
 
-        site = attach(model, address, num_samples=len(data), total_steps=epochs, steps_per_round=1)
+        site = attach(model, address, num_samples=len(data), epochs=epochs)
         for epoch in range(epochs):
             train(model)
             site.step()
@@ -72,7 +78,7 @@ def attach(
 
     Unless you pass ``steps_per_round`` or ``rounds``, the sites agree on a number of rounds that
     suits their ``total_steps``, usually 100. Within a round, the model contains this site's own
-    training, so validate between two rounds.
+    training. So rounds end where the loop's epochs do, and where it is seen to validate or save.
 
     Args:
         model: any ``torch.nn.Module``. Or a peer inside its ``with`` block, which then stays in the
@@ -81,6 +87,9 @@ def attach(
         address: as ``join``.
         num_samples: this site's training samples, over all ranks: its weight in the average.
         total_steps: the whole loop's calls of ``Site.step``. The last one ends the last round.
+        epochs: how many epochs these steps are, if `attach` cannot find that, or if there are more
+            of them than rounds. Each gets a round or more, unless there is noise or you set
+            ``rounds``. Without ``total_steps``, each step is an epoch.
         steps_per_round: the steps between two averages; with ``total_steps``, it gives the number
             of rounds. By default, ``total_steps`` is divided evenly among the rounds; without
             ``total_steps``, each step is a round.
@@ -111,6 +120,14 @@ def attach(
     schedulers = list_schedulers(scheduler)
     if total_steps is not None:
         total_steps = _count("total_steps", total_steps, least=1)
+    if epochs is not None:
+        epochs = _count("epochs", epochs, least=1)
+        total_steps = total_steps or epochs
+        if total_steps < epochs:
+            raise ConfigError(
+                f"total_steps is {total_steps}, which is less than a step for each of {epochs} "
+                "epochs: pass the calls of site.step() in the whole loop."
+            )
     peer: Peer | DistributedPeer | PeerPlan
     if isinstance(model, (Peer, DistributedPeer)):
         if address or options:
@@ -121,7 +138,7 @@ def attach(
         peer = plan_peer(attach, model, address, **options)
         processes = count_ranks()
         if total_steps is not None:
-            peer = with_default_rounds(peer, total_steps, steps_per_round)
+            peer = with_default_rounds(peer, total_steps, steps_per_round, epochs)
     rounds = rounds or options.get("federate__total_round_num")
     knows_rounds = bool(steps_per_round or rounds) or peer is model
     schedule = LoopSchedule(
@@ -129,6 +146,7 @@ def attach(
         steps_per_round,
         total_steps,
         num_samples,
+        epochs=epochs,
         knows_rounds=knows_rounds,
         has_checkpoints=has_checkpoints,
         schedulers=schedulers,
@@ -150,7 +168,7 @@ class Site:
     """A training loop's part in a swarm. `attach` creates it.
 
     If the process outlives a failed training, as a service does, write
-    ``with attach(...) as site:``. The end of the block closes the site. An exception in the block
+    ``with attach(...) as site:``. The end of the block leaves the swarm. An exception in the block
     counts as a crash, so the others wait for this site to start again.
 
     Attributes:
@@ -188,6 +206,7 @@ class Site:
         if error is None:
             self._schedule.end(None)
         else:
+            self._schedule.allow_early_end()  # the error decides the exit code
             self._schedule.close(error)  # no warning: it would outlast a successful retry
 
     @property
@@ -269,11 +288,43 @@ class Site:
         try:
             if loss is not None:
                 self._loss.add(loss)
-                self._schedule.add_loss(loss)
         except (TypeError, ValueError):
             raise UpdateError(
                 f"The loss is {quoted(loss)}: give site.step a number, a tensor or nothing."
             ) from None
+
+    def mean(self, value: Any, weight: float = 1) -> float:
+        """Return the weighted mean of a number over all sites, such as a validation's loss::
+
+            loss = site.mean(validate(model), weight=len(held_out))
+
+        All sites get the same result, so their schedulers, best checkpoints and early stopping
+        agree. Every site calls this at the same place, between two rounds. It works after the last
+        step too, as often as the loop has called it between two earlier steps. A further call
+        warns, and returns this site's own value.
+
+        Args:
+            value: a number, or a tensor with one. It is ignored if the weight is 0.
+            weight: usually the number of samples behind the value.
+
+        Raises:
+            P2PFLError: as ``Peer.sum``, on which it is built.
+        """
+        number = as_float(value)
+        share = as_float(weight)
+        if number is None or share is None or share < 0:
+            raise SumError(
+                f"site.mean got {quoted(value)} with the weight {quoted(weight)}: pass a single "
+                "number, and a weight of 0 or more."
+            )
+        schedule = self._schedule
+        if not schedule.is_in_swarm:
+            if schedule.config.bittorrent.enable and not schedule.awaits_restart:
+                warn_user(OWN_MEAN)
+            return number
+        sums = schedule.peer.sum({"values": number * share if share else 0.0, "weights": share})
+        schedule.count_mean()
+        return float(sums["values"] / sums["weights"]) if sums["weights"] else math.nan
 
     def share_metrics(self, metrics: Mapping[str, float]) -> None:
         """Share the results of a validation that ``federate.shared_metrics`` names.
@@ -286,10 +337,11 @@ class Site:
     def close(self) -> None:
         """Leave the swarm, with a warning if rounds are left. From now on, ``step`` only counts.
 
-        You need this only if the program goes on after it has left the loop early, or if it tunes
-        the final model. During an exception, as in a ``finally``
-        clause, the site leaves at once, and the others learn that it has failed or was stopped.
+        Call this if the program leaves the loop early on purpose, or its exit code is not 0. Also
+        call it before you tune the final model. During an exception, as in a ``finally`` clause,
+        the site leaves at once, and the others learn that it has failed or was stopped.
         """
+        self._schedule.allow_early_end()
         if not self._is_closed:
             self._is_closed = True
             self._schedule.end(sys.exc_info()[1])
@@ -327,6 +379,12 @@ class SavedSite(Site):
         return self._steps_done
 
     def share_metrics(self, metrics: Mapping[str, float]) -> None:
+        pass
+
+    def mean(self, value: Any, weight: float = 1) -> float:
+        raise PeerStoppedError(SAVED_COPY)
+
+    def close(self) -> None:
         pass
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import math
 import signal
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from multiprocessing.context import get_spawning_popen
@@ -17,16 +17,21 @@ from p2pfl_torrent.config.open_keys import ROUNDS, is_given
 from p2pfl_torrent.core.advice import Advice
 from p2pfl_torrent.core.errors import ConfigError, PeerStoppedError
 from p2pfl_torrent.core.number_conversion import as_float
+from p2pfl_torrent.core.pauses import steps_of
 from p2pfl_torrent.core.step_plan import StepPlan
 from p2pfl_torrent.integrations.callback_arguments import CallbackArguments, PeerSource
 from p2pfl_torrent.integrations.caller_advice import advice_for_trainer
 from p2pfl_torrent.integrations.exchange_schedule import ExchangeSchedule, Training
 from p2pfl_torrent.integrations.round_counts import (
+    advised_rounds,
     check_plan,
+    has_set_rounds,
+    rounds_for_epochs,
     with_default_rounds,
 )
 from p2pfl_torrent.peer import DistributedPeer, Peer
-from p2pfl_torrent.peer.node.stored_settings import has_unrecorded_defaults
+from p2pfl_torrent.peer.entry_point import PeerPlan
+from p2pfl_torrent.peer.node.stored_settings import has_unrecorded_defaults, stored_plan
 from p2pfl_torrent.runlog.sources.departures import STOP_TOGETHER
 from p2pfl_torrent.runlog.sources.user_warnings import warn_user
 from p2pfl_torrent.wording import joined
@@ -40,6 +45,10 @@ SAVED_COPY = (
 ADDS_VALIDATIONS = (
     "So the callback adds validations. They count for the trainer's early stopping and for a "
     "scheduler such as ReduceLROnPlateau, which then act far too soon."
+)
+SAVES_WITHIN_ROUNDS = (
+    "  some checkpoints are saved within a round, and have this site's own training: use the final "
+    "model, or save less often than rounds end"
 )
 LACKS_VALIDATIONS = "So the swarm expects scores that it does not get."
 
@@ -76,6 +85,7 @@ class TrainerSchedule(ExchangeSchedule):
         self._steps_per_round = steps_per_round
         self._follows_trainer = False  # whether the last round ends with the trainer's last step
         self._awaits_scores = False
+        self._lag = 0  # of the loader, behind the steps that count
         self.is_interrupted = False
 
     # --- copies ------------------------------------------------------------------------------
@@ -117,6 +127,7 @@ class TrainerSchedule(ExchangeSchedule):
         elif self._joins:
             raise ConfigError(SAVED_COPY)
         self.is_interrupted = self._awaits_scores = False
+        self._lag = training.skipped
         try:
             super().begin(training)
         except PeerStoppedError:
@@ -128,19 +139,29 @@ class TrainerSchedule(ExchangeSchedule):
         self._link.hold_reports(is_on=training.validates)
         if not self.is_over:
             self._check_validations()
+            self._check_checkpoints()
 
     def _check_validations(self) -> None:
         """Warn if ``federate.evaluate_every`` does not fit the trainer's own validations."""
         training = self._training
         steps = training.validation_steps
+        even = replace(self._plan, ends=())  # validations must be equally many rounds apart
         mismatch = describe_mismatch(
-            self._plan, steps, self.config.federate, adds_validations=training.adds_validations
+            even, steps, self.config.federate, adds_validations=training.adds_validations
         )
         if mismatch is None:
             return
         if not training.adds_validations:  # or the peer would warn of the same cause again
-            self._link.expect_metrics_every(rounds_between_validations(self._plan, steps))
+            self._link.expect_metrics_every(rounds_between_validations(even, steps))
         warn_user(SiteNames(self.config).in_text(mismatch))
+
+    def _check_checkpoints(self) -> None:
+        """Add a line to the plan if the trainer will save within rounds."""
+        plan = self._plan
+        period = self._training.saving_steps
+        if self.config.bittorrent.enable and 1 <= period < plan.total:
+            if not all(map(plan.ends_round, range(int(period), plan.total, int(period)))):
+                self._link.print(SAVES_WITHIN_ROUNDS)
 
     def _advice(self) -> Advice:
         return advice_for_trainer(self._training.how_to_share, joins=self._joins)
@@ -153,9 +174,13 @@ class TrainerSchedule(ExchangeSchedule):
             steps = _round_length(training.epoch if steps is None else steps)
         epoch = int(training.epoch) if training.counts_epochs and steps is None else None
         if self._arguments is not None:
-            peer_plan = self._arguments.plan_peer(training.model, training.optimizer)
-            if self._follows_trainer:
-                peer_plan = with_default_rounds(peer_plan, int(training.total), steps or epoch)
+            peer_plan = self._arguments.plan_peer(
+                training.model, training.optimizer, unfreezes=training.unfreezes
+            )
+            if self._follows_trainer and epoch is not None:
+                peer_plan = self._with_rounds_for_epochs(peer_plan, epoch)
+            elif self._follows_trainer:
+                peer_plan = with_default_rounds(peer_plan, int(training.total), steps)
             self._peer_plan = peer_plan
             self.config = peer_plan.config
         rounds = self.config.federate.total_round_num
@@ -164,6 +189,30 @@ class TrainerSchedule(ExchangeSchedule):
             check_plan(plan, "trainer", "let it train longer")
             return plan
         return StepPlan(rounds * steps, rounds, steps, self._count_samples())
+
+    def _with_rounds_for_epochs(self, plan: PeerPlan, epoch: int) -> PeerPlan:
+        """Return the plan with several rounds for each epoch, unless the user has set a number."""
+        if has_set_rounds(plan):
+            return plan
+        config = plan.config
+        total = int(self._training.total)
+        epochs = math.ceil(total / epoch)
+        if rounds := _extended_rounds(config, epochs):
+            return plan.with_rounds(rounds, is_proposal=False)
+        if config.privacy.noise_multiplier > 0:
+            return plan.with_rounds(advised_rounds(epochs, has_noise=True), is_proposal=True)
+        if _counts_rounds(config.federate):
+            return plan.with_rounds(epochs, is_proposal=False)
+        rounds = rounds_for_epochs(total // self._training.accumulation, epochs)
+        return plan.with_rounds(rounds, is_proposal=True)
+
+    def _known_stops(self) -> Iterable[int]:
+        training = self._training
+        plan = self._plan
+        periods = training.validation_steps, training.saving_steps, plan.epoch or math.inf
+        finite = [int(each) for each in periods if 1 <= each < plan.total]
+        followed = list(filter(plan.can_follow, finite)) or sorted(finite)[-1:]
+        return steps_of(tuple((each, each) for each in followed), plan.total)
 
     def _may_stop_trainer(self) -> bool:
         """Whether the rounds may end before a trainer that has a limit, instead of covering it."""
@@ -202,6 +251,17 @@ class TrainerSchedule(ExchangeSchedule):
         return peer.schedule_link.interrupted_by(self._training.is_stopping)
 
     # --- rounds ------------------------------------------------------------------------------
+
+    def _begin_round(self) -> None:
+        """Also follow the loader's epochs, which missed rounds shift against the planned ones."""
+        before = self.step_count
+        super()._begin_round()
+        skipped = self.step_count - before
+        self._lag += skipped
+        epoch = self._plan.epoch
+        if skipped and epoch and self._is_at_planned_start and not self.may_shorten:
+            if self._lag % epoch and self._plan.can_follow(epoch):
+                self._move_ends(range(self._lag % epoch, self._plan.total, epoch))
 
     def shorten_if_due(self) -> int:
         return 0 if self.is_interrupted else super().shorten_if_due()
@@ -306,6 +366,22 @@ class TrainerSchedule(ExchangeSchedule):
         if self._peer is not None:
             self._link.hold_reports(is_on=False)
         super().close(cause)
+
+
+def _counts_rounds(federate: FederateSection) -> bool:
+    """Whether settings that count rounds refer to the trainer's validations, and so to epochs."""
+    shares_validation = bool(set(federate.shared_metrics) - {"loss"})
+    return shares_validation or federate.patience > 0
+
+
+def _extended_rounds(config: PeerConfig, epochs: int) -> int:
+    """Return the rounds of a stored run whose epochs have changed their number; 0 for others."""
+    plan = stored_plan(config)
+    if plan is None or not plan.epoch:
+        return 0
+    before = math.ceil(plan.total / plan.epoch)
+    in_epoch, rest = divmod(plan.rounds, before)
+    return 0 if rest or before == epochs else in_epoch * epochs
 
 
 def _round_length(steps: float) -> int:

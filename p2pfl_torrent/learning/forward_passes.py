@@ -39,6 +39,11 @@ class ForwardHook:
         if not torch.compiler.is_compiling():
             self._install()
 
+    def enable(self) -> None:
+        """Begin the calls again after ``disable``."""
+        self._is_enabled = True
+        self._install()
+
     def disable(self) -> None:
         """End the calls. The function itself may do this."""
         self._is_enabled = False
@@ -184,7 +189,7 @@ class InputChecksum:
         if torch.compiler.is_compiling() or id(module) not in self._entries:
             return
         keywords = sys._getframe(1).f_locals.get("kwargs")  # torch gives a global hook none
-        if (batch := next(_tensors((arguments, keywords)), None)) is None:
+        if (batch := next(tensors_in((arguments, keywords)), None)) is None:
             return
         self._entries = {id(module)}
         with suppress(RuntimeError, TypeError):  # such as a sparse tensor
@@ -195,9 +200,10 @@ class InputChecksum:
                 self.samples += 1
 
 
-def _tensors(value: object) -> Iterator[torch.Tensor]:
+def tensors_in(value: object) -> Iterator[torch.Tensor]:
+    """Yield the tensors with dimensions in a module's arguments."""
     if isinstance(value, torch.Tensor) and value.dim():
         yield value
     elif isinstance(value, (list, tuple, Mapping)):
         for each in value.values() if isinstance(value, Mapping) else value:
-            yield from _tensors(each)
+            yield from tensors_in(each)

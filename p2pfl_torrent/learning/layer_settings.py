@@ -134,7 +134,8 @@ def _attributes() -> dict[type, list[str]]:
 def _describe(layer: Any) -> str:
     """Return a text such as ``Conv2d(stride=2, padding=1)``; empty unless torch's code runs it."""
     kind: Any = next((each for each in type(layer).__mro__ if each in _attributes()), None)
-    if kind is None or type(layer).forward is not kind.forward:
+    # torch's layers for quantisation-aware training have a forward of their own.
+    if kind is None or not _is_of_torch(type(layer).forward):
         return ""
     values = {name: _plain(getattr(layer, name, None)) for name in _attributes()[kind]}
     if values.get("padding") == "valid":
@@ -145,6 +146,10 @@ def _describe(layer: Any) -> str:
     settings = (f"{name}={value}" for name, value in values.items() if _is_notable(name, value))
     name = "BatchNorm" if "BatchNorm" in kind.__name__ else kind.__name__
     return f"{name}({', '.join(settings)})"
+
+
+def _is_of_torch(forward: object) -> bool:
+    return str(getattr(forward, "__module__", "")).startswith(("torch.nn.", "torch.ao."))
 
 
 def _is_notable(name: str, value: object) -> bool:

@@ -38,6 +38,7 @@ class ProgramWatch:
     Attributes:
         on_optimizer: called once with each optimizer of the model, before its first step.
         before_training: called in each round before the first step of an optimizer of the model.
+        before_optimizer: called in each round with each such optimizer, before its first step.
         has_trained: whether an optimizer of the model has taken a step in this round.
         has_ever_trained: the same, in any round.
         other_shapes: of the tensors that other optimizers have trained in this round, and that no
@@ -49,8 +50,9 @@ class ProgramWatch:
         self.model = model
         self.on_optimizer: Callable[[optim.Optimizer], object] = _ignore
         self.before_training: list[Callable[[], object]] = []
-        self._optimizers = _Objects()
-        self._stepped = _Objects()  # in this round, on any tensors
+        self.before_optimizer: Callable[[optim.Optimizer], object] = _ignore
+        self._optimizers = WeakObjects()
+        self._stepped = WeakObjects()  # in this round, on any tensors
         self.other_shapes: Counter[tuple[int, ...]] = Counter()
         self.has_fresh_copy = False
         self.has_trained = False
@@ -77,7 +79,7 @@ class ProgramWatch:
     def begin_round(self) -> None:
         """Forget the steps so far."""
         self._writes = count_writes(self.model.parameters())
-        self._stepped = _Objects()
+        self._stepped = WeakObjects()
         self.other_shapes = Counter()
         self.has_fresh_copy = False
         self.has_trained = False
@@ -86,6 +88,7 @@ class ProgramWatch:
         """Stop watching."""
         _watches.discard(self)
         self.on_optimizer = _ignore
+        self.before_optimizer = _ignore
         self.before_training = []
 
     def record_step(self, optimizer: optim.Optimizer, *, has_closure: bool) -> None:
@@ -104,6 +107,7 @@ class ProgramWatch:
                 return
             self._optimizers.add(optimizer)
             self.on_optimizer(optimizer)
+        self.before_optimizer(optimizer)
         if not self.has_trained:
             self.has_trained = True
             self.has_ever_trained = True
@@ -197,7 +201,7 @@ def _ignore(*_: object) -> None:
     pass
 
 
-class _Objects:
+class WeakObjects:
     """A set by identity that keeps nothing alive. Any thread may use it."""
 
     def __init__(self) -> None:
@@ -221,8 +225,8 @@ class _Objects:
         return [item for item in items if item is not None]
 
 
-_watches = _Objects()
-_found = _Objects()  # by all searches of the heap
+_watches = WeakObjects()
+_found = WeakObjects()  # by all searches of the heap
 _references_at_search: dict[int, int] = {}  # by the id of a class
 _search_lock = threading.Lock()
 

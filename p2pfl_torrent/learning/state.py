@@ -78,6 +78,11 @@ FINAL_SHAPES = (
     "keep changing their shape in chunk.exclude."
 )
 
+FINAL_SIZE = (
+    "give it its final size before you join, such as spare rows in an embedding, or list it in "
+    "chunk.exclude at every site if it is private."
+)
+
 EXTRA_STATE = "_extra_state"
 """Last part of the state_dict's name for what a module's ``get_extra_state`` returns."""
 
@@ -197,8 +202,11 @@ def explain_mismatch(model: nn.Module, spec: ModelSpec) -> str | None:
         found = f"{DTYPES[tensor.dtype]}{list(tensor.shape)}"
         if found != wanted:
             text = f"Tensor {expected.name!r} is {found} in this model, the swarm has {wanted}."
-            is_resized = expected.name in spec.buffers and tensor.shape != expected.shape
-            return f"{text} {FINAL_SHAPES}" if is_resized else text
+            if tensor.shape == expected.shape:
+                return text
+            if expected.name in spec.buffers:
+                return f"{text} {FINAL_SHAPES}"
+            return f"{text.removesuffix('.')}: {FINAL_SIZE}"
     return _explain_ties(state, spec)
 
 

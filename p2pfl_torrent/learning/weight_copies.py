@@ -10,7 +10,12 @@ import torch
 from torch import nn, optim
 
 from p2pfl_torrent.core.model.tensors import ModelSpec
-from p2pfl_torrent.learning.program_watch import instances_of, parameters_of, with_subclasses
+from p2pfl_torrent.learning.program_watch import (
+    attached_memory,
+    instances_of,
+    parameters_of,
+    with_subclasses,
+)
 from p2pfl_torrent.learning.tensor_bytes import is_sharded
 from p2pfl_torrent.learning.tensor_memory import TensorMemory
 from p2pfl_torrent.learning.weight_sample import is_plain, spaced_values
@@ -94,10 +99,16 @@ def has_foreign_tensors(optimizers: Sequence[Any], model: nn.Module) -> bool:
     return any(each not in own for each in parameters_of(optimizers))
 
 
-def trains_foreign_tensors(optimizers: Sequence[Any], model: nn.Module) -> bool:
-    """Whether an optimizer has tensors that are not the model's, and that need a gradient."""
+def tensors_outside(optimizer: Any, model: nn.Module) -> list[torch.Tensor]:
+    """Return the tensors that an optimizer can train, and that no peer of this process has."""
     own = TensorMemory([*model.parameters(), *model.buffers()])
-    return any(each.requires_grad and each not in own for each in parameters_of(optimizers))
+    outside = [
+        each for each in parameters_of([optimizer]) if each.requires_grad and each not in own
+    ]
+    if not outside:
+        return []
+    attached = attached_memory()
+    return [each for each in outside if each not in attached]
 
 
 def copy_in_state(optimizer: optim.Optimizer) -> str | None:

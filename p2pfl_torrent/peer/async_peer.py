@@ -109,7 +109,7 @@ class AsyncPeer(BasePeer):
         """
         samples, values = sample_count(num_samples), metric_values(metrics)
         before = await trio.to_thread.run_sync(self._score_if_due)
-        arrays = await trio.to_thread.run_sync(self._read_update, samples, values.get("loss"))
+        arrays = await trio.to_thread.run_sync(self._read_update, samples)
         self._feed.warnings.issue()  # before the update leaves
         # The program shares this thread, and may have changed how it rounds since the peer joined.
         with self._output.shown(EXCHANGING), keeping_subnormals():

@@ -176,7 +176,8 @@ class BasePeer(ABC):
             self._output.print(runner.start_note)
         is_trained = self._restart.begin(start)
         self._close_if_over()
-        model.begin(member.round, start, is_trained=is_trained)
+        is_next_run = member.genesis.previous is not None
+        model.begin(member.round, start, is_trained=is_trained, is_next_run=is_next_run)
         if runner.has_other_start and self._has_new_adapter(start):
             runner.has_other_start = False
 
@@ -197,8 +198,8 @@ class BasePeer(ABC):
         is_due = max(1, reported) % federate.evaluate_every == 0 or round >= member.life.total
         return self._model.score() if is_due else None
 
-    def _read_update(self, samples: int, loss: float | None) -> dict[str, Array]:
-        """Return the tensors to exchange. If they will be shared, check them and keep the loss."""
+    def _read_update(self, samples: int) -> dict[str, Array]:
+        """Return the tensors to exchange. If they will be shared, check them."""
         member = self._member
         model = self._model
         arrays = model.arrays()
@@ -209,7 +210,6 @@ class BasePeer(ABC):
         arrays = self._restart.add_stored_controls(arrays)  # usually there are none
         if is_shared:
             model.check_update(arrays)
-            member.losses.record(member.round, loss)
         return arrays
 
     def _apply_result(

@@ -211,7 +211,7 @@ class Peer(BasePeer):
         samples = sample_count(num_samples)
         values = metric_values(metrics)
         before = self._score_if_due()
-        arrays = self._read_update(samples, values.get("loss"))
+        arrays = self._read_update(samples)
         self._feed.warnings.issue()  # before the update leaves: a filter may turn them into errors
         with self._output.shown(EXCHANGING):
             result = self._thread.call(self._member.exchange, arrays, samples, values)

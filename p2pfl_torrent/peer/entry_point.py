@@ -191,9 +191,10 @@ def _wanted_model(given: object) -> str:
 
 
 def _suggestion(name: str, function: str, arguments: Iterable[str]) -> str:
+    if name.endswith("epochs") and function == "attach":
+        return "did you mean epochs=?"
     if name.endswith("epochs"):
-        length = "its length as total_steps=, and " if function == "attach" else ""
-        return f"your loop does the training: pass {length}the number of exchanges as rounds=."
+        return "your loop does the training: pass the number of exchanges as rounds=."
     if name == "name" and function != "agree":  # which has names=
         return "did you mean site=, the name of this site, or swarm__name=, that of the swarm?"
     others = {*PLAIN_NAMES, *arguments} - {name, "options"}

@@ -100,11 +100,6 @@ class ScheduleLink:
         if self.parts is not None:
             self.parts.runner.member.expect_metrics_every(rounds)
 
-    def set_end_loss(self, loss: float | None) -> None:
-        """Set ``LossCheck.end_loss`` for the next exchange."""
-        if self.parts is not None:
-            self.parts.runner.member.losses.end_loss = loss
-
     def check_round_length(self, steps: int) -> None:
         """As ``RoundWork.check_length``, and issue the warning."""
         if self.parts is not None:
@@ -159,6 +154,11 @@ class ScheduleLink:
                 round, runner.config.rounds, load_plans(runner.local.state_dir)
             )
 
+    def expect_steps(self, steps: int) -> None:
+        """As ``PeerRunner.expect_steps``."""
+        if self.parts is not None:
+            self.parts.runner.expect_steps(steps)
+
     def check_model(self) -> None:
         """Raise ConfigError if the model no longer has the tensors that the peer exchanges."""
         self._ask("attach", lambda parts: bool(parts.model.arrays()), bool)
@@ -177,6 +177,14 @@ class ScheduleLink:
     def has_other_start(self) -> bool:
         """Whether the run began with a model that computes other outputs than this site's."""
         return self._ask("attach", lambda parts: parts.runner.has_other_start, bool)
+
+    def has_trained(self) -> bool:
+        """Whether an optimizer of the model has taken a step in this round, at rank 0."""
+        return self.parts is not None and self.parts.model.watch.has_trained
+
+    def at_first_rank(self, function: Callable[[], T], kind: Any) -> T:
+        """Return at every rank what a function returns at rank 0; ``kind`` is its type."""
+        return self._ask("step", lambda _: function(), kind)
 
     def kept_training(self) -> KeptTraining:
         """As ``Restart.kept_training``."""

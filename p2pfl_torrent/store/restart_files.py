@@ -5,7 +5,6 @@
 ``ports.json``     the ports that the system has chosen for a peer or a node
 ``absences.json``  who is away; the other members announce that too
 ``plan.json``      how the site's program has divided its steps into rounds
-``losses.json``    what the site keeps of its training losses
 ``defaults.json``  the values with which the run began for keys that were not set
 =================  ===============================================================================
 
@@ -25,8 +24,7 @@ import msgspec
 
 from p2pfl_torrent.core.decoding import MALFORMED, prepared
 from p2pfl_torrent.core.exchange.absences import SavedAbsences
-from p2pfl_torrent.core.loss_history import LossHistory
-from p2pfl_torrent.core.step_plan import PlanHistory
+from p2pfl_torrent.core.step_plan import PlanHistory, StepPlan
 from p2pfl_torrent.store.atomic_files import replace_file
 from p2pfl_torrent.system.files import read_file
 
@@ -34,7 +32,6 @@ MEMBERS_FILE = "members.json"
 PORTS_FILE = "ports.json"
 ABSENCES_FILE = "absences.json"
 PLAN_FILE = "plan.json"
-LOSSES_FILE = "losses.json"
 DEFAULTS_FILE = "defaults.json"
 
 _T = TypeVar("_T")
@@ -50,11 +47,6 @@ class _Absences(msgspec.Struct):
 class _Plans(msgspec.Struct):
     version: Literal[1]
     history: PlanHistory
-
-
-class _Losses(msgspec.Struct):
-    version: Literal[1]
-    history: LossHistory
 
 
 class _Values(msgspec.Struct, omit_defaults=True):
@@ -115,23 +107,17 @@ def load_plans(state_dir: Path) -> PlanHistory | None:
     if (stored := _load(state_dir / PLAN_FILE, _Plans)) is None:
         return None
     plans = filter(None, (stored.history.current, stored.history.previous))
-    return stored.history if all(min(plan.rounds, plan.total) > 0 for plan in plans) else None
+    return stored.history if all(map(_is_valid, plans)) else None
+
+
+def _is_valid(plan: StepPlan) -> bool:
+    ends = [0, *(plan.ends or [plan.total])]
+    return min(plan.rounds, plan.total) > 0 and ends == sorted(ends) and ends[-1] == plan.total
 
 
 def save_plans(state_dir: Path, history: PlanHistory) -> None:
     """Save the program's plans."""
     _save(state_dir / PLAN_FILE, _Plans(1, history))
-
-
-def load_losses(state_dir: Path) -> LossHistory:
-    """Load the history of the losses."""
-    stored = _load(state_dir / LOSSES_FILE, _Losses)
-    return LossHistory() if stored is None else stored.history
-
-
-def save_losses(state_dir: Path, history: LossHistory) -> None:
-    """Save the history of the losses."""
-    _save(state_dir / LOSSES_FILE, _Losses(1, history))
 
 
 def load_defaults(state_dir: Path) -> dict[str, Any] | None:

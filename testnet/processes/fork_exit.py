@@ -24,6 +24,7 @@ from typing import Any
 
 import p2pfl_torrent
 import testnet
+from p2pfl_torrent.system.exit_code import UNFINISHED, unfinished_loops
 
 SIGNALLED = 128  # added to the signal's number if a signal ended the process, as by shells
 LAST_SIGNAL = 31  # of the standard ones; a higher code, such as 255 for -1, is the program's own
@@ -69,6 +70,8 @@ class ForkExit:
     def _exit(self) -> None:
         if self.code is None:
             return
+        if self.code == 0 and unfinished_loops.is_failure():
+            self.code = UNFINISHED
         logging.shutdown()  # its exit handler is older than this one
         _flush([sys.stdout, sys.stderr])
         sys.stdout = sys.__stdout__

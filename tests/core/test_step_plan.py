@@ -1,6 +1,8 @@
 """A checkpoint keeps its place when a loop resumes with another plan."""
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from p2pfl_torrent.core.step_plan import PlanHistory, StepPlan
 
@@ -34,3 +36,29 @@ def test_a_shrunk_loop_resumes_from_a_later_checkpoint(step):
     plan = StepPlan(100, 20, 5, 100)
     history = PlanHistory(OLD).followed_by(plan, 180).followed_by(plan, step)
     assert history.place(step, round=15) == 70
+
+
+@pytest.mark.parametrize(("rounds", "epochs"), [(100, 8), (100, 7), (100, 99), (9, 9), (5, 3)])
+@pytest.mark.parametrize("epoch", [1, 2, 12, 13, 14, 25, 143])
+def test_an_epoch_ends_in_the_same_round_whatever_its_length(rounds, epochs, epoch):
+    total = epochs * epoch
+    plan = StepPlan(total, rounds, None, 1).with_stops(range(epoch, total, epoch))
+    for number in range(1, epochs + 1):
+        round = number * rounds // epochs
+        assert plan.end_of(round) == number * epoch
+        assert plan.has_steps(round + 1)  # or the site would validate a later round's model
+    assert total < rounds or all(map(plan.has_steps, range(1, rounds + 1)))
+
+
+@given(st.integers(1, 30), st.integers(0, 60), st.lists(st.integers(0, 100)), st.integers(1, 30))
+def test_any_stops_leave_each_round_a_step_and_the_past_as_it_was(rounds, more, stops, first):
+    old = StepPlan(rounds + more, rounds, None, 1)
+    first = min(first, rounds)
+    plan = old.with_stops(stops, first)
+    assert all(map(plan.has_steps, range(1, rounds + 1)))
+    assert all(plan.end_of(round) == old.end_of(round) for round in (*range(first), rounds))
+
+
+def test_with_more_epochs_than_rounds_each_round_ends_with_one():
+    plan = StepPlan(90, 4, None, 1).with_stops(range(9, 90, 9))
+    assert plan.ends == (27, 45, 72, 90)

@@ -9,11 +9,14 @@ import torch
 from benchmarks.learning.pooled.swarm_rounds import compute
 from p2pfl_torrent.learning.state import load_arrays
 from tests.defaults import sensors
-from tests.defaults.failed_sites import pool
 from tests.defaults.swarm import Site, settings_of_init, with_adam_correction
 
 TUNING_STEPS = 150
 TUNING_RATE = 1e-3  # a third of the training's, as the manual advises
+
+
+def pool(parts):
+    return tuple(map(torch.cat, zip(*parts, strict=True)))
 
 
 def train_alone(loop):

@@ -12,13 +12,13 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader
 
 import p2pfl_torrent
-from p2pfl_torrent import Peer, PeerConfig, attach, join
+from p2pfl_torrent import JoinError, Peer, PeerConfig, attach, join
 from p2pfl_torrent.cli import main
 from p2pfl_torrent.integrations.round_counts import advised_rounds
 from p2pfl_torrent.store import load_genesis
 from tests.integrations import unlike_sites
 from tests.integrations.test_site import ALONE, QUIET, Counter, round_ends
-from tests.peer.swarms import TEST_TIMEOUT
+from tests.peer.swarms import TEST_TIMEOUT, identities
 
 PATIENCE = {"federate.join_timeout": TEST_TIMEOUT}
 
@@ -66,8 +66,8 @@ def loop(steps, peers, **options):
     return program
 
 
-@pytest.mark.parametrize("steps", list(permutations([24, 40, 1000]))[::2], ids=str)
-def test_a_swarm_takes_the_smallest_proposal(steps):
+@pytest.mark.parametrize("steps", list(permutations([12, 18, 24]))[::2], ids=str)
+def test_a_swarm_takes_the_largest_proposal(steps):
     results = in_threads(*(loop(each, 3) for each in steps))
 
     assert results == [(12, each, pytest.approx(sum(steps) / 3)) for each in steps]
@@ -83,7 +83,7 @@ def test_a_site_with_too_few_steps_sits_rounds_out(order):
 
 def test_a_restarted_site_keeps_the_rounds_that_it_has_adopted():
     def programs(**options):
-        return loop(1000, 2, state_dir="a", **options), loop(8, 2, state_dir="b", **options)
+        return loop(2, 2, state_dir="a", **options), loop(8, 2, state_dir="b", **options)
 
     first, _ = in_threads(*programs())
     with pytest.warns(p2pfl_torrent.P2PFLWarning, match="All 4 rounds of this run are done"):
@@ -296,3 +296,32 @@ def test_a_new_run_records_only_what_was_not_set():
     assert config_of().norm_policy == "auto"
     Path("state/defaults.json").write_text("damaged")
     assert config_of().frozen == "compare"
+
+
+# --- secure sums ----------------------------------------------------------------------------------
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore::p2pfl_torrent.P2PFLWarning")
+@pytest.mark.parametrize("order", [1, -1], ids=["large first", "small first"])
+def test_with_secure_sums_both_sides_say_that_a_site_has_too_few_steps(order, tmp_path):
+    keys = {
+        "federate__secure_sums": True,
+        "security__admission": "allowlist",
+        "security__allow": identities(tmp_path, 3),
+    }
+
+    def site(number, steps):
+        def program(address, on_address):
+            options = QUIET | keys | {"on_address": on_address, "state_dir": tmp_path / f"{number}"}
+            with pytest.raises(JoinError) as refused:
+                attach(Counter(), address, num_samples=1, total_steps=steps, peers=3, **options,
+                       federate__join_timeout=4)  # fmt: skip
+            return str(refused.value)
+
+        return program
+
+    large, small = in_threads(*[site(1, 40), site(2, 4)][::order])[::order]
+
+    assert "has 4 steps, but the swarm has 20 rounds" in small
+    assert "or set rounds at every site" in large

@@ -45,6 +45,30 @@ def test_a_site_leaves_with_the_true_reason(tmp_path, ending, farewell, message)
     assert (WARNING in errors) == (message == WARNING or "close" in ending)
 
 
+@pytest.mark.parametrize(
+    ("ending", "code"),
+    [
+        ("", 1),
+        ("site.step(); sys.exit()", 1),
+        ("with site: site.step()", 1),
+        ("sys.exit(3)", 3),
+        ("site.step(); site.close()", 0),
+        ("while not site.is_finished: site.step()", 0),
+        ("sys.modules['ipykernel'] = sys", 0),
+    ],
+)
+@pytest.mark.thorough
+def test_a_loop_that_ends_early_fails_unless_it_is_closed(tmp_path, ending, code):
+    (tmp_path / "mine.py").write_text(
+        f"{PROGRAM}log = open('log', 'w'); log.write('kept')\n{ending}"
+    )
+    with Program("p2pfl_torrent.cli.program_copy", "mine.py", cwd=tmp_path) as program:
+        out, _ = program.communicate()
+        assert program.wait() == code
+    assert out.split()[-1].isupper()  # an earlier exit handler has run
+    assert code != 1 or (tmp_path / "log").read_text() == "kept"
+
+
 def test_the_last_line_repeats_a_warning_that_the_program_hides(tmp_path):
     ending = "import warnings; warnings.simplefilter('ignore')\n"
     errors = run(tmp_path, PROGRAM + ending + "site.close(); print('saved', file=sys.stderr)")[1]

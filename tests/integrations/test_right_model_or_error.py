@@ -6,6 +6,7 @@ The first site's gradients are -1 and the second's are -3, so a step adds 2 to t
 import copy
 import threading
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -16,6 +17,7 @@ from p2pfl_torrent import ConfigError, P2PFLWarning, UpdateError, attach
 from p2pfl_torrent.integrations.exchange_schedule import Training
 from p2pfl_torrent.integrations.sample_counts import SampleCount
 from p2pfl_torrent.integrations.trainer_schedule import TrainerSchedule
+from p2pfl_torrent.peer.model.replaced_buffers import seem_random
 from tests.integrations.entry_points import (
     ENTRY_POINTS,
     at_two_sites,
@@ -404,3 +406,132 @@ def test_an_optimizer_that_returns_to_its_own_weights_is_refused_unless_it_is_re
 @pytest.mark.parametrize("remedy", ["anew", "copied"])
 def test_a_program_may_renew_such_an_optimizer_itself(remedy):
     assert at_two_sites(with_slow_weights("attach", remedy)) == [{7}, {7}]
+
+
+def with_head(entry, *, is_attached=False, has_own_optimizer=False):
+    def program(number, options):
+        whole = network()
+        parts = list(whole) if has_own_optimizer else [whole]
+        optimizers = [SGD(part.parameters(), lr=1) for part in parts]
+
+        def train(round):
+            for part, optimizer in zip(parts, optimizers, strict=True):
+                descend(part, optimizer, SLOPES[number])
+
+        federate(entry, whole if is_attached else whole[:1], train, options)
+        return [values(layer) for layer in whole]
+
+    return program
+
+
+@pytest.mark.parametrize("entry", ENTRY_POINTS)
+def test_a_head_outside_the_model_is_refused_unless_it_is_private(entry):
+    assert_refused(
+        at_two_sites(with_head(entry)), UpdateError, "chunk__exclude=['outside the model']"
+    )
+    private = at_two_sites(with_head(entry), chunk__exclude=["outside the model"])
+    assert private == [[{7}, {4}], [{7}, {10}]]
+
+
+@pytest.mark.thorough
+def test_a_head_may_be_attached_or_have_its_own_optimizer():
+    assert at_two_sites(with_head("attach", is_attached=True)) == [[{7}, {7}]] * 2
+    assert at_two_sites(with_head("attach", has_own_optimizer=True)) == [[{7}, {4}], [{7}, {10}]]
+
+
+@pytest.mark.thorough
+def test_a_stored_run_with_a_head_outside_continues(tmp_path):
+    def program(number, options):
+        return with_head("attach")(number, options | {"state_dir": tmp_path / str(number)})
+
+    at_two_sites(program, rounds=1, chunk__exclude=["outside the model"])
+    with pytest.warns(P2PFLWarning, match="trains tensors outside the model"):
+        assert at_two_sites(program, rounds=2) == [[{5}, {2}], [{5}, {4}]]
+
+
+def with_buffer(make):
+    def program(number, options):
+        model = network()
+        model.register_buffer("scale", make(torch.Generator().manual_seed(number), number))
+        optimizer = SGD(model.parameters(), lr=1)
+        train = lambda _: descend(model, optimizer, SLOPES[number])  # noqa: E731
+        return values(federate("attach", model, train, options | {"federate__wait_timeout": 0.1}))
+
+    return program
+
+
+@pytest.mark.filterwarnings("ignore::p2pfl_torrent.P2PFLWarning")  # of the site that is left alone
+def test_a_site_whose_own_scale_is_replaced_is_refused_unless_that_is_private():
+    program = with_buffer(lambda _, number: torch.tensor(2.0 + number))
+    _, error = at_two_sites(program, federate__absence_timeout=0)
+    assert isinstance(error, UpdateError)
+    assert "list them in chunk.exclude" in str(error)
+    assert "p2pfl_torrent.agree" in str(error)
+    assert at_two_sites(program, chunk__exclude=["scale"]) == [{7}, {7}]
+
+
+@pytest.mark.thorough
+def test_a_random_buffer_needs_no_seed():
+    with pytest.warns(P2PFLWarning, match="Joining has replaced"):
+        results = at_two_sites(with_buffer(lambda rng, _: torch.randn(32, generator=rng)))
+    assert results == [{7}, {7}]
+
+
+@pytest.mark.parametrize("size", [16, 100, 5000])
+def test_random_values_are_told_from_statistics(size):
+    rng = np.random.default_rng(size)
+    for draw in (rng.normal, rng.uniform, lambda size: rng.permutation(size) * 1.0):
+        assert seem_random(draw(size=size), draw(size=size))
+    means = rng.uniform(size=size)
+    assert not seem_random(means, means + rng.normal(0, 0.02, size))
+    assert not seem_random(means, 4 + rng.uniform(size=size))
+
+
+@pytest.mark.parametrize("mode", ["reduce", pytest.param("swarm", marks=pytest.mark.thorough)])
+def test_small_increments_of_a_count_add_up(mode):
+    def program(number, options):
+        model = network()
+        model.register_buffer("counts", torch.zeros(100, dtype=torch.long))
+        site = attach(model, num_samples=1 + 2 * number, **options)
+        while not site.is_finished:
+            model.counts += number == 0
+            site.step()
+        return model.counts.tolist()
+
+    first, second = at_two_sites(program, rounds=8, federate__mode=mode)
+    assert first == second
+    assert set(first) <= {1, 2, 3}
+    assert sum(first) == pytest.approx(200, abs=15)
+
+
+@pytest.mark.slow
+def test_a_backbone_that_lightning_unfreezes_later_is_exchanged():
+    import lightning.pytorch as lightning
+
+    from p2pfl_torrent import LightningCallback
+
+    class Module(lightning.LightningModule):
+        def __init__(self, slope):
+            super().__init__()
+            self.slope = slope
+            self.backbone, self.head = network()
+
+        def training_step(self, batch):
+            return sum(self.slope * each.sum() for each in self.parameters())
+
+        def configure_optimizers(self):
+            return SGD(self.head.parameters(), lr=1)
+
+    def program(number, options):
+        tuning = lightning.callbacks.BackboneFinetuning(1, backbone_initial_lr=1)
+        quiet = ("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary")
+        trainer = lightning.Trainer(
+            max_epochs=2,
+            callbacks=[tuning, LightningCallback(**options)],
+            accelerator="cpu",
+            **dict.fromkeys(quiet, False),
+        )
+        trainer.fit(module := Module(SLOPES[number]), torch.utils.data.DataLoader([0]))
+        return values(module.backbone), values(module.head)
+
+    assert at_two_sites(program) == [({3}, {5})] * 2

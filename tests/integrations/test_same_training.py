@@ -110,15 +110,16 @@ class Program:
 
 
 @contextmanager
-def second_site(model, uses_join):
+def second_site(model, uses_join, rounds=1):
     """Yield the options of a first site, whose swarm a site with this model joins."""
 
     def run(address):
-        keys = {**KEYS, "network.bootstrap": [address]}
+        keys = {**KEYS, "network.bootstrap": [address], "federate.total_round_num": rounds}
         config = keys if uses_join else PeerConfig.from_mapping(keys)  # whose defaults differ
         with join(model, config=config, **QUIET) as peer:
-            next(model.parameters()).data += 1
-            peer.exchange(num_samples=1)
+            for _ in peer.rounds():
+                next(model.parameters()).data += 1
+                peer.exchange(num_samples=1)
 
     with ThreadPoolExecutor(1) as pool:
         runs = []
@@ -195,6 +196,23 @@ def test_a_round_trains_as_the_program_does_alone(train, kind, tmp_path, monkeyp
 
     assert len(alone.record) == STEPS
     assert federated.record == alone.record
+    assert federated.hooks() == hooks_left
+
+
+@pytest.mark.first_level
+@pytest.mark.parametrize("kind", KINDS)
+def test_watching_where_a_loop_validates_compiles_nothing_more(kind):
+    alone = Program(kind)
+    loop(alone, {})
+    hooks_left = alone.hooks()
+
+    other = Program(kind).model
+    federated = Program(kind)
+    with second_site(other, True, rounds=2) as options:
+        loop(federated, options | {"rounds": 2})
+
+    for key in ("random", "compiled", "saves us"):
+        assert [each[key] for each in federated.record] == [each[key] for each in alone.record]
     assert federated.hooks() == hooks_left
 
 

@@ -147,6 +147,7 @@ def trained(job):
 @pytest.mark.parametrize("round", [1, 2, 3])
 @pytest.mark.parametrize("batches", [4, 7], ids=["same data", "more data"])
 def test_a_job_resumes_after_its_last_whole_epoch(kind, round, batches, own, tmp_path):
+    own = own | {"rounds": 3}
     Job(kind, tmp_path, ALONE | own, saves=4, during={4 * round - 1: Job.crash}).run()
     rounds = list(range(round, 4))
     steps = 4 * (round - 1) + batches * len(rounds)
@@ -155,6 +156,7 @@ def test_a_job_resumes_after_its_last_whole_epoch(kind, round, batches, own, tmp
 
 @all_kinds
 def test_a_job_with_less_data_resumes_or_is_refused_before_it_trains(kind, own, tmp_path):
+    own = own | {"rounds": 3}
     Job(kind, tmp_path, ALONE | own, saves=4, during={10: Job.crash}).run()
     job = Job(kind, tmp_path, ALONE | own, batches=2)
     if kind == "huggingface":  # it counts its epochs from the checkpoint's step
@@ -173,9 +175,19 @@ def test_the_plan_points_out_a_restart_without_a_checkpoint(saves, own, tmp_path
 
 @all_kinds
 def test_a_finished_job_trains_further_epochs(kind, own, tmp_path):
-    assert trained(Job(kind, tmp_path, ALONE | own, saves=4)) == ([1, 2, 3], 12)
+    first, further = ([1, 2, 3], [4]) if kind == "loop" else ([1, 2, 3, 4, 5, 6], [7, 8])
+    assert trained(Job(kind, tmp_path, ALONE | own, saves=4)) == (first, 12)
     assert trained(Job(kind, tmp_path, ALONE | own, saves=4)) == ([], 12)
-    assert trained(Job(kind, tmp_path, ALONE | own, epochs=4)) == ([4], 16)
+    assert trained(Job(kind, tmp_path, ALONE | own, epochs=4)) == (further, 16)
+
+
+@both_trainers
+def test_a_job_that_resumes_within_an_epoch_still_validates_between_rounds(kind, own, tmp_path):
+    job = partial(Job, kind, tmp_path, ALONE | own, batches=7, saves=7, validates=True)
+    job(during={11: Job.crash}).run()  # in the second of the epoch's three rounds
+    resumed = job().run()
+    scored = [-each.scores_after["eval_loss"] for each in resumed.site.reports if each.scores_after]
+    assert scored == [17, 21]
 
 
 @both_trainers
@@ -200,7 +212,7 @@ def test_no_default_cuts_the_training_short(kind, first, rounds, tmp_path):
 def test_a_trainers_validation_is_the_rounds_score(kind, tmp_path):
     options = ALONE | {"storage__run_dir": str(tmp_path / "run")}
     job = Job(kind, tmp_path, options, validates=True).run()
-    expected = [{"eval_loss": -steps} for steps in (4, 8, 12)]
+    expected = [{} if steps % 4 else {"eval_loss": -steps} for steps in range(2, 13, 2)]
     assert [report.scores_after for report in job.site.reports] == expected
     events = map(json.loads, (tmp_path / "run" / "events.jsonl").read_text().splitlines())
     logged = [each["report"] for each in events if each["event"] == "RoundFinished"]
@@ -209,6 +221,7 @@ def test_a_trainers_validation_is_the_rounds_score(kind, tmp_path):
 
 
 def test_hugging_face_keeps_its_scores_after_a_stop_in_the_last_step_of_a_round(own, tmp_path):
+    own = own | {"rounds": 3}
     Job("huggingface", tmp_path, ALONE | own, saves=99, during={4: Job.terminate}).run()
     job = Job("huggingface", tmp_path, ALONE | own, validates=True).run()
     assert [each.scores_after for each in job.site.reports] == [
@@ -295,4 +308,4 @@ def test_lightning_says_that_its_time_is_used_up_and_resumes_with_more(validates
     assert any("Raise max_time" in each for each in messages)
     with pytest.raises(ConfigError, match=r"can take no step.* Raise max_time"):
         job(max_seconds=1e-6).run()
-    assert trained(job()) == ([2, 3], 12)
+    assert trained(job()) == ([4, 5, 6], 12)

@@ -7,8 +7,10 @@ import torch
 from torch import nn
 from torch.optim import SGD, Adam
 
-from p2pfl_torrent import UpdateError, attach
+import p2pfl_torrent
+from p2pfl_torrent import ConfigError, UpdateError, attach
 from tests.integrations.entry_points import at_two_sites, descend, network, values
+from tests.integrations.test_site import alone, round_ends
 
 
 def in_turns(turns, *, keeps_optimizers=True):
@@ -74,3 +76,40 @@ def test_two_fused_optimizers_may_use_one_graph_with_batch_norm():
 
     first, second = at_two_sites(program)
     assert first == second
+
+
+def test_an_embedding_that_grows_is_told_the_way_out():
+    model = nn.Embedding(2, 2)
+    with alone(model, rounds=2) as site:
+        model.weight = nn.Parameter(torch.zeros(3, 2))
+        with pytest.raises(ConfigError, match="its final size before you join"):
+            site.step()
+        model.weight = nn.Parameter(torch.zeros(2, 2))
+        round_ends(site)
+
+
+@pytest.mark.slow
+def test_evaluate_may_call_the_trainer(tmp_path):
+    hf = pytest.importorskip("transformers")
+    rows = [{"x": torch.ones(1)}] * 4
+
+    class Model(nn.Linear):
+        def forward(self, x, return_loss=True):
+            return {"loss": super().forward(x).sum()}
+
+    def program(number, options):
+        if number:
+            return round_ends(attach(Model(1, 1), num_samples=1, **options))
+        arguments = hf.TrainingArguments(
+            str(tmp_path), max_steps=4, eval_strategy="steps", eval_steps=2, save_steps=2,
+            use_cpu=True, metric_for_best_model="loss", report_to=[], disable_tqdm=True,
+        )  # fmt: skip
+        trainer = hf.Trainer(Model(1, 1), arguments, None, rows, rows)
+        callback = p2pfl_torrent.HuggingFaceCallback(
+            evaluate=lambda _: trainer.evaluate(), **options
+        )
+        trainer.add_callback(callback)
+        trainer.train()
+        return trainer.state.best_model_checkpoint
+
+    assert at_two_sites(program, rounds=2)[0].endswith("checkpoint-4")

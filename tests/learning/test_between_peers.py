@@ -110,8 +110,8 @@ def fill(place: int, model: nn.Module) -> None:
     with torch.no_grad():
         for parameter in model.parameters():
             parameter.fill_(4.0 * place)
-        model.count.fill_(7 - place)
-        model.small.copy_(torch.tensor([-5, 100]) if place else torch.tensor([-6, 101]))
+        model.count.fill_(9 - 4 * place)
+        model.small.copy_(torch.tensor([-4, 99]) if place else torch.tensor([-8, 103]))
         model.seen.copy_(torch.tensor([bool(place), False]))
 
 
@@ -170,7 +170,7 @@ def test_norm_layers_follow_each_policy(policy: str) -> None:
         if policy == "average":
             assert torch.all(mean == merged)
             assert torch.all(state["1.running_var"] == merged)
-            assert count == 18  # the rounded mean of 10 and three times 20
+            assert count == 17  # the mean of 10 and three times 20, rounded by its threshold
         elif policy == "local":
             assert torch.all(mean == own)
             assert torch.all(state["1.running_var"] == own)

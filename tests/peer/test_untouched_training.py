@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from p2pfl_torrent import P2PFLWarning, Peer, join
+from p2pfl_torrent import Peer, join
 from tests.peer.sites import are_equal, weights
 
 ALONE = {"bittorrent.enable": False, "federate.total_round_num": 3}
@@ -61,14 +61,3 @@ def test_running_statistics_do_not_count_as_training(capsys):
         peer.model(torch.randn(4, 2))
         peer.exchange(4)
     assert "has not changed" in capsys.readouterr().err
-
-
-def test_an_optimizer_that_trains_tensors_outside_the_model_is_pointed_out():
-    body, head = nn.Linear(4, 4), nn.Linear(4, 2)
-    optimizer = torch.optim.SGD([*body.parameters(), *head.parameters()], 0.1)
-    with Peer(ALONE, body, optimizer=optimizer) as peer:
-        head.requires_grad_(False)
-        peer.exchange(8)
-        head.requires_grad_(True)
-        with pytest.warns(P2PFLWarning, match="trains tensors outside the model"):
-            peer.exchange(8)

@@ -16,6 +16,7 @@ import copy
 import math
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 import numpy as np
 
@@ -173,14 +174,20 @@ class AggregationPlan:
 class Combiner:
     """Combines the sources of a plan, one chunk at a time, without a server optimizer's step.
 
-    Args and raises: as ``AggregationPlan.merge``.
+    Args and raises: as ``AggregationPlan.merge``. ``round`` selects the thresholds of integers, if
+    the plan has none.
 
     Attributes:
         below_guarantee: as in ``AggregateResult``.
     """
 
     def __init__(
-        self, plan: AggregationPlan, read: ChunkReader, start: Arrays, bases: BaseLookup
+        self,
+        plan: AggregationPlan,
+        read: ChunkReader,
+        start: Arrays,
+        bases: BaseLookup,
+        round: int = 0,
     ) -> None:
         for chunk_sources in plan.sources.values():
             _check_sources(chunk_sources)
@@ -190,12 +197,15 @@ class Combiner:
         self._plan = plan
         self._layout = layout.averages if plan.has_averages else layout
         self._aggregator = plan.aggregator
-        round = plan.round if plan.has_averages else None
+        self._new_averager = partial(
+            Averager, self._layout, plan.round or round, is_total=plan.has_averages
+        )
+        round_of_files = plan.round if plan.has_averages else None
         self._reader = SourceReader(
-            self._layout, read, start, bases, plan.recycled, round, plan.changes
+            self._layout, read, start, bases, plan.recycled, round_of_files, plan.changes
         )
         self._is_mean = plan.aggregator.combine is None and not plan.clip_norm
-        self._averager = Averager(self._layout)
+        self._averager = self._new_averager()
         self._selected, self.below_guarantee = self._select_sources()
 
     def refused(self) -> list[RefusedChunk]:
@@ -264,7 +274,8 @@ class Combiner:
     def merge_apart(self, index: int) -> list[Array] | None:
         """As ``merge``, but in new buffers, so that other threads can merge other chunks."""
         apart = copy.copy(self)
-        apart._averager, apart._reader = Averager(self._layout), self._reader.for_thread()
+        apart._averager = self._new_averager()
+        apart._reader = self._reader.for_thread()
         return apart.merge(index)
 
     def _merge_into(self, chunk: ChunkLayout, merged: list[Array]) -> list[Array] | None:

@@ -8,6 +8,7 @@ holds only one of them beside float64 sums of the chunk.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from functools import partial
 
 import numpy as np
 import numpy.typing as npt
@@ -39,9 +40,14 @@ LARGEST = float(2**63 - 1024)  # of the float64 values that fit into int64
 
 
 class Averager:
-    """Computes the weighted means of chunks, with buffers that are reused for every chunk."""
+    """Computes the weighted means of chunks, with buffers that are reused for every chunk.
 
-    def __init__(self, layout: Layout) -> None:
+    Args:
+        round, is_total: as in ``integer_offsets``.
+    """
+
+    def __init__(self, layout: Layout, round: int = 0, *, is_total: bool = False) -> None:
+        self._offsets = partial(layout.integer_offsets, round=round, is_total=is_total)
         self._layout = layout
         self._means = layout.means
         self._merged = np.empty(0, np.uint8)
@@ -92,6 +98,8 @@ class Averager:
             buffers = self._accumulator, self._term
             if parts and tensor.takes_maximum:
                 _write_maximum(parts, out.reshape(-1))
+            elif parts and not tensor.is_float:
+                average_integers(parts, out.reshape(-1), self._offsets(part))
             elif parts and not average_mapped(tensor.dtype, parts, out.reshape(-1), *buffers):
                 return None
         return any(version.delivered for version in versions)
@@ -120,11 +128,11 @@ class Averager:
             count, delivered = count + 1, delivered or version.delivered
         if not count:
             return False
-        for tensor, out, acc in zip(tensors, merged, sums, strict=True):
+        for part, tensor, out, acc in zip(chunk.slices, tensors, merged, sums, strict=True):
             if tensor.is_float and not _divide(acc, total, out.reshape(-1), count == 1):
                 return None
             if not (tensor.is_float or tensor.takes_maximum):
-                add_mean_difference(acc, total, out.reshape(-1))
+                add_mean_difference(acc, total, out.reshape(-1), self._offsets(part))
         return delivered
 
     def _sums_for(self, merged: Sequence[Array]) -> list[Vector]:
@@ -229,8 +237,11 @@ def average_mapped(
 # themselves may have more than its 53 bits.
 
 
-def average_integers(parts: Sequence[tuple[float, Array]], out: Array) -> None:
-    """Write the mean of 1-d arrays with these weights to ``out``."""
+def average_integers(
+    parts: Sequence[tuple[float, Array]], out: Array, offsets: Array | float = 0.5
+) -> None:
+    """Write the mean of 1-d arrays with these weights to ``out``, plus offsets and rounded down."""
+    offsets = np.broadcast_to(offsets, out.shape)
     for begin in range(0, out.size, TILE):
         tile = slice(begin, begin + TILE)
         total, first = parts[0]
@@ -239,7 +250,7 @@ def average_integers(parts: Sequence[tuple[float, Array]], out: Array) -> None:
         for weight, values in parts[1:]:
             add_differences(weight, values[tile], out[tile], sums)
             total += weight
-        add_mean_difference(sums, total, out[tile])
+        add_mean_difference(sums, total, out[tile], offsets[tile])
 
 
 def add_differences(weight: float, values: Array, first: Array, sums: Vector) -> None:
@@ -253,11 +264,11 @@ def add_differences(weight: float, values: Array, first: Array, sums: Vector) ->
         sums[tile] += weight * (high * 2.0**32 + low)
 
 
-def add_mean_difference(sums: Vector, total: float, first: Array) -> None:
-    """Turn the first owner's values into the mean, in place. A half is rounded up."""
+def add_mean_difference(sums: Vector, total: float, first: Array, offsets: Array) -> None:
+    """Turn the first owner's values into the mean, in place, plus the offsets and rounded down."""
     for begin in range(0, sums.size, TILE):
         tile = slice(begin, begin + TILE)
-        change = np.floor(sums[tile] / total + 0.5)
+        change = np.floor(np.add(sums[tile] / total, offsets[tile]))
         is_exact = np.abs(change) < EXACT
         base = first[tile].astype(np.int64)
         near = base + np.where(is_exact, change, 0).astype(np.int64)

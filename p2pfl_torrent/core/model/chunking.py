@@ -33,6 +33,7 @@ from p2pfl_torrent.core.model.tensors import (
 )
 from p2pfl_torrent.core.model.thresholds import (
     Thresholds,
+    integer_offsets,
     make_thresholds,
     round_by_thresholds,
 )
@@ -205,6 +206,13 @@ class Layout:
         first = part.start * math.prod(tensor.shape[1:])
         return make_thresholds(self.threshold_seed, round, tensor.name, first)
 
+    def integer_offsets(self, part: TensorSlice, round: int, *, is_total: bool = False) -> Array:
+        """Return the ``integer_offsets`` of a slice."""
+        tensor = self.spec.tensors[part.tensor]
+        first = part.start * math.prod(tensor.shape[1:])
+        size = math.prod(self.slice_shape(part))
+        return integer_offsets(round, tensor.name, first, size, is_total=is_total)
+
     def rounded(self, part: TensorSlice, mean: Array, round: int | None) -> Array:
         """Return a slice of a round's average, rounded if it has thresholds and is in float32."""
         thresholds = self.thresholds(part, round) if mean.dtype == np.float32 else None
@@ -340,10 +348,19 @@ class Layout:
             return self.chunk_format(index).size, self.chunk_format(index).size
         chunk = self.chunks[index]
         if self.is_masked:
-            words = MASKED_VALUE_BYTES * self.count_values(index)
+            words = MASKED_VALUE_BYTES * self.count_words(index)
             most = max(chunk.max_file_bytes, words + MAX_HEADER_FIXED)
             return min(chunk.payload_bytes, words) + 1, most
         return chunk.payload_bytes + 1, chunk.max_file_bytes
+
+    def count_words(self, index: int) -> int:
+        """Return the words that a secure sum has for a chunk's values. A count takes two."""
+        counts = (
+            part
+            for part in self.chunks[index].slices
+            if self.spec.is_count(self.spec.tensors[part.tensor])
+        )
+        return self.count_values(index) + sum(math.prod(self.slice_shape(part)) for part in counts)
 
     def count_values(self, index: int) -> int:
         """Return the number of values in a chunk."""

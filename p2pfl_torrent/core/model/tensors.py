@@ -99,8 +99,8 @@ class Role(Enum):
         no site changes it. A server optimizer takes no step along its change.
     MEASURED: a buffer of floats, such as a running variance or a constant mask. It is sent
         exactly, and its mean lies between the sites' values.
-    COUNTED: integers or booleans. They are sent exactly. Integers get the rounded mean, and a
-        boolean is true if it is at any site.
+    COUNTED: integers or booleans. They are sent exactly. Integers get the mean, rounded by
+        thresholds, and a boolean is true if it is at any site.
     """
 
     TRAINED = auto()
@@ -151,6 +151,10 @@ class ModelSpec(msgspec.Struct, frozen=True, array_like=True):
         the values themselves are exchanged.
         """
         return tensor.is_float and tensor.name not in self.buffers
+
+    def is_count(self, tensor: TensorSpec) -> bool:
+        """Whether a tensor has integers of the model, which get the weighted mean."""
+        return not (tensor.is_float or tensor.takes_maximum or tensor.name in self.controls)
 
     def is_half_parameter(self, tensor: TensorSpec) -> bool:
         """Whether a tensor is a parameter of 16 bits."""

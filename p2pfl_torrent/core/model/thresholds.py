@@ -1,4 +1,4 @@
-"""Rounds the averages of parameters to half precision without losing small changes.
+"""Rounds the averages of half-precision parameters and of integers without losing small changes.
 
 Rounding to the nearest value would undo every change below half a step. Instead, a value is rounded
 away from zero if its position between its two neighbours exceeds a *threshold*. Thresholds are
@@ -42,6 +42,21 @@ def make_thresholds(seed: int, round: int, name: str, first: int) -> Thresholds:
     begin = (int.from_bytes(digest[:2], "little") + first) % PERIOD
     offset = (int.from_bytes(digest[2:], "little") + round * ADVANCE) % STEP
     return Thresholds(_TABLE[begin : begin + PERIOD], offset)
+
+
+def integer_offsets(round: int, name: str, first: int, size: int, *, is_total: bool) -> Array:
+    """Return what is added to the means of so many integers before they are rounded down.
+
+    Args:
+        is_total: whether the means are those of groups' averages. These were rounded already, so
+            their total needs independent offsets.
+    """
+    thresholds = (
+        make_thresholds(round, 0, name, first)
+        if is_total
+        else make_thresholds(0, round, name, first)
+    )
+    return np.resize(thresholds.table + np.uint16(thresholds.offset), size) / STEP
 
 
 def round_to(dtype: str, values: Wide, thresholds: Thresholds | None) -> Array:

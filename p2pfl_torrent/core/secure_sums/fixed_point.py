@@ -1,8 +1,8 @@
 """Converts an owner's change of a chunk to 32-bit words, and a sum of such words to an average.
 
-A float becomes its change since the start of the round, times the owner's weight, in steps. An
-integer or boolean becomes its change, unweighted. Two more words follow: the weight, and a 1 whose
-sum shows whether all masks have cancelled.
+A float becomes its change since the start of the round, times the owner's weight, in steps. So does
+an integer of the model, exactly and in two words. A boolean becomes its change, unweighted. Two
+more words follow: the weight, and a 1 whose sum shows whether all masks have cancelled.
 
 The change of a buffer is rounded towards zero. So its mean lies between the start and the owners'
 values, and a variance cannot become negative.
@@ -82,7 +82,7 @@ class FixedPoint:
 
     def count_words(self, chunk: int) -> int:
         """Return the number of words of a chunk."""
-        return self.layout.count_values(chunk) + TRAILING_WORDS
+        return self.layout.count_words(chunk) + TRAILING_WORDS
 
     def unfit_buffer(self, arrays: Arrays, start: Arrays) -> str | None:
         """Return why a buffer's change cannot be encoded, with its name; None if all can."""
@@ -129,12 +129,17 @@ class FixedPoint:
             if max(steps.max(), -steps.min()) > self.max_steps:
                 rounding.cut[tensor.name] += int(np.count_nonzero(np.abs(steps) > self.max_steps))
                 np.clip(steps, -self.max_steps, self.max_steps, out=steps)
-            words.view("<i4")[offset : offset + len(steps)] = steps
-            offset += len(steps)
+            values = self._in_two(steps, weight) if self.layout.spec.is_count(tensor) else steps
+            words.view("<i4")[offset : offset + len(values)] = values
+            offset += len(values)
             if tensor.name in self.layout.spec.controls and SHARES in self.layout.spec.controls:
                 # Mean gradients need no warning: their owner keeps what ``as_summed`` returns.
                 del rounding.lost[tensor.name], rounding.cut[tensor.name]
         return words
+
+    def _in_two(self, changes: Array, weight: int) -> Array:
+        """Return the quotient and the remainder of each weighted change by ``max_steps``."""
+        return np.stack(np.divmod(changes.astype(np.int64) * weight, self.max_steps), 1).reshape(-1)
 
     def as_summed(self, values: Array, before: Array, weight: int) -> Array:
         """Return a parameter's values as a sum has them, with their change rounded and cut."""
@@ -143,13 +148,23 @@ class FixedPoint:
             steps = np.rint(change * (weight / self.step)).clip(-self.max_steps, self.max_steps)
         return _add_floats(before, steps, self.step / weight)
 
-    def decode(self, chunk: int, total: Words, start: Arrays, owners: int) -> list[Array] | None:
+    def decode(
+        self, chunk: int, total: Words, start: Arrays, owners: int, round: int = 0
+    ) -> list[Array] | None:
         """Return the slices of a chunk's average; None if ``total`` is no sum of so many owners."""
         weight, count = map(int, total[-TRAILING_WORDS:])
         if count != owners or weight < owners:
             return None
         averages, offset = [], 0
-        for tensor, before in self._slices(self.layout.means, chunk, start):
+        slices = self._slices(self.layout.means, chunk, start)
+        for part, (tensor, before) in zip(self.layout.chunks[chunk].slices, slices, strict=True):
+            if self.layout.spec.is_count(tensor):
+                pairs = total.view("<i4")[offset : offset + 2 * before.size].astype(np.int64)
+                offset += len(pairs)
+                whole, rest = np.divmod(pairs[::2] * self.max_steps + pairs[1::2], weight)
+                is_carried = np.add(rest / weight, self.layout.integer_offsets(part, round)) >= 1
+                averages.append(_add_integers(before, whole + is_carried))
+                continue
             sums = total.view("<i4")[offset : offset + before.size]
             offset += before.size
             if not tensor.is_float:

@@ -139,7 +139,7 @@ class SecureRounds:
         for chunk, found in by_number.items():
             opened = sums.opening.opened(chunk)
             if opened is not None and opened.partners.keys() <= found.keys():
-                unmask = partial(self._unmask, chunk, opened, found, start)
+                unmask = partial(self._unmask, round, chunk, opened, found, start)
                 if (average := await self.runtime.compute(unmask)) is not None:
                     averages[chunk] = average
         return averages
@@ -150,10 +150,10 @@ class SecureRounds:
         sums.opening.propose(chunk, filter(None, statements))
 
     def _unmask(
-        self, chunk: int, opened: OpenedList, files: Mapping[int, File], start: Arrays
+        self, round: int, chunk: int, opened: OpenedList, files: Mapping[int, File], start: Arrays
     ) -> OpenedAverage | None:
         total = opened.unmasked_sum(files)
-        slices = self.fixed_point.decode(chunk, total, start, len(opened.partners))
+        slices = self.fixed_point.decode(chunk, total, start, len(opened.partners), round)
         owners = frozenset(self.machine.group.members[owner] for owner in opened.partners)
         return (
             None if slices is None else OpenedAverage(slices, owners, int(total[-TRAILING_WORDS]))

@@ -7,6 +7,7 @@ must find each other although none of them is in a swarm yet.
 from __future__ import annotations
 
 import dataclasses
+import math
 import secrets
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
@@ -93,6 +94,10 @@ OLD_RULES_WARNING = (
     "ruin the model. Begin a new swarm, with another swarm.name and storage.state_dir at every "
     "peer."
 )
+TOO_FEW_STEPS = (
+    "This site has {0} steps, but the swarm has {1} rounds, and with secure sums no site can sit a "
+    "round out. Let this site take {1} steps or more, or set rounds to {0} or less at every site."
+)
 MAX_ADOPTIONS = 8  # of other terms in one search; honest peers agree after two or three
 RESUMES_ALONE = "This site resumes its stored run, although the sites that answer are in another."
 NEW_DIRECTORY = "set a new storage.state_dir, and copy identity.key into it to keep the PeerId"
@@ -110,6 +115,7 @@ class SwarmSearch:
         uses_earlier_model: whether ``setup`` has that model.
         known_members: the members' addresses from before a restart.
         refusals: reports the peers that this one refuses, once ``run`` is called.
+        steps: the site's, if it cannot sit rounds out. It adopts no more rounds than that.
     """
 
     def __init__(
@@ -128,6 +134,7 @@ class SwarmSearch:
             earlier_model = None  # no version that had it could agree
         self.setup = setup
         self.uses_earlier_model = False
+        self.steps: float = math.inf
         self._earlier_model = earlier_model
         self._setup_of_heir = setup_of_heir
         self.known_members: Mapping[PeerId, Sequence[str]] = {}
@@ -299,7 +306,8 @@ class SwarmSearch:
         if swarm.genesis.has_open_rounds and swarm.genesis != self._stored:
             changed = swarm.genesis.with_rounds_of(self._propose(local))
             swarm = await offer_swarm(local.host, swarm, changed)
-        self._adopt_rounds(swarm.genesis.terms.rounds.total)
+        if swarm.genesis.terms.rounds.total <= self.steps:
+            self._adopt_rounds(swarm.genesis.terms.rounds.total)
         return swarm
 
     def _adopt_rounds(self, total: int) -> None:
@@ -353,6 +361,8 @@ class SwarmSearch:
         ours = self.setup.terms
         theirs = await find_other_schedule(local.host, swarm, ours, is_newcomer=is_newcomer)
         if theirs is not None and not self._has_rounds:  # the members may have added rounds
+            if proposes_rounds(self._config) and theirs.rounds.total > self.steps:
+                raise JoinError(TOO_FEW_STEPS.format(self.steps, theirs.rounds.total))
             self._adopt_rounds(theirs.rounds.total)
         adopted = self.setup.terms
         if theirs is not None:

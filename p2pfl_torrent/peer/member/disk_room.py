@@ -38,7 +38,7 @@ def needed_bytes(plan: Plan, config: PeerConfig) -> int:
 def _file_bytes(layout: Layout) -> int:
     chunks = range(len(layout.chunks))
     if layout.is_masked:
-        return MASKED_VALUE_BYTES * sum(map(layout.count_values, chunks))
+        return MASKED_VALUE_BYTES * sum(map(layout.count_words, chunks))
     if layout.compression.is_plain or layout.compression.is_layered:
         return layout.spec.nbytes
     return sum(layout.chunk_format(chunk).size for chunk in chunks)

@@ -62,7 +62,6 @@ from p2pfl_torrent.peer.member.importance_scorer import (
     ImportanceScorer,
 )
 from p2pfl_torrent.peer.member.joint_decisions import JointDecisions
-from p2pfl_torrent.peer.member.loss_check import LossCheck
 from p2pfl_torrent.peer.member.outlier_check import OutlierCheck
 from p2pfl_torrent.peer.member.peer_runtime import PeerRuntime
 from p2pfl_torrent.peer.member.peer_storage import BaseModels, PeerStorage
@@ -174,7 +173,6 @@ class SwarmMember:
         self._make_lifecycle(setup, sensor)
         self._make_rounds(make_scorer(local, genesis, self.layout, method, gradients), search)
 
-        self.losses = LossCheck(config)
         self.work = RoundWork(
             config.federate.min_work if self.life.is_networked else 1, self.feed.emit
         )
@@ -741,8 +739,6 @@ class SwarmMember:
     async def finish(self) -> None:
         """Upload what the neighbours still need, then leave."""
         self.reports.release()
-        if (warning := self.losses.review()) is not None:
-            self.feed.emit(warning)
         self.value_sums.places.leave()
         if (
             self.stranding.ending in CANCELLED

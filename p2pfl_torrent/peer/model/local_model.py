@@ -14,7 +14,7 @@ import numpy as np
 
 from p2pfl_torrent.config import ChunkSection, PeerConfig, config_warnings
 from p2pfl_torrent.core.advice import FOR_ROUNDS
-from p2pfl_torrent.core.errors import ConfigError, P2PFLError, quoted, shorten
+from p2pfl_torrent.core.errors import ConfigError, P2PFLError, UpdateError, quoted, shorten
 from p2pfl_torrent.core.meanings import DATA_CLASSES, INHERITED, Compared
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunking_by_architecture import Architecture
@@ -58,16 +58,16 @@ from p2pfl_torrent.peer.joining.start_weights import Heir, check_previous_base
 from p2pfl_torrent.peer.member.inputs import check_evaluate, scores
 from p2pfl_torrent.peer.member.swarm_member import FinalWeights
 from p2pfl_torrent.peer.model.program_checks import (
+    OUTSIDE,
     AverageCheck,
     CopyCheck,
     KeptWeightsCheck,
-    constant_warnings,
+    OutsideCheck,
     kept_weights_warnings,
     optimizer_warnings,
-    outside_warnings,
-    replaced_buffers,
     state_warnings,
 )
+from p2pfl_torrent.peer.model.replaced_buffers import ReplacedBuffers
 from p2pfl_torrent.peer.model.same_values import meanings, split_data_classes
 from p2pfl_torrent.peer.model.site_corrections import SiteCorrections
 from p2pfl_torrent.peer.model.statistics_check import StatisticsCheck
@@ -190,6 +190,10 @@ class LocalModel:
         self.copy_check = CopyCheck()
         self._average_check = AverageCheck(config.chunk.exclude)
         self._kept_weights_check = KeptWeightsCheck()
+        self._outside_check = OutsideCheck()
+        self._continues_run = False  # a stored one, after its first round
+        if config.bittorrent.enable and OUTSIDE not in config.chunk.exclude:
+            self.watch.before_optimizer = partial(self._outside_check.begin_training, self._trained)
         if config.bittorrent.enable:
             self.watch.before_training += [
                 partial(self._average_check.begin_training, self._trained),
@@ -209,7 +213,7 @@ class LocalModel:
         self.use_spec(self.spec)
         self._loaded: Arrays | None = None  # the weights that the user last got from the peer
         self._given_hash: bytes | None = b""  # None until `_given` is first read after a `load`
-        self._replaced: list[str] = []  # buffers that joining has changed, until the first update
+        self._replaced: ReplacedBuffers | None = None  # until the first update
 
     def use_spec(self, spec: ModelSpec) -> None:
         """Exchange these tensors. Call this before ``begin``."""
@@ -269,7 +273,7 @@ class LocalModel:
             model,
             include=chunk.include,
             exclude=chunk.exclude,
-            other_names=average_class_names(),
+            other_names={OUTSIDE, *average_class_names()},
             norm_policy=chunk.norm_policy,
             frozen=unshared.frozen,
             own_buffers=unshared.own_buffers,
@@ -325,17 +329,21 @@ class LocalModel:
         return {**arrays, **self._controls.controls()}
 
     def check_update(self, trained: Arrays) -> None:
-        """Warn of trained tensors that an update lacks, and of constants that joining replaced."""
+        """Check for trained tensors that an update lacks, and for constants that joining replaced.
+
+        Raises:
+            UpdateError: the site's model would be wrong for either reason.
+        """
         self.corrections.check_update(trained)
-        if self._optimizer is not None:
-            for warning in outside_warnings(self._optimizer, self._trained, self.spec):
-                self._emit(warning)
-        replaced = self._replaced
-        self._replaced = []
+        if problem := self._outside_check.take_problem(self._master_weights):
+            if not self._continues_run:
+                raise UpdateError(problem)
+            self._emit(WarningIssued("trained outside", problem))
         if self._loaded is not None:
             self._statistics.record_update(trained, self._loaded, self.steps.steps_taken)
-            for warning in constant_warnings(replaced, self._loaded, trained):
+            for warning in self._replaced.check(self._loaded, trained) if self._replaced else ():
                 self._emit(warning)
+        self._replaced = None
 
     def check_optimizer(self, optimizer: object) -> None:
         """Warn of a trainer's optimizer that keeps weights, unless the peer was created with it."""
@@ -374,16 +382,21 @@ class LocalModel:
         """Describe the model in this directory, so that a later start can continue there."""
         self._unshared.state_dir = state_dir
 
-    def begin(self, round: int, arrays: Arrays, *, is_trained: bool = False) -> None:
+    def begin(
+        self, round: int, arrays: Arrays, *, is_trained: bool = False, is_next_run: bool = False
+    ) -> None:
         """Write the weights with which this peer joins into the model.
 
         Args:
             arrays: the weights, the swarm's control variates, and this peer's own tensors.
             is_trained: the model was trained from these weights, and keeps its own.
+            is_next_run: the run has begun with the model of an earlier one.
         """
         buffers = tuple(each for each in self.spec.tensors if each.name in self.spec.buffers)
         own = to_arrays(self._exchanged, ModelSpec(buffers, buffers=self.spec.buffers))
-        self._replaced = replaced_buffers(self.spec, own, arrays)
+        is_first_model = round == 1 and not is_next_run
+        self._replaced = ReplacedBuffers(self.spec, own, arrays, is_first_model=is_first_model)
+        self._continues_run = round > 1 and self._unshared.is_stored
         self._write(self.copy() if is_trained else arrays)  # in any case, so that all ranks agree
         self._start_from(arrays, is_resumed=is_trained or round > 1)
         self._unshared.record(self.spec)

@@ -12,15 +12,11 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
-import numpy as np
-
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.errors import ConfigError, UpdateError
 from p2pfl_torrent.core.model.aggregators import make_aggregator
-from p2pfl_torrent.core.model.tensors import Arrays, ModelSpec
-from p2pfl_torrent.core.model.tiles import widened
+from p2pfl_torrent.core.model.tensors import ModelSpec
 from p2pfl_torrent.core.user_events import WarningIssued
-from p2pfl_torrent.learning.norm_layers import RUNNING_STATISTICS
 from p2pfl_torrent.learning.optimizers import all_optimizers, fails_after_reset, has_state
 from p2pfl_torrent.learning.program_watch import (
     ProgramWatch,
@@ -34,8 +30,9 @@ from p2pfl_torrent.learning.program_watch import (
     tensors_of,
 )
 from p2pfl_torrent.learning.state import Module, Optimizer
-from p2pfl_torrent.learning.tensor_bytes import shapes_of
+from p2pfl_torrent.learning.tensor_bytes import checksum, has_values, shapes_of
 from p2pfl_torrent.learning.weight_copies import (
+    Pair,
     copy_in_state,
     find_keeping_optimizers,
     find_master_weights,
@@ -43,7 +40,7 @@ from p2pfl_torrent.learning.weight_copies import (
     keeps_weights,
     not_optimized,
     sample_state,
-    trains_foreign_tensors,
+    tensors_outside,
 )
 from p2pfl_torrent.learning.weight_sample import sample_values
 from p2pfl_torrent.learning.wrappers import parameters_by_name
@@ -65,14 +62,19 @@ OUTSIDE_AVERAGE = (
     "a part of the module. If it is private, add {0} to chunk.exclude, and start this site again."
 )
 
+OUTSIDE = "outside the model"
+"""In ``chunk.exclude``, it declares private what the model's optimizers train beside the model."""
+TRAINED_OUTSIDE = (
+    "The optimizer also trains tensors outside the model, of the shapes {}, such as a head in the "
+    "loss. They are not exchanged, so each site would end with other ones. Give the peer a module "
+    "that contains them, such as torch.nn.ModuleList([model, head]), at every site. If they are "
+    f"private, pass chunk__exclude=[{OUTSIDE!r}], or add that to chunk.exclude."
+)
+
 COPY_BACK = (
     "If it writes its own copies into the model, its next step undoes each average, and this site "
     "trains alone. After each exchange, copy the model's weights into them."
 )
-
-_ESTIMATES = (*RUNNING_STATISTICS, "_u", "_v", "min_val", "max_val")  # spectral norm, observers
-COMPARED = 1 << 20  # values of each buffer
-TOLERANCE = 1e-4  # machines compute tables, such as position encodings, slightly differently
 
 
 class CopyCheck:
@@ -196,6 +198,30 @@ class _SeenAverage:
         return not has_moved_towards(before, sample_values(tensors_of(average)), start)
 
 
+class OutsideCheck:
+    """Notices that an optimizer of the model also trains tensors that are not exchanged.
+
+    A second network with an optimizer of its own is no evidence: it may be a personal model.
+    """
+
+    def __init__(self) -> None:
+        self._seen: list[tuple[weakref.ref[Any], str]] = []  # each with its checksum
+
+    def begin_training(self, model: Module, optimizer: Optimizer) -> None:
+        """Record such tensors as they are before the optimizer's first step in a round."""
+        tensors = filter(has_values, tensors_outside(optimizer, model))
+        self._seen += [(weakref.ref(each), checksum(each.detach())) for each in tensors]
+
+    def take_problem(self, master_weights: Callable[[], list[Pair]]) -> str:
+        """Return the error's text if any has changed since then, and forget them."""
+        seen = [(reference(), before) for reference, before in self._seen]
+        self._seen = []
+        changed = [t for t, before in seen if t is not None and checksum(t.detach()) != before]
+        copies = {id(copy) for _, copy in master_weights()} if changed else set()
+        shapes = [str(list(each.shape)) for each in changed if id(each) not in copies]
+        return TRAINED_OUTSIDE.format(some_of(shapes)) if shapes else ""
+
+
 class KeptWeightsCheck:
     """Notices an optimizer that returns to weights of its own, and has kept them past an average.
 
@@ -305,52 +331,9 @@ def kept_weights_warnings(config: PeerConfig, given: object, model: Module) -> I
         )
 
 
-def outside_warnings(given: object, model: Module, spec: ModelSpec) -> Iterator[WarningIssued]:
-    """Yield a warning if the optimizers train the model, and further tensors beside it."""
-    optimizers = all_optimizers(given)
-    if trains_foreign_tensors(optimizers, model) and not not_optimized(optimizers, model, spec):
-        message = (
-            "The optimizer also trains tensors outside the model, such as a head in the loss. "
-            "They are not exchanged, so they will differ between the sites. Give the peer a "
-            "module that contains them, and list those that are private in chunk.exclude."
-        )
-        yield WarningIssued("trained outside", message)
-
-
 def state_warnings(given: object) -> Iterator[WarningIssued]:
     """Yield a warning if an optimizer's state would undo the average."""
     for optimizer in filter(has_state, all_optimizers(given)):
         if (key := copy_in_state(optimizer)) is not None:
             message = f"The optimizer's state has a copy of the weights, {key!r}. {COPY_BACK}"
             yield WarningIssued("copies of the weights", message)
-
-
-# Finds a site's own constants, such as class weights, that joining has replaced.
-
-
-def replaced_buffers(spec: ModelSpec, own: Arrays, swarm: Arrays) -> list[str]:
-    """Return the buffers that this site has filled with other values than the swarm's."""
-    names = []
-    for tensor in spec.tensors:
-        if tensor.name in spec.buffers and not tensor.name.endswith(_ESTIMATES):
-            ours, theirs = (
-                widened(each[tensor.name].reshape(-1)[:COMPARED]) for each in (own, swarm)
-            )
-            is_unfilled = not ours.any() or (ours == 1).all()
-            if not (is_unfilled or np.allclose(ours, theirs, TOLERANCE, TOLERANCE, equal_nan=True)):
-                names.append(tensor.name)
-    return names
-
-
-def constant_warnings(
-    replaced: list[str], start: Arrays, trained: Arrays
-) -> Iterator[WarningIssued]:
-    """Yield a warning if training has not changed a replaced buffer, which is then no statistic."""
-    if names := [name for name in replaced if np.array_equal(start[name], trained[name])]:
-        message = (
-            f"Joining has replaced this site's values of {some_of(names)} by another site's. If "
-            "each site needs its own, as for class weights, list them in chunk.exclude at every "
-            "site. Otherwise give all sites the same seed, or the same values: "
-            "p2pfl_torrent.agree computes common means and scales from their data."
-        )
-        yield WarningIssued("replaced buffers", message)

@@ -28,6 +28,7 @@ UNDONE = (
     "site now trains without it. To keep it, leave BatchNorm out of the term, clipping or decay. "
     f"Otherwise set {NORM_KEY}: average at all sites."
 )
+SHORT_PART = 10  # rounds may be short for less than this part of the run, as after an epoch's end
 _PLAIN = {DRIFT_KEY: "off", NORM_KEY: "average"}
 
 
@@ -49,6 +50,7 @@ class SiteCorrections:
         self._config = config
         self._steps = steps
         self._emit = emit
+        self._short_rounds = 0  # the last ones, in a row, with too few steps for Adam's correction
         corrects_drift = is_in_force(config, DRIFT_KEY)
         self._has_sizes = is_in_force(config, ADAM_KEY)
         self._measures_adam = self._has_sizes and not deadline_key(config)
@@ -157,6 +159,9 @@ class SiteCorrections:
         cause = corrections.adam_obstacle()
         if cause == FEW_STEPS and corrections.is_resumed:
             return  # the round's steps may have been taken before a restart
+        self._short_rounds = self._short_rounds + 1 if cause == FEW_STEPS else 0
+        if 0 < self._short_rounds < self._config.rounds // SHORT_PART:
+            return
         if cause:
             is_masked = self._config.federate.secure_sums
             others = " With secure sums, that holds for all sites." if is_masked else ""

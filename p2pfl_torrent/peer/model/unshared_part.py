@@ -11,12 +11,13 @@ from pathlib import Path
 from typing import Any
 
 from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.config.own_values import remember_layer
 from p2pfl_torrent.core.errors import UpdateError
 from p2pfl_torrent.core.meanings import (
     EXTRA_STATE_OF,
     FROZEN_HINT,
     INHERITED,
-    LAYER,
+    LAYERS,
     Compared,
     settings_of_other_adapters,
 )
@@ -81,9 +82,11 @@ MAX_GROUPS = 16
 MAX_NAME = 80  # characters
 DIGITS = 8
 
-# A genesis has no room for all layers of a large model, so the later ones are listed in groups.
-LISTED_SINGLY = 24
-MAX_LAYER_NAME = 48  # characters
+# A genesis has room for so many layers, of so many descriptions. The rarest ones come first.
+MAX_LAYERS = 2048
+MAX_KINDS = 64
+LISTED_SINGLY = 24  # extra states; later ones are listed in groups
+MAX_STATE_NAME = 48  # characters
 MAX_TEXT = 80
 
 
@@ -98,6 +101,7 @@ class UnsharedPart:
     Attributes:
         state_dir: in which ``record`` saves; None until a temporary one is chosen.
         frozen: names of the frozen tensors that are left out.
+        is_stored: whether the state directory has a run that this site continues.
         inherited: names of the frozen tensors that have an earlier run's training, and travel.
         own_buffers: names of the losses' class weights, which stay at the site.
         earlier_names: if an earlier version has begun the run in the state directory, the tensors
@@ -112,6 +116,7 @@ class UnsharedPart:
         self.earlier_names = _earlier_names(self.state_dir)
         frozen = frozen_names(model, is_earlier_run=self.earlier_names is not None)
         stored = _stored_run(self.state_dir)
+        self.is_stored = stored is not None or self.earlier_names is not None
         self._sent_frozen = None if stored is None else stored.sent_frozen
         if inherited:
             self.inherited = from_entry(inherited, frozen)
@@ -347,7 +352,16 @@ def _describe(group: list[str]) -> str:
 
 def layer_entries(model: Module, shared: Collection[str]) -> Compared:
     """Return the entries for the layers around these tensors, which are equal at all sites."""
-    return _entries(LAYER, layer_settings(model, shared))
+    tags: dict[str, list[str]] = {}
+    for path, text in layer_settings(model, shared).items():
+        tags.setdefault(_abridged(text), []).append(remember_layer(path))
+    entries = []
+    room = MAX_LAYERS
+    for text in sorted(tags, key=lambda text: len(tags[text]))[:MAX_KINDS]:
+        listed = tags[text][:room]
+        room -= len(listed)
+        entries.append((LAYERS + text, "".join(listed)))
+    return tuple(entries)
 
 
 def extra_state_entries(model: Module, is_shared: Callable[[str], bool]) -> Compared:
@@ -369,9 +383,9 @@ def _entries(prefix: str, texts: Mapping[str, str]) -> Compared:
 
 
 def _name_of(group: list[str]) -> str:
-    """Return a name that two sites have in common only if they mean the same layers."""
-    first = ascii(group[0][-MAX_LAYER_NAME:])
-    if len(group) == 1 and len(group[0]) <= MAX_LAYER_NAME:
+    """Return a name that two sites have in common only if they mean the same states."""
+    first = ascii(group[0][-MAX_STATE_NAME:])
+    if len(group) == 1 and len(group[0]) <= MAX_STATE_NAME:
         return first
     further = f" or one of the next {len(group) - 1}" if len(group) > 1 else ""
     return f"{first}{further} ({_hash(' '.join(group))})"

@@ -172,6 +172,12 @@ class Refusals:
             )
         if protects_more(ours, theirs):
             return f"{differences}. It needs the swarm's current file."
+        if ours.secure_sums and self._genesis.has_open_rounds and ours.is_compatible(theirs):
+            if theirs.rounds.total < ours.rounds.total:
+                return (
+                    f"{differences}. With secure sums, it needs a step in each round: let it take "
+                    "more steps, or set rounds at every site."
+                )
         advice = advise_on_agreement(ours, theirs) or "Both sites need the same file and program."
         return f"{differences}. {advice}"
 

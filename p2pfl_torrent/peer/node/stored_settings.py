@@ -6,12 +6,13 @@ from contextlib import suppress
 from pathlib import Path
 
 from p2pfl_torrent.config import PeerConfig
-from p2pfl_torrent.config.stored_runs import with_defaults_of_run
+from p2pfl_torrent.config.stored_runs import defaults_in_use, with_defaults_of_run
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.genesis import Terms
+from p2pfl_torrent.core.step_plan import StepPlan
 from p2pfl_torrent.core.user_input import normalize_name
 from p2pfl_torrent.store import StoreError, load_genesis
-from p2pfl_torrent.store.restart_files import load_defaults
+from p2pfl_torrent.store.restart_files import load_defaults, load_plans
 from p2pfl_torrent.store.stored_genesis import holds_open_run
 
 IS_OPEN = (
@@ -35,6 +36,22 @@ def with_stored_settings(config: PeerConfig) -> PeerConfig:
     if (terms := stored_terms(config)) is None:
         return config
     return with_defaults_of_run(config, terms, load_defaults(Path(config.storage.state_dir)))
+
+
+def stored_plan(config: PeerConfig) -> StepPlan | None:
+    """Return how the site has divided the steps of the run in ``storage.state_dir``, if any."""
+    plans = load_plans(Path(config.storage.state_dir)) if stored_terms(config) else None
+    return None if plans is None else plans.current
+
+
+def is_open(config: PeerConfig, key: str) -> bool:
+    """Whether neither the user nor a stored run has decided one of ``KEPT_KEYS``."""
+    if key not in defaults_in_use(config):
+        return False
+    if stored_terms(config) is None:
+        return True
+    recorded = load_defaults(Path(config.storage.state_dir))
+    return recorded is not None and key not in recorded
 
 
 def has_unrecorded_defaults(config: PeerConfig) -> bool:

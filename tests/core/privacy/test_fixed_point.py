@@ -83,12 +83,12 @@ def test_an_average_that_is_not_finite_is_refused() -> None:
     assert average(fixed, start, *[(np.array([1e5]), 1)] * 3) is None
 
 
-def test_integers_and_booleans_take_the_rounded_unweighted_mean() -> None:
+def test_integers_take_the_weighted_mean_and_booleans_the_majority() -> None:
     start = np.array([2**40, 7])
     updates = [(start + np.array([change, -1]), 10**change) for change in (1, 2, 5)]
     result = average(encoding("I64", (2,), 3, 1.0), start, *updates)
     assert result is not None
-    assert result.tolist() == [2**40 + 3, 6]
+    assert result.tolist() == [2**40 + 5, 6]
     votes = [(np.array([vote, not vote]), 1) for vote in (True, True, False)]
     result = average(encoding("BOOL", (2,), 3, 1.0), np.array([False, True]), *votes)
     assert result is not None
@@ -159,3 +159,13 @@ def test_false_shares_of_many_chunks_do_not_use_up_the_budget() -> None:
     for _ in range(40):  # 78 subsets each
         assert finder.find(too_few, lambda secret: secret == 5) is None
     assert finder.find(shares, lambda secret: secret == 5) == 5
+
+
+@pytest.mark.parametrize("change", [1, -1, (2**31 - 1) // 48])
+def test_integers_get_the_weighted_mean_over_many_rounds(change: int) -> None:
+    fixed = encoding("I64", (50,), 48, 1e5)
+    start = np.full(50, 2**60)
+    updates = [(start + change, 10**6), (start, 9 * 10**6)]
+    words = sum(fixed.encode(0, {"w": each}, {"w": start}, weight) for each, weight in updates)
+    results = [fixed.decode(0, words, {"w": start}, 2, round)[0] - start for round in range(100)]
+    np.testing.assert_allclose(np.mean(results, axis=0), change / 10, rtol=0, atol=0.03)

@@ -1,7 +1,6 @@
 """Joining compares what the tensors' names and shapes do not show."""
 
 import dataclasses
-import re
 
 import pytest
 import torch
@@ -131,11 +130,32 @@ def test_each_layer_of_a_deep_model_is_compared_within_a_small_genesis(other):
     layers = [nn.ReLU() for _ in range(1000)]
     swarm = terms_of(between(*layers))
     layers[other] = nn.Tanh()
-    first, further = re.search(
-        r"layer '(\d+)'(?: or one of the next (\d+))?", refusal(terms_of(between(*layers)), swarm)
-    ).groups(0)
-    assert 0 <= other + 1 - int(first) <= int(further)
+    assert f"layer '{other + 1}' is Tanh()" in refusal(terms_of(between(*layers)), swarm)
     assert len(encode_terms(swarm)) < 4000
+
+
+@pytest.mark.parametrize("harmless", [nn.Dropout, lambda: OwnConvolution(4, 4, 1)])
+@pytest.mark.parametrize("last", [nn.Conv2d(4, 4, 3, 2), nn.Conv2d(4, 4, 3)], ids=["other", "same"])
+def test_harmless_differences_hide_no_later_one(harmless, last):
+    def terms(make, last):
+        return terms_of(between(*(each for _ in range(40) for each in (nn.ReLU(), make())), last))
+
+    ours = terms(harmless, last)
+    theirs = terms(
+        nn.Identity if harmless is nn.Dropout else lambda: nn.Conv2d(4, 4, 1), nn.Conv2d(4, 4, 3)
+    )
+    for text in (refusal(ours, theirs), refusal(theirs, ours)):
+        assert "layer '81' is Conv2d(" in text if last.stride == (2, 2) else not text
+
+
+@pytest.mark.filterwarnings("ignore")  # torch's own, of quantisation
+def test_layers_for_quantisation_aware_training_are_compared():
+    qconfig = torch.ao.quantization.default_qat_qconfig
+
+    def terms(stride):
+        return terms_of(between(torch.ao.nn.qat.Conv2d(4, 4, 3, stride, qconfig=qconfig)))
+
+    assert "stride=2" in refusal(terms(2), terms(1))
 
 
 class WithState(nn.Linear):

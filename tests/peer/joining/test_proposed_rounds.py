@@ -16,9 +16,9 @@ from tests.peer.swarms import TEST_TIMEOUT, until
 @pytest.mark.thorough
 @pytest.mark.parametrize("has_node", [False, True], ids=["at a site", "at a node"])
 @pytest.mark.parametrize("fixed", [None, 3])
-async def test_all_sites_take_a_fixed_number_or_the_smallest_proposal(fixed, has_node, request):
+async def test_all_sites_take_a_fixed_number_or_the_largest_proposal(fixed, has_node, request):
     rng = random.Random(request.node.name)
-    numbers = rng.sample([2, 3, 5, 100, 100], 5)
+    numbers = rng.sample([2, 2, 3, 4, 5], 5)
     addresses = []
     results = []
 
@@ -41,4 +41,4 @@ async def test_all_sites_take_a_fixed_number_or_the_smallest_proposal(fixed, has
         await until(lambda: len(results) == len(numbers))
         nursery.cancel_scope.cancel()
 
-    assert results == [([5] * (fixed or 2), results[0][1])] * 5
+    assert results == [([5] * (fixed or 5), results[0][1])] * 5

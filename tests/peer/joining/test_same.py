@@ -9,9 +9,17 @@ import numpy as np
 import pandas as pd
 import pytest
 import torch
+from exceptiongroup import BaseExceptionGroup
 from torch import nn
 
-from p2pfl_torrent import AsyncPeer, ConfigError, GenesisMismatchError, P2PFLError, Peer
+from p2pfl_torrent import (
+    AsyncPeer,
+    ConfigError,
+    GenesisMismatchError,
+    P2PFLError,
+    Peer,
+    UpdateError,
+)
 from p2pfl_torrent.config import PeerConfig, explain_differences
 from p2pfl_torrent.config.own_values import own_value
 from p2pfl_torrent.config.swarm_terms import swarm_terms
@@ -122,7 +130,7 @@ def test_what_cannot_be_compared_is_refused(same):
 
 
 @pytest.mark.thorough
-async def test_a_site_is_warned_if_joining_replaces_its_constants(tmp_path):
+async def test_a_site_is_stopped_if_joining_replaces_its_constants(tmp_path):
     def module(number):
         loss = nn.Module()
         loss.register_buffer("weight", torch.tensor([0.5, 2.0 * number]))
@@ -135,7 +143,6 @@ async def test_a_site_is_warned_if_joining_replaces_its_constants(tmp_path):
         await nudge(site, round)
         site.model.average += 1
 
-    await (sites := Sites(tmp_path, 2, AUTO)).run(module, train)
-    [warning] = sites.warnings
-    assert "values of loss.weight by" in warning
-    assert "chunk.exclude" in warning
+    with pytest.raises(BaseExceptionGroup) as raised:
+        await Sites(tmp_path, 2, AUTO).run(module, train)
+    assert raised.group_contains(UpdateError, match="values of loss.weight by.*chunk.exclude")

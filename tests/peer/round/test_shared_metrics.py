@@ -85,8 +85,7 @@ async def test_the_swarm_stops_together_and_keeps_its_best_round(settings, tmp_p
         file = tmp_path / "best.safetensors"
         assert main(["export", str(run.state_dir(site.number)), str(file), "--best"]) == 0
         torch.testing.assert_close(load_file(file), site.after[2], rtol=0, atol=0)
-    [warning] = run.warnings  # of the site whose loss has risen again
-    assert "may fit this site's data badly" in warning
+    assert not run.warnings
     [again] = await run.run(nn.Linear(8, 8), only=[0], changes=no_linger)
     assert not again.reports
     assert are_equal(again.final, sites[0].final)

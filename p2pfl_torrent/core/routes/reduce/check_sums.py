@@ -33,7 +33,7 @@ ROUNDING = {"BF16": 2.0**-8, "F16": 2.0**-11, "F32": 2.0**-24, "F64": 2.0**-40}
 A sum may be wrong by this times the slice's Euclidean norm, which is about seven standard
 deviations of its error. A false alarm only makes the checker compute the average itself.
 """
-INTEGER_ROUNDING = 0.75  # for each square root of a slice's size; likewise seven deviations
+INTEGER_ROUNDING = 0.75  # for each square root of a slice's size; four deviations at least
 SHORT_HASH = 8  # bytes, in place of the last sum of a slice of integers
 SMALLEST = {"F16": 2.0**-14}  # below it, the error of a value is no longer relative
 

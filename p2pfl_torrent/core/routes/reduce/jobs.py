@@ -104,7 +104,7 @@ def average_chunks(
         if task.check is None:
             sources = {task.chunk: task.sources}
             plan = AggregationPlan(layout, sources, rule, (), None, terms.clip_norm, has_averages)
-            combiner = Combiner(plan, read, start, lambda _: start)
+            combiner = Combiner(plan, read, start, lambda _: start, job.round)
             average = _average(task, combiner, outputs, job.round, start)
             return JobResult({task.chunk: average}, combiner.refused())
         if not passes(task, task.check):

@@ -1,0 +1,77 @@
+"""Follows where a loop validates and saves, for the schedule that ends its rounds there."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from p2pfl_torrent.core.pauses import Forecast, Stops, guess_epoch
+from p2pfl_torrent.core.step_plan import StepPlan
+from p2pfl_torrent.learning.pause_watch import PauseWatch
+from p2pfl_torrent.learning.ranks.rank_group import count_ranks
+from p2pfl_torrent.learning.state import Module
+
+SAVED_WITHIN_ROUND = (
+    "The program has saved the model near step {}, within a round, so that file has this site's "
+    "own training, and is not the swarm's model. Save right after site.step(). Rounds follow "
+    "regular saves from the second one on, if there are enough rounds. To cover all saves, pass "
+    "epochs= to attach, or a steps_per_round= that divides the steps between two of them."
+)
+
+
+class LoopPauses:
+    """Feeds what a `PauseWatch` sees into a `Forecast`. Only rank 0 has one.
+
+    Args:
+        is_own: as for the watch.
+        can_move_ends: if not, only saved files are of interest.
+        guesses_epoch: whether the length of an epoch is unknown.
+    """
+
+    def __init__(
+        self,
+        model: Module,
+        is_own: Callable[[], bool],
+        forecast: Forecast,
+        *,
+        can_move_ends: bool,
+        guesses_epoch: bool,
+    ) -> None:
+        self._watch = PauseWatch(model, is_own, sees_passes=can_move_ends)
+        self._forecast = forecast
+        self._guesses_epoch = can_move_ends and guesses_epoch
+        self._is_first_step = True
+        self._is_trusted = False
+
+    def trust(self) -> None:
+        """Learn and report nothing more, since the program asks where its rounds end."""
+        self._is_trusted = True
+        self._forecast.trust()
+
+    def begin_step(self, done: int, plan: StepPlan) -> str | None:
+        """Record the pauses since step ``done``, and return any warning of a saved file."""
+        pauses = self._watch.take()
+        if self._is_first_step:
+            self._is_first_step = False
+            samples = plan.samples if self._guesses_epoch else None
+            self._forecast.epoch = guess_epoch(
+                self._watch.epoch_lengths(samples, count_ranks()), plan
+            )
+        if self._is_trusted:
+            return None
+        for pause in pauses:
+            self._forecast.record(pause, done, plan)
+        return SAVED_WITHIN_ROUND.format(done) if self._watch.has_saved_own else None
+
+    def end_step(self) -> None:
+        """Watch the program until its next step."""
+        if not self._is_trusted:
+            self._watch.resume()
+
+    def stops(self, done: int, plan: StepPlan) -> Stops:
+        """As ``Forecast.stops``."""
+        return self._forecast.stops(done, plan)
+
+    def close(self) -> None:
+        """Stop watching for good."""
+        self._is_trusted = True
+        self._watch.close()
