@@ -15,13 +15,17 @@ MAX_RANGES = 8  # most ranges of numbers to list
 _PEER_ID = re.compile(r"(?<![\w/])12D3KooW\w{44}")  # except in an address, which users copy
 # Control characters except the tab, separators of lines, and marks that reorder a line.
 _CONTROL = re.compile(r"[\x00-\x08\x0a-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]")
+_JOINERS = "\u200c\u200d"  # are a part of the spelling in Persian and Indic scripts
 
 _Id = TypeVar("_Id", bound=str)
 
 
 def printable(text: str) -> str:
     """Escape control characters, as the text may come from other peers."""
-    return "".join(c if c.isprintable() else repr(c)[1:-1] for c in text)
+    return "".join(
+        c if c.isprintable() or (c in _JOINERS and not before.isascii()) else repr(c)[1:-1]
+        for before, c in zip(f" {text}", text, strict=False)
+    )
 
 
 def escape_controls(text: str, *, keeps_lines: bool = False) -> str:

@@ -6,6 +6,7 @@ import json
 import os
 import re
 import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, TextIO
 
@@ -70,9 +71,14 @@ def write_text(target: str, text: str, *, is_private: bool = False) -> None:
 
 
 def create_text_file(path: Path, text: str, *, is_private: bool) -> None:
-    """Write a new text file; OSError if it exists. A failure leaves no file."""
+    """Write a new text file; OSError if it exists. A failure leaves no file.
+
+    Args:
+        is_private: whether only its owner may read it, and git must ignore it.
+    """
     if is_private:
         write_private_file(path, text.encode())
+        _keep_out_of_git(path)
     else:
         path.touch(exist_ok=False)
         try:
@@ -80,6 +86,17 @@ def create_text_file(path: Path, text: str, *, is_private: bool) -> None:
         except OSError:
             path.unlink()
             raise
+
+
+def _keep_out_of_git(path: Path) -> None:
+    """Add a file to the ``.gitignore`` beside it. The folder may become a repository later."""
+    rule = b"/" + re.sub(rb"[][*?\\ ]", rb"\\\g<0>", os.fsencode(path.name))
+    with suppress(OSError), path.with_name(".gitignore").open("a+b") as rules:
+        rules.seek(0)
+        text = rules.read()
+        if rule not in text.splitlines():
+            is_line_open = bool(text) and not text.endswith(b"\n")
+            rules.write(b"\n" * is_line_open + rule + b"\n")
 
 
 def check_writable(target: str | None) -> None:

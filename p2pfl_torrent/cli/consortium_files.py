@@ -16,7 +16,7 @@ from p2pfl_torrent.config.open_keys import Settings
 from p2pfl_torrent.config.swarm_secret import without_secret
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.membership.credentials import DAY, MAX_DATE, format_date
-from p2pfl_torrent.wording import printable, some_of
+from p2pfl_torrent.wording import printable
 
 SITE_HEADER = "# Only {site} needs this file. Its settings replace those in {common}.\n"
 
@@ -158,14 +158,6 @@ class RunFiles:
             PeerConfig.from_mapping({**self.common, "storage.state_dir": "."})
         ):
             yield f"Note: {warning}"
-        hidden = [site.name for site in self.sites if not site.address]
-        if len(hidden) > 1 and len(self.common["network.bootstrap"]) == len(self.sites) - len(
-            hidden
-        ):
-            yield (
-                f"Note: {some_of(hidden)} have no address, and need a relay to reach each other: "
-                "set network.relay: true in the file of a site that has one."
-            )
         if any(site.is_on_this_machine for site in self.sites):
             yield (
                 "These sites can meet only on this machine. For real sites, run init in another "

@@ -14,7 +14,7 @@ from rich.console import Console
 from p2pfl_torrent.cli.child_processes import FIRST_LINE_TIMEOUT, ChildProcess, ChildProcesses
 from p2pfl_torrent.cli.command_output import OutputError
 from p2pfl_torrent.cli.program_copy import store_keys
-from p2pfl_torrent.config.swarm_secret import SECRET_VARIABLE, new_secret
+from p2pfl_torrent.config.swarm_secret import launcher_variables, new_secret
 from p2pfl_torrent.core.user_events import PeerEvent
 from p2pfl_torrent.runlog import EVENTS
 from p2pfl_torrent.runlog.run_reader import RunReader
@@ -71,7 +71,7 @@ def open_run_directories(
 
 def open_processes(dirs: RunDirectories, **variables: str) -> ChildProcesses:
     """Return a group of processes that get a new secret in their environment, and so log none."""
-    return ChildProcesses(dirs.run, {**variables, SECRET_VARIABLE: new_secret()})
+    return ChildProcesses(dirs.run, variables | launcher_variables(new_secret()))
 
 
 class LocalSwarm:

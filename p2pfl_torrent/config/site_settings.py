@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 
 from p2pfl_torrent.config.sections import Sections
 from p2pfl_torrent.core.errors import ConfigError, quoted, shorten
-from p2pfl_torrent.core.user_input import normalize_name
+from p2pfl_torrent.core.user_input import is_printable_name, normalize_name
 from p2pfl_torrent.wording import short_id
 
 MAX_SITE_NAME = 32  # characters; a name must fit into a column of the view
@@ -20,7 +20,7 @@ _REFUSING = re.compile(r"(?<!\S)/\S+(?= refused: )")  # an address that works ne
 
 def is_valid_name(name: str) -> bool:
     """Whether a text can be a site's name. Two dots are kept for the ends of PeerIds."""
-    is_plain = name.isprintable() and name == name.strip() and ".." not in name
+    is_plain = is_printable_name(name) and name == name.strip() and ".." not in name
     return is_plain and 0 < len(name) <= MAX_SITE_NAME
 
 
@@ -120,7 +120,7 @@ def check_sites(config: Sections) -> None:
 def _check_names(config: Sections) -> None:
     swarm = config.swarm
     for name in swarm.sites:
-        if not (name.strip() and name.isprintable() and len(name) <= MAX_SITE_NAME):
+        if not (name.strip() and is_printable_name(name) and len(name) <= MAX_SITE_NAME):
             raise ConfigError(
                 f"swarm.sites has the name {quoted(name)}: use 1 to {MAX_SITE_NAME} characters."
             )

@@ -23,3 +23,8 @@ CIRCUIT = "/p2p-circuit"
 def is_hidden(addrs: Iterable[str]) -> bool:
     """Whether a member with these addresses expects that others cannot dial it directly."""
     return any(CIRCUIT in address for address in addrs)
+
+
+def lacks_relay(addrs: Iterable[str]) -> bool:
+    """Whether a member with these addresses is hidden, and has no relay."""
+    return any(address.startswith(CIRCUIT) for address in addrs)

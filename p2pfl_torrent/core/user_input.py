@@ -8,7 +8,12 @@ from collections.abc import Iterable, Sequence
 from typing import Any, TypeGuard
 
 MAX_DIGITS = 100  # of a whole number; Python cannot print thousands, or make a float of them
+MAX_COMPOSED = 4096  # characters; far above the limit of any name or secret
 
+JOINERS = "\u200c\u200d"
+"""The zero-width non-joiner and joiner, which Persian, Indic scripts and emojis need."""
+
+_JOINER_IN_WORD = re.compile(rf"(?<=[^\x00-\x7f{JOINERS}])[{JOINERS}]")
 _BEFORE_ADDRESS = re.compile(
     r"(^|=)[A-Za-z]:/[^=:]*?(?=/(?:ip[46]|dns[46]?)/[^/]+/(?:tcp/\d|(?:wss?|tls)/)|/dnsaddr/)"
 )
@@ -34,7 +39,9 @@ def match_word(text: str, known: Iterable[str]) -> str:
 
 
 def _simplify(text: str) -> str:
-    return re.sub(r"[\s-]+", "_", unicodedata.normalize("NFKC", text).strip().lower())
+    return re.sub(
+        r"[\s-]+", "_", unicodedata.normalize("NFKC", text[:MAX_COMPOSED]).strip().lower()
+    )
 
 
 def normalize_name(text: str) -> str:
@@ -42,7 +49,20 @@ def normalize_name(text: str) -> str:
 
     macOS may store an accent as a separate character, and a no-break space looks like any other.
     """
-    return re.sub(r"\s", " ", unicodedata.normalize("NFC", repair_text(text)))
+    return re.sub(r"\s", " ", compose(repair_text(text)))
+
+
+def compose(text: str) -> str:
+    """Return a text in Unicode's form NFC, unless it is too long to be a name or a secret.
+
+    Sorting a row of accents takes quadratic time, so a longer text is left to be refused.
+    """
+    return text if len(text) > MAX_COMPOSED else unicodedata.normalize("NFC", text)
+
+
+def is_printable_name(text: str) -> bool:
+    """As ``str.isprintable``, but a joiner may follow a character that is not in ASCII."""
+    return _JOINER_IN_WORD.sub("", text).isprintable()
 
 
 def repair_text(text: str) -> str:

@@ -200,6 +200,10 @@ class MembershipDriver:
         """See ``Membership.set_classes``."""
         self._apply(self.machine.set_classes(entry))
 
+    def set_no_path(self, member: PeerId | None) -> None:
+        """See ``Membership.set_no_path``."""
+        self._apply(self.machine.set_no_path(member))
+
     def set_spread(self, seconds: float) -> None:
         """See ``Membership.set_spread``."""
         self._apply(self.machine.set_spread(seconds))

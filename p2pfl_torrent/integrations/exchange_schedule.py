@@ -485,6 +485,9 @@ class ExchangeSchedule(ABC):
         peer = replace(self._peer_plan, options={**options, "same": same}).make_peer()
         peer.schedule_link.expect_checkpoint(self._checkpoint_round)
         peer.schedule_link.expect_steps(self._plan.total)
+        found = self._training.samples() if self._num_samples is None else None
+        samples = self._num_samples if found is None else found.count
+        peer.schedule_link.describe_program(samples, self._training.step)
         with self._waiting(peer):
             self._peer = peer.__enter__()
         self._take_rounds(peer.config.rounds)

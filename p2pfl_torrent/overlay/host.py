@@ -47,7 +47,7 @@ from p2pfl_torrent.overlay.identity import Identity, is_peer_id
 from p2pfl_torrent.overlay.isolation import isolate_library
 from p2pfl_torrent.overlay.limits import HostLimits
 from p2pfl_torrent.overlay.peer_ids import libp2p_id
-from p2pfl_torrent.overlay.stream import Stream, StreamBroken, StreamPipe
+from p2pfl_torrent.overlay.stream import ProtocolRefused, Stream, StreamBroken, StreamPipe
 
 if TYPE_CHECKING:
     from libp2p.network.connection.swarm_connection import SwarmConn
@@ -308,7 +308,7 @@ class Host:
                 with trio.CancelScope(shield=True), trio.move_on_after(DISCONNECT_TIMEOUT):
                     await net.reset()
         if not agreed:
-            raise StreamBroken(f"{conn.muxed_conn.peer_id} does not speak {protocol}")
+            raise ProtocolRefused(f"{conn.muxed_conn.peer_id} does not speak {protocol}")
         net.set_protocol(TProtocol(protocol))
         self.network.count_stream(net)
         return Stream(net, protocol)

@@ -46,6 +46,10 @@ class StreamTimeout(StreamBroken):
     """
 
 
+class ProtocolRefused(StreamBroken):
+    """The other peer has answered that it does not offer the protocol."""
+
+
 class EndOfStream(StreamBroken):
     """The other side closed the stream normally, before the first requested byte."""
 

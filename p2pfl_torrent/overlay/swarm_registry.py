@@ -3,8 +3,8 @@
 The node itself is not a member: it does not judge whether peers are alive, no peer waits for it,
 and peers that have met do not need it any more.
 
-A swarm with a secret is filed under the authority that its secret seeds. Peers with other secrets
-cannot see it, and can use the same name.
+A swarm is filed by its name and by whom it admits: the authority that its secret seeds, its list,
+or its authorities. So a stranger can use the same name, and cannot occupy it.
 """
 
 from __future__ import annotations
@@ -15,10 +15,11 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
-from p2pfl_torrent.core.genesis import Genesis, decode_genesis, decode_terms, encode_terms
+from p2pfl_torrent.core.genesis import Genesis, Terms, decode_genesis, decode_terms, encode_terms
 from p2pfl_torrent.core.membership.admission import Admission
 from p2pfl_torrent.core.membership.credentials import (
     OTHER_SECRET,
+    AdmissionTerms,
     CredentialError,
     holds_secret,
     secret_terms,
@@ -62,6 +63,14 @@ class _Swarm:
     last_contact: float
 
 
+_Place = tuple[str, AdmissionTerms, str]
+"""What a swarm is filed by: the authority of its secret, its admission, and its name."""
+
+
+def _place(authority: str, terms: Terms) -> _Place:
+    return authority, terms.admission, terms.name
+
+
 class _Presented(NamedTuple):
     """A peer's credential, and the authority of the secret that it has proved to hold, if any."""
 
@@ -85,20 +94,28 @@ class SwarmRegistry:
         self._wall_clock = wall_clock
         self._credentials: dict[PeerId, _Presented] = {}
         self._max_swarms = max_swarms
-        self._swarms: dict[tuple[str, str], _Swarm] = {}  # by authority and name
+        self._swarms: dict[_Place, _Swarm] = {}
         self._by_id: dict[tuple[str, bytes], _Swarm] = {}  # by authority and swarm id
 
     def swarms(self) -> dict[str, int]:
         """The number of members of each swarm, by its name, without those that have left."""
         return {
             name: sum(record.status != LEFT for record in swarm.member_table)
-            for (_, name), swarm in self._swarms.items()
+            for (_, _, name), swarm in self._swarms.items()
         }
 
-    def admission_of(self, name: str) -> Admission | None:
-        """Who may take part in the swarm with this name and no secret; None if there is none."""
-        swarm = self._swarms.get(("", name))
-        return None if swarm is None else swarm.admission
+    def admissions_of(self, name: str, peer: PeerId | None = None) -> list[Admission]:
+        """Return who may take part in each swarm that has this name and no secret.
+
+        Args:
+            peer: only the swarms that this peer has chosen. A stranger's may list or revoke it too.
+        """
+        return [
+            swarm.admission
+            for (authority, _, each), swarm in self._swarms.items()
+            if not authority and each == name
+            if peer is None or peer in swarm.member_table or swarm.admission.credential(peer)
+        ]
 
     def are_in_one_swarm(self, *peers: str) -> bool:
         """Whether there is a running swarm of which all these peers are admitted members."""
@@ -133,7 +150,7 @@ class SwarmRegistry:
             return self._credentials[peer].authority
         # Strangers can push a member's credential out, but its swarm still has it.
         admitting = (each for each in self._swarms.values() if not each.admission.is_unknown(peer))
-        return next((swarm.authority for swarm in admitting), "")
+        return next((swarm.authority for swarm in admitting if swarm.authority), "")
 
     def _refusal(self, admission: Admission, peer: PeerId) -> Refused | None:
         """The reason why a peer may not ask about this swarm, or None if it may."""
@@ -172,7 +189,7 @@ class SwarmRegistry:
         authority = self._authority_of(sender)
         if bool(authority) != (terms.admission.policy == "secret"):
             return Refused(OTHER_SECRET)
-        swarm = self._swarms.get((authority, terms.name))
+        swarm = self._swarms.get(_place(authority, terms))
         if swarm is None or self._has_ended(swarm):
             if not join.genesis:
                 return Refused("no peer has started this swarm yet")
@@ -228,8 +245,8 @@ class SwarmRegistry:
     def _admission_for(self, authority: str, genesis: Genesis) -> Admission:
         """The admission check of the name's earlier swarm, with its revocations, or a new one."""
         terms = genesis.terms
-        old = self._swarms.get((authority, terms.name))
-        if old is not None and old.genesis.terms.admission == terms.admission:
+        old = self._swarms.get(_place(authority, terms))
+        if old is not None:
             return old.admission
         checked = secret_terms(authority) if authority else terms.admission
         return Admission(checked, terms.name, self._verify, self._wall_clock())
@@ -237,16 +254,16 @@ class SwarmRegistry:
     def _register(self, authority: str, genesis: Genesis) -> _Swarm:
         """Register a new swarm, which replaces an old one of the same name."""
         admission = self._admission_for(authority, genesis)
-        if (old := self._swarms.get((authority, genesis.terms.name))) is not None:
+        if (old := self._swarms.get(_place(authority, genesis.terms))) is not None:
             self._remove_swarm(old)
         member_table = MemberTable(genesis.swarm_id, self._verify, admission.verify_member)
         swarm = _Swarm(authority, genesis, member_table, admission, self._clock())
-        self._swarms[authority, genesis.terms.name] = swarm
+        self._swarms[_place(authority, genesis.terms)] = swarm
         self._by_id[authority, genesis.swarm_id] = swarm
         return swarm
 
     def _remove_swarm(self, swarm: _Swarm) -> None:
-        del self._swarms[swarm.authority, swarm.genesis.terms.name]
+        del self._swarms[_place(swarm.authority, swarm.genesis.terms)]
         del self._by_id[swarm.authority, swarm.genesis.swarm_id]
 
     def _note_contact(self, swarm: _Swarm, sender: PeerId) -> None:

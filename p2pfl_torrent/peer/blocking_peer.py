@@ -86,7 +86,7 @@ class Peer(BasePeer):
         self._thread.start()
         try:
             with self._output.shown(JOINING):
-                self._thread.wait_until_joined(self._feed.warnings.issue)  # it can take a day
+                self._thread.wait_until_joined(self._check_joining)  # it can take a day
             self._thread.raise_if_interrupted()
             if self._thread.error is None:
                 with self._reading_state():
@@ -99,6 +99,12 @@ class Peer(BasePeer):
             self._leave_at_once()
             raise error
         return self
+
+    def _check_joining(self) -> None:
+        self._feed.warnings.issue()
+        if (error := self._runner.overdue_failure()) is not None:
+            self._thread.is_abandoned = True
+            raise error
 
     def __exit__(
         self,

@@ -13,7 +13,12 @@ from pathlib import Path
 import trio
 
 from p2pfl_torrent.core.errors import P2PFLError, RemoteProtocolError, quoted
-from p2pfl_torrent.core.membership.admission import EMPTY_REVOCATIONS_DIGEST, ShareRevocations
+from p2pfl_torrent.core.membership.admission import (
+    EMPTY_REVOCATIONS_DIGEST,
+    NO_REVOCATIONS,
+    Admission,
+    ShareRevocations,
+)
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.drivers.interfaces import EdgeClosedError
 from p2pfl_torrent.overlay.addresses import is_loopback, with_peer_id
@@ -45,6 +50,8 @@ from p2pfl_torrent.protocols.admission_protocol import (
 from p2pfl_torrent.protocols.member_protocol import PROTOCOL_ID as MEMBERS
 
 log = logging.getLogger(__name__)
+
+UNKNOWN_SWARM = "This bootstrap peer does not know that swarm."
 
 OnReady = Callable[[tuple[str, ...]], None]
 
@@ -141,24 +148,35 @@ class BootstrapAdmission:
             self._warn(reason)
 
     def answer(self, request: AdmissionRequest, peer: PeerId) -> AdmissionResponse:
-        """Answer a request. About a swarm, a stranger learns only which revocations are known."""
-        has_secret = isinstance(request, Present) and bool(request.authority)
-        admission = None if has_secret else self._registry.admission_of(request.swarm)
+        """Answer a request. A stranger learns nothing about a swarm's revocations."""
+        own = self._registry.admissions_of(request.swarm, peer)
         if isinstance(request, Present):
             self._registry.store_credential(peer, request.credential, request.authority)
-            return Admitted(
-                b"", EMPTY_REVOCATIONS_DIGEST if admission is None else admission.digest()
-            )
-        if admission is None:
-            return NotAdmitted("This bootstrap peer does not know that swarm.", b"")
-        answer = exchange_revocations(admission, request, peer)
+            has_own = own and not request.authority
+            return Admitted(b"", own[0].digest() if has_own else EMPTY_REVOCATIONS_DIGEST)
+        answer: AdmissionResponse = NotAdmitted(UNKNOWN_SWARM, b"")
+        # An authority that revokes is no member, so each swarm of that name checks the signatures.
+        for admission in self._registry.admissions_of(request.swarm):
+            try:
+                missing = exchange_revocations(admission, request, peer)
+            except RemoteProtocolError:
+                if own == [admission]:
+                    raise
+                continue
+            if admission in own:
+                answer = missing
+            elif isinstance(answer, NotAdmitted):
+                answer = Revoked(request.swarm, NO_REVOCATIONS)
+            self._share_revocations(admission, peer)
+        return answer
+
+    def _share_revocations(self, admission: Admission, sender: PeerId) -> None:
         for effect in admission.take_effects():
             if isinstance(effect, ShareRevocations):
-                revocation = Revoked(request.swarm, effect.revocations)
-                for other in map(PeerId, self._host.connected_peers() - {peer}):
-                    if not admission.is_unknown(other):  # it has presented a credential
+                revocation = Revoked(admission.swarm, effect.revocations)
+                for other in map(PeerId, self._host.connected_peers() - {sender}):
+                    if admission in self._registry.admissions_of(admission.swarm, other):
                         self._nursery.start_soon(self._send, other, revocation)
-        return answer
 
     async def _send(self, peer: PeerId, revocation: Revoked) -> None:
         try:

@@ -24,6 +24,7 @@ from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer.blocking_peer import Peer
 from p2pfl_torrent.peer.member.inputs import list_sources
 from p2pfl_torrent.peer.model.local_model import Evaluate
+from p2pfl_torrent.peer.node.local_peer import AddressPrinter
 from p2pfl_torrent.peer.ranks.distributed_peer import DistributedPeer
 from p2pfl_torrent.runlog.sources.error_output import print_errors_briefly
 
@@ -139,7 +140,7 @@ def plan_peer(
     function = caller.__name__
     if options.setdefault("show_progress", True):
         print_errors_briefly()
-    options.setdefault("on_address", _print_address)
+    options.setdefault("on_address", AddressPrinter(_print_address))
     if not isinstance(model, Module):
         raise ConfigError(f"The model is {quoted(model)}: give {function} {_wanted_model(model)}.")
     if is_configuration(address):

@@ -19,6 +19,7 @@ from p2pfl_torrent.learning.class_labels import has_private_head
 from p2pfl_torrent.learning.corrections.corrected_steps import CorrectedSteps
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.learning.weight_sample import WeightSample
+from p2pfl_torrent.peer.joining.site_return import Program
 from p2pfl_torrent.peer.model.local_model import LocalModel
 from p2pfl_torrent.peer.model.network_thread import NetworkThread
 from p2pfl_torrent.peer.model.same_values import meanings
@@ -158,6 +159,11 @@ class ScheduleLink:
         """As ``PeerRunner.expect_steps``."""
         if self.parts is not None:
             self.parts.runner.expect_steps(steps)
+
+    def describe_program(self, samples: int | None, step: int) -> None:
+        """Set ``PeerRunner.program``, before joining."""
+        if self.parts is not None:
+            self.parts.runner.program = Program(samples, step)
 
     def check_model(self) -> None:
         """Raise ConfigError if the model no longer has the tensors that the peer exchanges."""

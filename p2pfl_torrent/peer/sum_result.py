@@ -16,6 +16,7 @@ import numpy.typing as npt
 from p2pfl_torrent.config import PeerConfig, SiteNames
 from p2pfl_torrent.core.errors import SumError, quoted
 from p2pfl_torrent.core.number_conversion import as_float
+from p2pfl_torrent.core.user_input import is_printable_name
 from p2pfl_torrent.core.value_sums.exact import check_size, unpack
 from p2pfl_torrent.core.value_sums.messages import MAX_DIMENSIONS, MAX_NAME, MAX_SHOWN, Result
 from p2pfl_torrent.core.value_sums.places import (
@@ -126,7 +127,7 @@ def _shown(given: Mapping[str, Any]) -> dict[str, float]:
         name: number
         for name, value in given.items()
         if (number := as_float(value)) is not None
-        if 0 < len(name) <= MAX_NAME and name.isprintable()
+        if 0 < len(name) <= MAX_NAME and is_printable_name(name)
     }
     if not len(given) == len(shown) <= MAX_SHOWN:
         raise SumError(
@@ -227,7 +228,7 @@ class CallOrigins:
 
     def current(self, name: object) -> Origin:
         """Return the origin of the call that this thread makes; SumError if the name is invalid."""
-        if not isinstance(name, str) or len(name) > MAX_CALL_NAME or not name.isprintable():
+        if not isinstance(name, str) or len(name) > MAX_CALL_NAME or not is_printable_name(name):
             raise SumError(
                 f"{quoted(name)} cannot name a sum: use a text of up to {MAX_CALL_NAME} characters."
             )

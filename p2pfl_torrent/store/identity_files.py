@@ -18,6 +18,7 @@ from p2pfl_torrent.store.store_errors import StoreError, storage_error
 from p2pfl_torrent.system.files import open_file, read_file, remove
 
 SECRET_FILE = "secret"
+RECEIVED_FILE = "secret-received"  # is empty, and exists if another site has drawn the secret
 _SECRET = re.compile(rb"[a-z2-7]{32}")
 _MAX_BYTES = 64
 
@@ -65,8 +66,17 @@ def load_secret(state_dir: Path) -> str:
     return data.decode()
 
 
-def save_secret(state_dir: Path, secret: str) -> None:
+def is_secret_received(state_dir: Path) -> bool:
+    """Whether the stored secret has come from another site."""
+    return os.path.exists(state_dir / RECEIVED_FILE)
+
+
+def save_secret(state_dir: Path, secret: str, *, is_received: bool = False) -> None:
     """Store a secret, or delete the stored one if it is empty. StoreError if that fails."""
+    if not is_received:
+        remove(state_dir / RECEIVED_FILE)
+    elif not is_secret_received(state_dir):
+        replace_file(state_dir / RECEIVED_FILE, [])
     if secret:
         replace_file(state_dir / SECRET_FILE, [secret.encode()])
     else:

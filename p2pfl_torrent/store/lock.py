@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from p2pfl_torrent.store.store_errors import StoreError, storage_error
-from p2pfl_torrent.system.files import open_descriptor, try_lock
+from p2pfl_torrent.system.files import lock_directory, open_descriptor, try_lock
 from p2pfl_torrent.system.processes import after_fork_in_child
 
 LOCK_FILE = "lock"
@@ -64,8 +64,35 @@ def locked(state_dir: Path, name: str = LOCK_FILE) -> Iterator[None]:
                 "storage.state_dir."
             )
         _held[descriptor] = state_dir.resolve()
+        with _spared_by_cleaners(state_dir):
+            yield
+    finally:
+        _close(descriptor)
+
+
+def is_locked(state_dir: Path, name: str) -> bool:
+    """Whether a peer has locked a directory. OSError if it has no such file, or no locks."""
+    descriptor = open_descriptor(state_dir / name, os.O_RDWR)
+    try:
+        return not try_lock(descriptor, is_shared=True)
+    finally:
+        os.close(descriptor)
+
+
+@contextmanager
+def _spared_by_cleaners(directory: Path) -> Iterator[None]:
+    """Lock the directory itself: ``systemd-tmpfiles`` then deletes no old files below it."""
+    descriptor = lock_directory(directory)
+    if descriptor is not None:
+        _held[descriptor] = None
+    try:
         yield
     finally:
-        if descriptor in _held:  # a forked child has closed it already
-            del _held[descriptor]
-            os.close(descriptor)
+        if descriptor is not None:
+            _close(descriptor)
+
+
+def _close(descriptor: int) -> None:
+    if descriptor in _held:  # a forked child has closed it already
+        del _held[descriptor]
+        os.close(descriptor)

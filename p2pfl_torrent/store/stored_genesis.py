@@ -68,6 +68,23 @@ def has_begun(state_dir: Path) -> bool:
     return (state_dir / "published.manifest").exists() or has_finished_round(state_dir)
 
 
+def last_stored_round(state_dir: Path) -> int | None:
+    """Return the last round with a checkpoint; None unless the peer has begun, as in ``has_begun``.
+
+    It opens no file, so the directory need not be locked.
+    """
+    names = (path.stem.removeprefix("round-") for path in state_dir.glob("checkpoints/round-*"))
+    last = max((int(name) for name in names if name.isdecimal()), default=0)
+    return last if last or (state_dir / "published.manifest").exists() else None
+
+
+def seconds_in_swarm(state_dir: Path) -> float:
+    """Return the time from joining to the last checkpoint; 0 if that is not known."""
+    with suppress(OSError):
+        return (state_dir / "checkpoints").stat().st_mtime - _path(state_dir).stat().st_mtime
+    return 0.0
+
+
 def holds_open_run(state_dir: Path) -> bool:
     """Whether a directory holds a run that has begun, and that admits everybody."""
     with suppress(StoreError):  # a damaged file is reported when the peer starts

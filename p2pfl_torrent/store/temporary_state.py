@@ -1,7 +1,8 @@
 """The state directory of a peer without ``storage.state_dir``.
 
-A peer that is killed leaves it behind. It names the command that has made it, so that a repetition
-of that command finds it. Other peers delete it after a week: it holds the others' updates.
+A peer that is killed leaves it behind. Its file ``command`` describes the start that has made it,
+so that a later start can find out whether it is the same site. Other peers delete it after a week
+at the latest: it holds the others' updates.
 """
 
 from __future__ import annotations
@@ -9,53 +10,139 @@ from __future__ import annotations
 import hashlib
 import os
 import socket
+import time
 from contextlib import ExitStack, suppress
+from dataclasses import dataclass
 from pathlib import Path
+from typing import Literal
 
-from p2pfl_torrent.store.lock import locked
+import msgspec
+
+from p2pfl_torrent.core.decoding import MALFORMED, prepared
+from p2pfl_torrent.store.lock import is_locked, locked
 from p2pfl_torrent.store.store_errors import StoreError
 from p2pfl_torrent.system.files import (
     make_temporary_directory,
     read_file,
     remove,
     remove_directory,
+    replace,
     write_private_file,
 )
 
 IN_USE = "in-use"  # is locked by the process that has the directory
-COMMAND = "command"  # the command's hash; empty if no command may take the directory
+COMMAND = "command"  # an ``Origin`` as JSON; with any other content, no start takes the directory
 KEPT_SECONDS = 7 * 86400
+LOCK_ATTEMPTS = 5  # since other starts lock the file for a moment, to see whether it is in use
+LOCK_PAUSE = 0.02  # seconds
+
+
+class Command(msgspec.Struct, frozen=True):
+    """The hashes of a working directory and of each argument."""
+
+    directory: str
+    arguments: tuple[str, ...]
+
+
+class Origin(msgspec.Struct, frozen=True):
+    """The evidence about the site that has a directory. It has hashes in place of private texts.
+
+    Attributes:
+        program: the script.
+        commands: those with which the site was started, the latest last.
+        task: what a launcher or the configuration gives each task, such as its number.
+        environment: the value of each variable.
+        read_variables: the names of those that the script reads.
+        secret: the swarm's secret, if the site was given one.
+        nodes: ``network.bootstrap``, without secrets.
+        samples: the site's number of samples; None if the program has not stated it.
+        is_given_up: whether a later start has begun anew, so that none takes the directory.
+        was_alone: whether that start has first waited in vain for any member.
+    """
+
+    version: Literal[1]
+    program: str
+    commands: tuple[Command, ...]
+    task: str
+    environment: dict[str, str]
+    read_variables: tuple[str, ...]
+    secret: str
+    nodes: tuple[str, ...]
+    samples: int | None
+    is_given_up: bool = False
+    was_alone: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class OtherState:
+    """Another temporary state directory of this user and machine.
+
+    Attributes:
+        is_left: whether no process has it.
+        idle_seconds: since its last change.
+    """
+
+    path: Path
+    origin: Origin
+    is_left: bool
+    idle_seconds: float
 
 
 class TemporaryState:
-    """A temporary state directory of this process."""
+    """A temporary state directory of this process.
+
+    Attributes:
+        origin: None while no other start may take the directory.
+    """
 
     def __init__(self, path: Path) -> None:
         self.path = path
+        self.origin: Origin | None = None
         self._lock = ExitStack()
 
     @classmethod
     def create(cls) -> TemporaryState:
-        """Create a directory that no command takes yet."""
+        """Create a directory that no other start takes yet."""
         state = cls(make_temporary_directory(_prefix()))
         with suppress(StoreError):  # on a drive without locks, no other process may take it
-            state._take()
-            state._write_command("")  # other peers look at no directory without this file
+            state._lock.enter_context(locked(state.path, IN_USE))
+            state._write_command(b"")  # other peers look at no directory without this file
         return state
 
-    def _take(self) -> TemporaryState:
-        """Lock the directory; StoreError if another peer has it, or its drive has no locks."""
-        self._lock.enter_context(locked(self.path, IN_USE))
-        return self
+    @classmethod
+    def take(cls, other: OtherState) -> TemporaryState | None:
+        """Lock a leftover; None if another process has taken or changed it meanwhile."""
+        state = cls(other.path)
+        for _ in range(LOCK_ATTEMPTS):
+            try:
+                state._lock.enter_context(locked(other.path, IN_USE))
+            except StoreError:
+                time.sleep(LOCK_PAUSE)
+                continue
+            state.origin = _read_origin(other.path)
+            if state.origin == other.origin:
+                return state
+            state.release()
+            break
+        return None
 
-    def set_command(self, command: str) -> None:
-        """Choose the command that takes the directory if it is left behind; empty for none."""
+    def set_origin(self, origin: Origin | None) -> None:
+        """Describe the site that may take the directory if it is left behind."""
+        self.origin = origin
         if (self.path / COMMAND).exists():  # else the directory has no lock
-            self._write_command(command)
+            self._write_command(b"" if origin is None else msgspec.json.encode(origin))
 
-    def _write_command(self, command: str) -> None:
+    def give_up(self, *, was_alone: bool = False) -> None:
+        """Keep later starts from taking the directory."""
+        if self.origin is not None:
+            origin = msgspec.structs.replace(self.origin, is_given_up=True, was_alone=was_alone)
+            self.set_origin(origin)
+
+    def _write_command(self, data: bytes) -> None:
+        draft = self.path / f"{COMMAND}.tmp"
         with suppress(OSError):  # such as a full disk, which the peer reports
-            write_private_file(self.path / COMMAND, command.encode(), overwrite=True)
+            write_private_file(draft, data, overwrite=True)
+            replace(draft, self.path / COMMAND)
 
     def release(self) -> None:
         """Leave the directory on the disk."""
@@ -68,19 +155,23 @@ class TemporaryState:
         self.release()
         remove_directory(self.path)
 
-    def take_leftovers(self, command: str) -> list[TemporaryState]:
-        """Lock the other directories of a command that no process has, and delete all old ones."""
+    def find_others(self) -> list[OtherState]:
+        """Return the other directories that have an origin, and delete all old leftovers."""
         own = self.path.stat()  # just created, so it has the time of the drive's clock
         found = []
         for path in sorted(self.path.parent.glob(f"{_prefix()}*")):
             with suppress(OSError, StoreError):
-                if path == self.path or path.lstat().st_uid != own.st_uid:
+                is_ours = path.lstat().st_uid == own.st_uid and (path / COMMAND).exists()
+                if path == self.path or not is_ours:
                     continue
-                owner = read_file(path / COMMAND)
-                if own.st_mtime - _last_change(path) > KEPT_SECONDS:
-                    TemporaryState(path)._take().delete()
-                elif command and owner == command.encode():
-                    found.append(TemporaryState(path)._take())
+                idle_seconds = own.st_mtime - _last_change(path)
+                is_left = not is_locked(path, IN_USE)
+                if is_left and idle_seconds > KEPT_SECONDS:
+                    old = TemporaryState(path)
+                    old._lock.enter_context(locked(path, IN_USE))
+                    old.delete()
+                elif (origin := _read_origin(path)) is not None:
+                    found.append(OtherState(path, origin, is_left, idle_seconds))
         return found
 
 
@@ -90,11 +181,28 @@ def make_lasting(state_dir: Path) -> None:
         remove(state_dir / COMMAND)
 
 
+def machine_name() -> str:
+    """Return a short hash of this machine's name, for the names of files."""
+    return hashlib.sha256(os.fsencode(socket.gethostname())).hexdigest()[:8]
+
+
 def _prefix() -> str:
     # On a network drive, the locks of other machines may be invisible.
-    machine = hashlib.sha256(os.fsencode(socket.gethostname())).hexdigest()[:8]
-    return f"p2pfl-torrent-{machine}-"
+    return f"p2pfl-torrent-{machine_name()}-"
+
+
+def _read_origin(directory: Path) -> Origin | None:
+    try:
+        origin: Origin = msgspec.json.decode(read_file(directory / COMMAND), type=prepared(Origin))
+    except (OSError, *MALFORMED):
+        return None
+    return origin
 
 
 def _last_change(directory: Path) -> float:
-    return max(each.lstat().st_mtime for each in directory.iterdir())
+    """Return when a peer has last written to a directory. Giving it up does not count."""
+    changes = []
+    for each in directory.iterdir():
+        with suppress(FileNotFoundError):  # a running peer has just renamed it
+            changes.append(0.0 if each.name == COMMAND else each.lstat().st_mtime)
+    return max(changes, default=0.0)

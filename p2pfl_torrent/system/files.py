@@ -395,6 +395,16 @@ def try_lock(descriptor: int, *, is_shared: bool = False) -> bool:
     return True
 
 
+def lock_directory(path: AnyPath) -> int | None:
+    """Take a shared lock on a directory, if possible. Returns any descriptor to close."""
+    descriptor = None
+    if sys.platform != "win32":
+        with suppress(OSError):  # some drives cannot lock directories
+            descriptor = os.open(path, os.O_RDONLY)
+            try_lock(descriptor, is_shared=True)
+    return descriptor
+
+
 def command_to_make_private(path: Path) -> str | None:
     """Return the command that keeps other users from reading a file.
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from p2pfl_torrent.cli import program_copy
-from p2pfl_torrent.config.swarm_secret import SECRET_VARIABLE, new_secret
+from p2pfl_torrent.config.swarm_secret import launcher_variables, new_secret
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.overlay.identity import Identity, virtual_seed
 from p2pfl_torrent.store.identity_files import load_secret, save_secret
@@ -40,8 +40,8 @@ def store_secret(plan: Plan, state_of: Callable[[str], Path]) -> None:
 
 
 def secret_variable(state_of: Callable[[str], Path]) -> dict[str, str]:
-    """Return the variable that gives a node the secret. As an argument, ``ps`` would show it."""
-    return {SECRET_VARIABLE: load_secret(state_of(BOOTSTRAP))}
+    """Return the variables that give a node the secret. As an argument, ``ps`` would show it."""
+    return launcher_variables(load_secret(state_of(BOOTSTRAP)))
 
 
 def store_peer_keys(

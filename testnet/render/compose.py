@@ -9,7 +9,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from p2pfl_torrent.config.swarm_secret import SECRET_VARIABLE
+from p2pfl_torrent.config.swarm_secret import SECRET_VARIABLE, launcher_variables
 from testnet.backends.containers import SHARED_MEMORY, temporary_options
 from testnet.plans.plan import Limits, PeerPlan
 from testnet.programs.inputs import container_user
@@ -74,7 +74,7 @@ def _peer(fleet: RenderedFleet, peer: PeerPlan) -> dict[str, Any]:
         "stop_grace_period": "15s",
         "deploy": {"resources": _resources(peer)},
     }
-    service["environment"][SECRET_VARIABLE] = fleet.secret
+    service["environment"] |= launcher_variables(fleet.secret)
     if peer.name in fleet.peer_keys:
         service["environment"][fleet_objects.PEER_KEY_VARIABLE] = fleet.peer_keys[peer.name]
     if peer.mounts:

@@ -10,7 +10,7 @@ import re
 from collections.abc import Sequence
 from typing import Any
 
-from p2pfl_torrent.config.swarm_secret import SECRET_VARIABLE
+from p2pfl_torrent.config.swarm_secret import DRAWN_VARIABLE, SECRET_VARIABLE
 from testnet.plans.plan import LinkShape, PeerPlan
 from testnet.plans.run_addresses import PORT
 from testnet.programs.inputs import container_user
@@ -117,7 +117,7 @@ def _job(fleet: RenderedFleet, name: str, own: str, peers: Sequence[PeerPlan]) -
     script = fleet.peer_script(
         _bootstrap_name(name), f"$(({first.number} + JOB_COMPLETION_INDEX))", first.name
     )
-    variables = fleet.variables(first)
+    variables = {**fleet.variables(first), DRAWN_VARIABLE: "1"}
     container = {
         **_container("peer", fleet.image, script),
         "env": [

@@ -20,7 +20,7 @@ bittorrent: {{timeout: {wait}, linger: 600.0}}
 task: {{epochs: {epochs}}}
 """
 FOR_EVER = 1_000_000  # epochs
-ADDRESS = re.compile(rb"(/ip4/127\.0\.0\.1/tcp/\d+/p2p/\w+/secret/\w+)\r\n")
+ADDRESS = re.compile(rb"(/ip4/127\.0\.0\.1/tcp/\d+/p2p/\w+)\r\n")
 
 
 class Member(Terminal):

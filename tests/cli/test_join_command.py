@@ -43,7 +43,8 @@ def test_two_members_meet_at_a_bootstrap_node(tmp_path: Path) -> None:
     reports = [json.loads(result.read_text()) for result in results]
     for (out, errors), result in zip(outputs, reports, strict=True):
         assert errors == ""
-        assert f"{result['addrs'][0]}/secret/" in out
+        assert result["addrs"][0] in out
+        assert "/secret/" not in out
         assert result["peer_id"] in result["addrs"][0]
         assert [each["round"] for each in result["rounds"]] == [1, 2]
         assert re.search(r"round 2 finished: .*  2 of 2 sites  .*model \w{8}$", out, re.MULTILINE)

@@ -20,7 +20,7 @@ from tests.peer.swarms import ANY_SECRET
 
 PREFIX = "p2pfl-torrent: "
 STRANGER = "12D3KooWGQmdpzHXCqLno4mMxWXKNFQHASBeF99gTm2JR8Vu5Bdc"
-KEPT_FILES = ("identity.key", "lock", "peer-id.txt", "ports.json", "secret")
+KEPT_FILES = ("identity.key", "lock", "peer-id.txt", "ports.json", "secret", "secret-received")
 KEY = bytes.fromhex("08011220") + bytes(range(32))  # a private key as libp2p writes it
 SWARM = "federate: {client_num: 2, join_timeout: 600.0, total_round_num: 3}\n"
 ONCE = "topology: {max_connection_attempts: 1}\n"  # other tests cover repeated attempts

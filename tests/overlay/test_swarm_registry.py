@@ -131,13 +131,12 @@ def test_only_admitted_peers_learn_about_a_closed_swarm(registry: SwarmRegistry)
         for answer in (ask(B, credential, terms), ask(B, credential, open_terms)):
             assert isinstance(answer, Refused)
         assert isinstance(registry.answer(sync, B), Refused)
-    assert isinstance(ask(B, invited(B), open_terms), Mismatch)
+    assert isinstance(ask(B, invited(B), open_terms), Refused), "that would be another swarm"
     assert isinstance(ask(B, invited(B), terms), Welcome)
     answer = registry.answer(sync, B)
     assert isinstance(answer, Statements)
     assert answer.digest != digest
-    swarm_admission = registry.admission_of("swarm")
-    assert swarm_admission is not None
+    [swarm_admission] = registry.admissions_of("swarm", B)
     revocation = Revocation(1, "swarm", B, int(time.time()), "boss")
     swarm_admission.receive_revocations(
         msgspec.msgpack.encode([sign_revocation(revocation, sign_as("boss")).wire])

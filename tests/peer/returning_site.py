@@ -1,13 +1,15 @@
 """A site without ``state_dir``, for tests that end it and repeat its command.
 
-It takes the first site's address, if any, as its argument. Before each step it prints the step and
-follows an order from its standard input. Site n adds n to its weight in each step.
+It takes the first site's address, if any, as an argument. With ``--resume=N`` it has done N steps.
+Before each step it prints the step and follows an order from its standard input. Site n adds n to
+its weight in each step.
 """
 
 import os
 import signal
 import sys
 import warnings
+from pathlib import Path
 
 import torch
 
@@ -16,17 +18,23 @@ from p2pfl_torrent import agree, attach
 ROUNDS = 4
 
 
-def train(number, address, config):
-    model = torch.nn.Linear(int(os.environ.get("WIDTH", 1)), 1, bias=False)
+def number_in(name):
+    file = Path(os.environ["TMPDIR"], name)
+    return int(file.read_text()) if file.exists() else 1
+
+
+def train(number, address, config, options):
+    model = torch.nn.Linear(number_in("width"), 1, bias=False)
     torch.nn.init.zeros_(model.weight)
     site = attach(
         model,
         address,
         config=config,
-        num_samples=1,
+        num_samples=number_in("samples"),
+        steps_done=int(options.get("--resume", 0)),
         total_steps=ROUNDS,
         rounds=ROUNDS,
-        show_progress=False,
+        show_progress="SHOWS_PROGRESS" in os.environ,
     )
     while not site.is_finished:
         print("round", site.steps_done + 1, flush=True)
@@ -46,7 +54,9 @@ def main():
     warnings.showwarning = lambda message, *where: print(message, file=sys.stderr, flush=True)
     if "HANDLES_SIGTERM" in os.environ:
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(130))
-    number, address = int(os.environ["SITE"]), sys.argv[1:]
+    options = dict(each.split("=") for each in sys.argv[1:] if each.startswith("--"))
+    number = int(options.get("--site") or os.environ["SITE"])
+    address = [each for each in sys.argv[1:] if not each.startswith("--")]
     config = {"peers": int(os.environ.get("PEERS", 2))}
     if "AGREES" in os.environ:
         common = agree(address, sums={"n": number}, config=config, show_progress=False)
@@ -54,7 +64,7 @@ def main():
         address, config = None, common.config
     for _ in range(int(os.environ.get("TRIALS", 1))):
         try:
-            train(number, address, config)
+            train(number, address, config, options)
         except RuntimeError:
             if "CATCHES" not in os.environ:
                 raise

@@ -24,6 +24,7 @@ from p2pfl_torrent import (
     join,
 )
 from p2pfl_torrent.cli import main
+from p2pfl_torrent.config.swarm_secret import without_secret
 from p2pfl_torrent.integrations.callback_arguments import CallbackArguments
 
 ADDRESS = "/ip4/127.0.0.1/tcp/44973/p2p/12D3KooWGQmdpzHXCqLno4mMxWXKNFQHASBeF99gTm2JR8Vu5Bdc"
@@ -42,7 +43,7 @@ def test_join_uses_auto_and_shows_its_address_and_rounds(capsys):
             peer.exchange(1)
     assert type(peer) is Peer
     shown = capsys.readouterr()
-    assert shown.out.splitlines() == list(peer.addrs)
+    assert shown.out.splitlines() == list(map(without_secret, peer.addrs))
     assert "federate.mode: auto chose reduce" in shown.err
     assert "round 1" in shown.err
 
@@ -85,7 +86,7 @@ def test_later_keys_and_arguments_replace_earlier_ones():
         ((nn.Linear(2, 2),), {"evaluate": {"loss": 1}}, "pass the function itself"),
         ((nn.Linear(2, 2),), {"evaluate": lambda: 1}, "with the model as its only argument"),
         ((nn.Linear(2, 2),), {"evaluate": lambda a, b: {}}, "with the model as its only argument"),
-        ((nn.Linear(2, 2), f"{ADDRESS}."), {}, f"'{ADDRESS}.' is not of the form"),
+        ((nn.Linear(2, 2), f"{ADDRESS}!"), {}, f"'{ADDRESS}!' is not of the form"),
     ],
 )
 def test_a_mistake_ends_the_program_with_one_line(arguments, options, sentence, capsys):

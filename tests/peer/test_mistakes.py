@@ -43,7 +43,7 @@ def _nothing_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[N
     assert [t for t in threading.enumerate() if t.name == "p2pfl-torrent"] == []
     # trio keeps idle worker threads for later calls. They are daemons, so the program can end.
     assert [t for t in threading.enumerate() if not t.daemon and t not in before] == []
-    directories.next_command(0)  # a cancelled member keeps its directory until the next peer
+    directories.count_peer()  # a cancelled member keeps its directory until the next peer
     assert list(temporary.iterdir()) == []
 
 

@@ -18,15 +18,28 @@ pytestmark = pytest.mark.slow
 
 
 class Site(Program):
+    printed = ""  # its address, once that has been read
+
     def line(self, start):
         """Return the rest of the next line that begins with this text."""
         for line in self.stdout:
+            if line.startswith("/ip4/"):
+                self.printed = line.strip()
             if line.startswith(start):
                 return line.removeprefix(start).strip()
         pytest.fail(f"no line {start!r}: {self.errors()}")
 
     def address(self):
         return "/ip4/" + self.line("/ip4/")
+
+    def error_line(self, start="This site"):
+        """Wait for a line of the standard error that begins with this text, and return it."""
+        deadline = time.monotonic() + 60
+        while time.monotonic() < deadline:
+            if found := re.search(f"(?m)^{start}.*\n", self.errors()):
+                return found[0]
+            time.sleep(0.02)
+        pytest.fail(f"no line {start!r}: {self.errors()}")
 
     def round(self):
         return int(self.line("round"))
@@ -57,7 +70,7 @@ def start(tmp_path):
     with ExitStack() as stack:
 
         def start(number, *address, **variables):
-            variables = {"SITE": str(number), "TMPDIR": str(tmp_path), **variables}
+            variables = {"SITE": str(number), "TMPDIR": str(tmp_path), "PEERS": "2", **variables}
             site = Site("tests.peer.returning_site", *address, environment=variables)
             return stack.enter_context(site)
 
@@ -68,11 +81,12 @@ def leftovers(tmp_path):
     return sorted(tmp_path.glob("p2pfl-torrent-*"))
 
 
-def run_until_round_3(start, count=2, **variables):
+def run_until_round_3(start, count=2, command=lambda number: (number,), **variables):
+    """``command`` returns the variable SITE and any options of the sites that join."""
     variables["PEERS"] = str(count)
     sites = [start(1, **variables)]
     address = sites[0].address()
-    sites += [start(number, address, **variables) for number in range(2, count + 1)]
+    sites += [start(*command(number), address, **variables) for number in range(2, count + 1)]
     for site in sites:
         site.order(times=2)
     for site in sites:
@@ -165,15 +179,16 @@ def test_a_site_that_is_killed_again_while_it_looks_still_returns(start, tmp_pat
     assert (again.address(), again.round()) == (address, 3)
 
 
-def test_a_site_whose_model_has_changed_begins_anew(start):
+def test_a_site_whose_model_has_changed_begins_anew(start, tmp_path):
     address, (first, _) = run_until_round_3(start)
     first.end(signal.SIGKILL)
+    (tmp_path / "width").write_text("2")
 
-    again = start(1, WIDTH="2")
+    again = start(1)
     new_address = again.address()
 
     assert new_address != address
-    assert final_models(again, start(2, new_address, WIDTH="2")) == [1.5 * ROUNDS] * 2
+    assert final_models(again, start(2, new_address)) == [1.5 * ROUNDS] * 2
     assert "its model or its settings have changed" in again.errors()
 
 
@@ -191,7 +206,7 @@ def test_before_round_1_the_address_stays(start, tmp_path, variables):
 
 
 def test_a_copy_takes_a_directory_only_if_no_other_is_free(start, tmp_path):
-    address, (_, second, third) = run_until_round_3(start, 3)
+    address, (_, second, third) = run_until_round_3(start, 3, lambda number: (2,))
     second.end(signal.SIGKILL)
     second = start(2, address, PEERS="3")
     assert second.round() == 3
@@ -205,6 +220,115 @@ def test_a_copy_takes_a_directory_only_if_no_other_is_free(start, tmp_path):
     assert len(leftovers(tmp_path)) == 4
     assert sum(map(has_begun, leftovers(tmp_path))) >= 3
     assert "several copies of this command" in again.errors()
+
+
+@pytest.mark.parametrize(
+    ("options", "variables"),
+    [
+        pytest.param(["--resume=2"], {}, marks=pytest.mark.first_level),
+        (["--resume=1", "--output=elsewhere"], {"SLURM_JOB_ID": "8"}),
+    ],
+    ids=["a further flag", "an older checkpoint in a new job"],
+)
+def test_a_program_that_resumes_returns_with_other_arguments(start, tmp_path, options, variables):
+    address, (first, second) = run_until_round_3(start)
+    first.end(signal.SIGKILL)
+
+    again = start(1, *options, **variables)
+
+    assert (again.address(), again.round()) == (address, 3)
+    assert final_models(again, second) == [1.5 * ROUNDS] * 2
+    assert leftovers(tmp_path) == []
+
+
+@pytest.mark.parametrize(
+    ("options", "variables", "cause"),
+    [
+        pytest.param([], {"SLURM_ARRAY_TASK_ID": "2"}, None, marks=pytest.mark.first_level),
+        (["--resume=2"], {"SLURM_ARRAY_TASK_ID": "2"}, None),
+        ([], {"SITE": "5"}, "had another value of SITE"),
+        ([], {"P2PFL_TORRENT_SECRET": "the secret of yesterday's run"}, "had another secret"),
+        ([], {}, "had 1 samples, and this has 7"),
+        (["--rate=2"], {}, "has named no checkpoint's step"),
+        (["--resume=4"], {}, "had not come to step 4"),
+    ],
+    ids=["task", "task that resumes", "variable", "secret", "samples", "arguments", "step"],
+)
+def test_another_job_leaves_the_run_to_its_site(start, tmp_path, options, variables, cause):
+    address, (first, second) = run_until_round_3(start)
+    first.end(signal.SIGKILL)
+    if not (options or variables):
+        (tmp_path / "samples").write_text("7")
+
+    other = start(1, *options, **variables)
+    assert other.address() != address
+    if cause is not None:
+        warning = other.error_line()
+        assert re.search(f"a swarm still waits.*{cause}.*set state_dir to {tmp_path}", warning)
+    other.end(signal.SIGKILL)
+
+    (tmp_path / "samples").unlink(missing_ok=True)
+    again = start(1)
+    assert (again.address(), again.round()) == (address, 3)
+    assert final_models(again, second) == [1.5 * ROUNDS] * 2
+
+
+def test_of_two_sites_with_equal_data_each_resumes_its_own(start):
+    address, (first, *others) = run_until_round_3(start, 3, lambda n: (0, f"--site={n}"))
+    for site in others:
+        site.end(signal.SIGKILL)
+
+    again = [start(0, f"--site={n}", address, "--resume=2", PEERS="3") for n in (3, 2)]
+
+    assert [site.address() for site in again] == [site.printed for site in reversed(others)]
+    assert final_models(first, *again) == [2 * ROUNDS] * 3
+
+
+def test_a_site_without_a_leftover_does_not_take_another_site_s(start):
+    address, (_, second, third) = run_until_round_3(start, 3, lambda n: (0, f"--site={n}"))
+    second.end(signal.SIGKILL)
+    third.end(signal.SIGINT)
+
+    again = start(0, "--site=3", address, "--resume=2", PEERS="3")
+
+    assert again.address() != second.printed
+    assert "another site here has stopped too" in again.error_line()
+
+
+def test_other_data_after_agree_do_not_continue_the_run(start, tmp_path):
+    _, (first, _) = run_until_round_3(start, AGREES="1")
+    first.end(signal.SIGKILL)
+    (tmp_path / "samples").write_text("7")
+
+    other = start(1, AGREES="1")
+
+    assert other.wait() == 1
+    assert "that had 1 samples, and this one has 7" in other.errors()
+
+
+def test_failed_tries_do_not_pile_up_but_one_whose_swarm_may_run_stays(start, tmp_path):
+    _, (first, frozen) = run_until_round_3(start)
+    frozen.send_signal(signal.SIGSTOP)
+    first.end(signal.SIGKILL)
+    waiting = leftovers(tmp_path)
+
+    for number in range(3):
+        _, sites = run_until_round_3(start, SLURM_ARRAY_TASK_ID=str(number))
+        for site in sites:
+            site.end(signal.SIGKILL)
+
+    assert set(waiting) < set(leftovers(tmp_path))
+    assert len(leftovers(tmp_path)) == 2 + 2 * 2
+
+
+def test_a_crashed_site_names_the_time_for_which_the_others_wait(start):
+    _, (first, second) = run_until_round_3(start, SHOWS_PROGRESS="1")
+
+    first.end("raise")
+    second.order()
+
+    assert "the others wait up to 2 min for it" in first.errors()
+    assert re.search(r"round 3: waits up to (2 min|11\d s)", second.error_line("round 3: waits"))
 
 
 def test_the_next_trial_of_a_process_begins_anew(start):

@@ -16,7 +16,7 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.revision import REVISION, other_revision
 from p2pfl_torrent.drivers.interfaces import EdgeClosedError
 from p2pfl_torrent.overlay.identity import verify
-from p2pfl_torrent.peer.node.site_secret import SwarmSecret
+from p2pfl_torrent.peer.node.site_secret import Source, SwarmSecret
 from p2pfl_torrent.protocols import admission_protocol as protocol
 from p2pfl_torrent.protocols.admission_protocol import (
     MAX_NON_MEMBER_BYTES,
@@ -131,7 +131,7 @@ def test_the_vectors_of_the_specification(vector: dict[str, str]) -> None:
 
 def test_a_secret_gives_the_credential_of_the_specification_to_one_peer() -> None:
     vector = VECTORS["secret"]
-    authority = SwarmSecret(vector["text"], is_in_addresses=True).authority
+    authority = SwarmSecret(vector["text"], Source.DRAWN).authority
     credential = prove_secret(vector["peer"], authority.sign)
 
     assert (authority.peer_id, credential.hex()) == (vector["authority"], vector["credential"])

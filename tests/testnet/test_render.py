@@ -18,6 +18,7 @@ import yaml
 
 import testnet
 from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.config.swarm_secret import launcher_variables
 from p2pfl_torrent.overlay.identity import Identity
 from testnet.entry import main
 from testnet.plans import description
@@ -141,7 +142,7 @@ def test_gpus_are_requested_and_named() -> None:
     assert container["resources"]["limits"]["nvidia.com/gpu"] == "1"
     fleet = made()
     environment = composed(fleet)["services"]["peer-1"]["environment"]
-    assert environment == {"CUDA_VISIBLE_DEVICES": "", "P2PFL_TORRENT_SECRET": fleet.secret}
+    assert environment == {"CUDA_VISIBLE_DEVICES": "", **launcher_variables(fleet.secret)}
 
 
 def test_the_files_contain_the_configuration_and_the_bootstrap_key(tmp_path: Path) -> None:

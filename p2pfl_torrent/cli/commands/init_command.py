@@ -72,7 +72,7 @@ UNASKED_OPTIONS = {
 PROGRAM = "train.py"
 HAS_SECRET = (
     "Note: the swarm's file has its secret, with which anybody can join. Send it to the sites as "
-    "you would send a password, and do not commit it."
+    "you would send a password, and do not commit it: .gitignore lists it."
 )
 UNNAMED = (
     "Note: two studies with the same name, sites, model and settings are taken for one, and merge. "

@@ -120,6 +120,7 @@ def _peer(
     on_address: Callable[[str], None],
 ) -> Peer:
     from p2pfl_torrent.peer import Peer
+    from p2pfl_torrent.peer.node.local_peer import AddressPrinter
 
     calibration = list(trainer.batches()) if config.chunk.norm_policy == "recalibrate" else None
     return Peer(
@@ -132,7 +133,7 @@ def _peer(
             with_samples=not config.chunk.importance_config.snip.use_cached
         ),
         controls=trainer.scaffold() if method.has_controls else None,
-        on_address=on_address,
+        on_address=AddressPrinter(on_address),
     )
 
 

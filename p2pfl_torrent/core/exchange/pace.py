@@ -24,6 +24,7 @@ from p2pfl_torrent.core.exchange.waiting import (
     patience_seconds,
     strands_at,
     training_ends_at,
+    wait_for_needed_member,
 )
 from p2pfl_torrent.core.genesis import RoundTerms
 from p2pfl_torrent.core.membership.activity import Activity, Stance, Task
@@ -288,6 +289,10 @@ class Pace:
     def longest_wait(self, reason: Reason, training_seconds: float = 0.0) -> float:
         """As ``waiting.longest_wait``."""
         return longest_wait(self._facts, reason, training_seconds)
+
+    def wait_without_this_peer(self) -> float:
+        """Return how long the others wait for this peer if they are too few without it."""
+        return wait_for_needed_member(self._facts)
 
     def strands_at(self, until: float, *, has_final_leaver: bool) -> float:
         """As ``waiting.strands_at``."""

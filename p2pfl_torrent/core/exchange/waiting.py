@@ -327,10 +327,21 @@ def longest_wait(facts: Facts, reason: Reason, training_seconds: float = 0.0) ->
         case Reason.TOO_FEW:
             if patience.is_members_set or not _may_return(facts):
                 return patience.members
-            longest = max(training_seconds, facts.work_seconds)
-            return max(patience.members, min(MAX_WAIT, TRAININGS * longest))
+            return _wait_for_return(facts, training_seconds)
         case Reason.FINAL_MODEL:
             return patience.linger
+
+
+def _wait_for_return(facts: Facts, training_seconds: float) -> float:
+    longest = max(training_seconds, facts.work_seconds)
+    return max(facts.patience.members, min(MAX_WAIT, TRAININGS * longest))
+
+
+def wait_for_needed_member(facts: Facts) -> float:
+    """Return how long the others wait for a member without which they are too few."""
+    if facts.patience.is_members_set:
+        return facts.patience.members
+    return max(patience_seconds(facts), _wait_for_return(facts, 0.0))
 
 
 def patience_seconds(facts: Facts) -> float:

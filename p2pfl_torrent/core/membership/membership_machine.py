@@ -61,6 +61,7 @@ from p2pfl_torrent.core.membership.statements import (
     LEFT,
     MAX_INCARNATION,
     NAME,
+    NO_PATH,
     VERSION,
     Farewell,
     MemberRecord,
@@ -141,6 +142,7 @@ class Membership:
         self._activities: dict[PeerId, Activity | None] = {}  # as they were last reported
         self._classes = ""
         self._name = name
+        self._no_path: PeerId | None = None
         self._spread = ""
         self._downlink = 0
         self._downlinks: dict[PeerId, int] = {}  # likewise
@@ -323,6 +325,14 @@ class Membership:
             self._publish_record()
         return self._take_effects()
 
+    def set_no_path(self, member: PeerId | None) -> list[MembershipEffect]:
+        """Announce a member that this peer needs and cannot reach, or none, if that is new."""
+        if member != self._no_path and self._own_record.status != LEFT:
+            self._no_path = member
+            self._publish_record()
+            self._send_to_random(self.record())
+        return self._take_effects()
+
     def set_spread(self, seconds: float) -> list[MembershipEffect]:
         """Announce a ``spread_entry``."""
         if self._own_record.status != LEFT:
@@ -349,6 +359,7 @@ class Membership:
         if self._own_record.status != LEFT:
             self._activity = None
             self._downlink = 0
+            self._no_path = None
             self._spread = ""
             self._name = ""  # readers expect the result or the farewell in the first place
             if self._duplicate_record is not None:
@@ -479,6 +490,8 @@ class Membership:
             entries.append(f"{DOWNLINK}{self._downlink}")
         if self._name:
             entries.append(f"{NAME}{self._name}")
+        if self._no_path:
+            entries.append(f"{NO_PATH}{self._no_path}")
         if self._spread:  # before the addresses, of which there may be too many
             entries.append(self._spread)
         signed = sign_record(

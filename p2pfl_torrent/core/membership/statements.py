@@ -38,6 +38,7 @@ RESULT = "/result/"  # begins an entry among a record's addresses that is none; 
 DOWNLINK = f"{RESULT}downlink/"  # begins such an entry, which ends with bytes per second
 CLASSES = f"{RESULT}classes/"  # begins such an entry, which ends with a hash of the classes
 NAME = f"{RESULT}name/"  # begins such an entry, which ends with the name of the site
+NO_PATH = f"{RESULT}no-path/"  # begins such an entry, which ends with a member's PeerId
 SPREAD = f"{RESULT}spread/"  # begins such an entry, which ends with milliseconds
 MAX_SPREAD_SECONDS = 86_400
 _SPREAD_ENTRY = re.compile(rf"{SPREAD}([0-9]{{1,8}})")
@@ -193,6 +194,11 @@ def read_downlink(addrs: Sequence[str]) -> int:
 def read_name(addrs: Sequence[str]) -> str:
     """Return the name that a member gives its site, unchecked; empty if it gives none."""
     return next((each.removeprefix(NAME) for each in addrs if each.startswith(NAME)), "")
+
+
+def read_no_path(addrs: Sequence[str]) -> str:
+    """Return the member that a record's peer needs and cannot reach; empty if it names none."""
+    return next((each.removeprefix(NO_PATH) for each in addrs if each.startswith(NO_PATH)), "")
 
 
 def spread_entry(seconds: float) -> str:

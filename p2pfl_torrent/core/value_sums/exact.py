@@ -14,6 +14,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pfl_torrent.core.errors import SumError, quoted
+from p2pfl_torrent.core.user_input import is_printable_name
 from p2pfl_torrent.core.value_sums.messages import (
     MAX_DIMENSIONS,
     MAX_NAME,
@@ -63,7 +64,7 @@ def flatten(arrays: NamedArrays) -> tuple[tuple[Field, ...], Floats]:
 
 
 def _field(name: str, array: npt.NDArray[Any]) -> Field:
-    if not 0 < len(name) <= MAX_NAME or not name.isprintable():
+    if not 0 < len(name) <= MAX_NAME or not is_printable_name(name):
         raise SumError(f"{quoted(name)} cannot name a value: use 1 to {MAX_NAME} characters.")
     try:
         if array.ndim <= MAX_DIMENSIONS:

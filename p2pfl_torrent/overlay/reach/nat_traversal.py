@@ -10,6 +10,7 @@
 
 from __future__ import annotations
 
+from collections import ChainMap
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
@@ -33,6 +34,7 @@ from p2pfl_torrent.overlay.reach.hole_punching import HolePuncher
 from p2pfl_torrent.overlay.reach.reachability_check import ReachabilityCheck, Verdict
 from p2pfl_torrent.overlay.reach.relay_reservations import RelayReservations
 
+MAX_MEMBER_RELAYS = 8  # members that are asked to relay, beside the configured nodes
 START_TIMEOUT = 5.0  # seconds that joining waits for the first result
 POLL_INTERVAL = 2.0  # seconds between two looks at this machine's addresses
 RECHECK_INTERVAL = 600.0  # seconds between two tests
@@ -57,14 +59,14 @@ class NatTraversal:
     ) -> None:
         self.on_change: Callable[[], None] | None = None
         self.verdict = Verdict("untested")
-        self.circuits = Circuits(host, {**nodes, **relays}, nursery)
+        self._members: dict[str, Sequence[str]] = {}  # those that are asked to relay
+        self.circuits = Circuits(host, ChainMap({**nodes, **relays}, self._members), nursery)
         self._host = host
         self._announce = tuple(announce)
         self._forwarded: tuple[str, ...] = ()
         self._nursery = nursery
         self._check = ReachabilityCheck(host, nodes)
-        self._relays = relays or nodes
-        self._reservations = RelayReservations(host, self._relays, self._changed)
+        self._reservations = RelayReservations(host, relays or nodes, self._changed)
         self._needs_detour = False
         self._reserving: trio.CancelScope | None = None
         self._puncher = HolePuncher(host, nursery) if host.addrs() else None
@@ -90,6 +92,11 @@ class NatTraversal:
     def relay_failures(self) -> Mapping[str, str]:
         """If this peer needs a relay and has none, why each one has failed."""
         return self._reservations.failures if self.verdict.needs_relay and not self.relays else {}
+
+    @property
+    def are_relays_refused(self) -> bool:
+        """As ``RelayReservations.are_all_refused``."""
+        return self._reservations.are_all_refused
 
     @property
     def has_result(self) -> bool:
@@ -131,6 +138,25 @@ class NatTraversal:
         self._needs_detour = is_needed
         self._update_reservations()
 
+    @property
+    def may_use_members(self) -> bool:
+        """Whether ``offer_members`` matters: this peer lacks a relay, or has turned to members."""
+        reservations = self._reservations
+        is_unserved = reservations.has_settled and not reservations.relays
+        return bool(self._members) or (self._reserving is not None and is_unserved)
+
+    def offer_members(self, members: Mapping[str, Sequence[str]]) -> None:
+        """Set the members that can be dialled, with their addresses. Some are asked to relay."""
+        reservations = self._reservations
+        for gone in self._members.keys() - members.keys() - set(reservations.relays):
+            del self._members[gone]
+            reservations.remove(gone)
+        for member, addrs in sorted(members.items()):
+            has_room = len(self._members) < MAX_MEMBER_RELAYS
+            if member in self._members or (has_room and member not in reservations.candidates):
+                self._members[member] = addrs
+                reservations.add(member, addrs)
+
     async def can_be_dialled_by(self, peer: str) -> bool:
         """Whether a connected peer can dial this one. Without a verdict, it is asked to try."""
         if self.status in ("open", "hidden"):
@@ -138,15 +164,15 @@ class NatTraversal:
         return await self._check.is_dialled_back(peer)
 
     async def open_detour(self, peer: str) -> None:
-        """Connect to a peer through a configured relay, beside any direct connection.
+        """Connect to a peer through a relay, beside any direct connection.
 
         Raises:
             DialError: no relay has carried a circuit to it.
         """
         if not self._reservations.relays:
-            raise DialError("no configured node relays")
+            raise DialError("no node or member relays")
         # The peer may have chosen other relays than this one has.
-        relays = dict.fromkeys((*self._reservations.relays, *self._relays))
+        relays = dict.fromkeys((*self._reservations.relays, *self._reservations.candidates))
         connected = [relay for relay in relays if relay != peer and self._host.path_to(relay)]
         failures = await happy_eyeballs(connected, partial(self.circuits.add_circuit, peer))
         if failures is not None:

@@ -17,6 +17,7 @@ from p2pfl_torrent.overlay.connection.dialing import DialError, is_dialable
 from p2pfl_torrent.overlay.host import Host
 from p2pfl_torrent.overlay.libp2p_messages import decode_addresses
 from p2pfl_torrent.overlay.reach.circuits import describe_limit, request_from_relay
+from p2pfl_torrent.overlay.stream import ProtocolRefused
 
 log = logging.getLogger(__name__)
 
@@ -58,11 +59,14 @@ class RelayReservations:
     ) -> None:
         self.failures: dict[str, str] = {}
         self._host = host
-        self._relays = relays
+        self._relays = dict(relays)
+        self._nursery: trio.Nursery | None = None  # while ``run`` runs
+        self._tasks: dict[str, trio.CancelScope] = {}
         self._on_change = on_change
         self._held: dict[str, _Reservation] = {}
         self._attempting: set[str] = set()
         self._tried: set[str] = set()
+        self._refusing: set[str] = set()  # those that have answered that they do not relay
         self._vacancy = trio.lowlevel.ParkingLot()
 
     @property
@@ -86,34 +90,72 @@ class RelayReservations:
         """Whether the first attempts have ended, with a reservation or with no relay left."""
         if self._attempting - self._tried:
             return False
-        return bool(self._held) or len(self._tried) == len(self._relays)
+        return bool(self._held) or self._tried.issuperset(self._relays)
+
+    @property
+    def are_all_refused(self) -> bool:
+        """Whether every candidate has answered that it does not relay. A silent one still may."""
+        return self._refusing.issuperset(self._relays)
+
+    @property
+    def candidates(self) -> tuple[str, ...]:
+        """The relays at which this peer may reserve."""
+        return tuple(self._relays)
+
+    def add(self, relay: str, addrs: Sequence[str]) -> None:
+        """Add a candidate, or replace its addresses."""
+        self._relays[relay] = addrs
+        if self._nursery is not None and relay not in self._tasks:
+            self._tasks[relay] = trio.CancelScope()
+            self._nursery.start_soon(self._keep_while_candidate, relay, self._tasks[relay])
+
+    def remove(self, relay: str) -> None:
+        """Remove a candidate, and give up any reservation there."""
+        del self._relays[relay]
+        self._refusing.discard(relay)
+        self.failures.pop(relay, None)
+        if (task := self._tasks.pop(relay, None)) is not None:
+            task.cancel()
 
     async def run(self) -> None:
         """Reserve and renew until cancelled."""
         try:
             async with trio.open_nursery() as nursery:
-                for relay in self._relays:
-                    nursery.start_soon(self._keep, relay)
+                self._nursery = nursery
+                self._tasks = {}
+                for relay, addrs in self._relays.items():
+                    self.add(relay, addrs)
+                await trio.sleep_forever()
         finally:
+            if self._nursery is nursery:  # else the next run has begun already
+                self._nursery = None
             self._tried.clear()
+
+    async def _keep_while_candidate(self, relay: str, scope: trio.CancelScope) -> None:
+        with scope:
+            await self._keep(relay)
 
     async def _keep(self, relay: str) -> None:
         while True:
             while self._num_taken() >= NUM_RELAYS:
                 await self._vacancy.park()
+            addrs = self._relays.get(relay, ())  # it is gone if this task has just been cancelled
             try:
-                await self._host.connect(relay, self._relays[relay], CONNECT_TIMEOUT)
+                await self._host.connect(relay, addrs, CONNECT_TIMEOUT)
                 if self._num_taken() >= NUM_RELAYS:
                     continue
                 self._attempting.add(relay)
-                await self._hold(relay)
+                await self._hold(relay, addrs)
             except DialError as error:
                 log.debug("no reservation at %s: %s", relay, error)
                 self.failures[relay] = str(error)
+                self._refusing.discard(relay)
+                if isinstance(error.__cause__, ProtocolRefused):
+                    self._refusing.add(relay)
             finally:
                 self._held.pop(relay, None)
                 self._attempt_ended(relay)
-            await self._host.network.backoff.next_turn(relay, self._relays[relay])
+            await self._host.network.backoff.next_turn(relay, addrs)
 
     def _num_taken(self) -> int:
         """Relays that are being tried or can carry chunks. One limited relay does not count."""
@@ -126,23 +168,26 @@ class RelayReservations:
         self._vacancy.unpark_all()
         self._on_change()
 
-    async def _hold(self, relay: str) -> None:
+    async def _hold(self, relay: str, known: Sequence[str]) -> None:
         """Reserve, and renew at half time, until the connection to the relay closes."""
         request = pb.HopMessage(type=pb.HopMessage.RESERVE)
         while self._host.network.best_connection(ID.from_base58(relay)):
             stream, answer = await request_from_relay(self._host, relay, request)
             await stream.reset()
-            addrs = self._circuit_addrs(relay, decode_addresses(answer.reservation.addrs))
+            addrs = self._circuit_addrs(relay, known, decode_addresses(answer.reservation.addrs))
             self._held[relay] = _Reservation(addrs, describe_limit(answer.limit))
             self.failures.pop(relay, None)
+            self._refusing.discard(relay)
             self._attempt_ended(relay)
             half_time = (answer.reservation.expire - time.time()) / 2
             with trio.move_on_after(min(MAX_RENEWAL, max(MIN_RENEWAL, half_time))):
                 await stream.connection.event_closed.wait()
 
-    def _circuit_addrs(self, relay: str, offered: Sequence[str]) -> tuple[str, ...]:
-        """Combine this peer's id with the relay's configured address and those it has offered."""
-        first, *others = self._relays[relay]
+    def _circuit_addrs(
+        self, relay: str, known: Sequence[str], offered: Sequence[str]
+    ) -> tuple[str, ...]:
+        """Combine this peer's id with the relay's known address and those it has offered."""
+        first, *others = known
         usable = [one for one in offered if not is_loopback(one) and is_dialable(relay, one)]
         bare = dict.fromkeys(one.partition("/p2p/")[0] for one in (first, *usable, *others))
         ending = f"/p2p/{relay}{CIRCUIT}/p2p/{self._host.peer_id}"

@@ -40,6 +40,9 @@ CIRCUIT_WINDOW = CircuitWindow.FIRST_SIZE
 MAX_WINDOW_GROWTH and MAX_UNACKNOWLEDGED add up to 120 MiB. A buffer that is read at one end and
 filled at the other takes up to twice as much memory."""
 
+MAX_RELAYED_MEMBERS = 32
+"""Size of a swarm up to which one member connects all pairs. Their windows add up to 0.5 GiB."""
+
 MAX_RELAY_ADDRESSES = 4  # of the relay, in a reservation
 MEMBER_CHECK_INTERVAL = 5.0  # seconds between two checks that the peers of a circuit are members
 
@@ -73,6 +76,15 @@ class RelayLimits:
     circuits_per_peer: int = 16
     idle_seconds: float = 300.0
 
+    @classmethod
+    def for_swarm(cls, members: int) -> RelayLimits:
+        """Return the limits of a member that relays: enough for all pairs, up to a size."""
+        others = min(members, MAX_RELAYED_MEMBERS) - 1
+        return cls(
+            circuits=max(cls.circuits, others * (others + 1) // 2),
+            circuits_per_peer=max(cls.circuits_per_peer, others),
+        )
+
 
 class RelayServer:
     """Answers requests for reservations and circuits. Created by :func:`serve_relay`.
@@ -98,6 +110,10 @@ class RelayServer:
     def num_circuits(self) -> int:
         """The number of circuits, including those that are being opened."""
         return self._circuits.total()
+
+    def served_peers(self) -> set[str]:
+        """Return the peers with a reservation or a circuit, which must stay connected."""
+        return {*filter(self._is_reserved, self._reserved_until), *self._ends}
 
     def has_circuit(self, peer: str) -> bool:
         """Whether a peer is at one end of an open circuit."""

@@ -43,7 +43,7 @@ from p2pfl_torrent.peer.entry_point import (
     plan_peer,
 )
 from p2pfl_torrent.peer.joining.agreed_result import note_call, stored_result
-from p2pfl_torrent.peer.joining.site_return import choose_directory
+from p2pfl_torrent.peer.joining.site_return import Program, choose_directory
 from p2pfl_torrent.peer.model.network_thread import SIGNAL_LATENCY
 from p2pfl_torrent.peer.node.event_feed import EventFeed
 from p2pfl_torrent.peer.node.stored_settings import with_stored_admission
@@ -205,7 +205,8 @@ def _agree(plan: PeerPlan, own: SiteInput) -> tuple[Result, str]:
     names = SiteNames(config)
     feed = EventFeed(names)
     if not (folder := config.storage.state_dir):
-        directory = _run_in_thread(partial(choose_directory, config, feed), feed.warnings.issue)
+        choose = partial(choose_directory, config, feed, Program())
+        directory = _run_in_thread(choose, feed.warnings.issue)
         directory.has_agreement = True
         folder = str(directory.state.path)
     config = with_settings(config, {"storage.agreement_dir": folder})

@@ -18,7 +18,6 @@ from p2pfl_torrent.core.membership import member_messages
 from p2pfl_torrent.core.membership.member_table import MAX_MEMBERS
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.overlay.identity import is_peer_id
-from p2pfl_torrent.overlay.reach.relay_server import serve_relay
 from p2pfl_torrent.peer.agreement.collecting import Attempt, Contribution
 from p2pfl_torrent.peer.agreement.directory import CALL_AGREE, Directory
 from p2pfl_torrent.peer.agreement.meeting_log import MeetingLog
@@ -132,9 +131,7 @@ class Meeting:
         local.traversal.circuits.introduce = self._directory.introduce
         local.traversal.on_change = self._visit_all_soon
         local.admission.on_refusal = self.admission_changed
-        if local.config.network.relay:
-            addrs = local.addrs if local.config.network.announce else ()
-            serve_relay(local.host, lambda *ids: self._present().keys() >= set(ids), addrs=addrs)
+        local.relay_for(lambda *ids: self._present().keys() >= set(ids))
 
     def admission_changed(self, peer: PeerId, refusal: str | None) -> None:
         """As ``AdmissionListener.admission_changed``."""

@@ -64,9 +64,7 @@ async def obtain_result(
     names = SiteNames(config)
     try:
         async with open_local_peer(config, feed, Path(config.storage.agreement_dir)) as local:
-            if on_address is not None:
-                for address in local.printed_addrs:
-                    on_address(address)
+            local.pass_addresses(on_address)
             if contributes and _has_sent_other_input(local, own):
                 feed.emit(WarningIssued("changed input", CHANGED_SINCE_SENT))
                 contributes = False

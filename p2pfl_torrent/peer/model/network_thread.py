@@ -42,6 +42,7 @@ class NetworkThread:
         error: what has ended the thread, if it has failed.
         is_interrupted: whether ``interrupt`` was called.
         is_away: whether the peer leaves as a stopped one, even if its block ends without an error.
+        is_abandoned: whether ``cancel`` returns without waiting, since the thread does not end.
     """
 
     def __init__(self, run: Run) -> None:
@@ -60,6 +61,7 @@ class NetworkThread:
         self.error: BaseException | None = None
         self.is_interrupted = False
         self.is_away = False
+        self.is_abandoned = False
 
     # --- in this thread ----------------------------------------------------------------------
 
@@ -242,7 +244,8 @@ class NetworkThread:
         """Let the peer leave at once, and wait until everything is closed."""
         self._is_ending = True
         self._request(self._scope.cancel)
-        self._wait_for_end()
+        if not self.is_abandoned:
+            self._wait_for_end()
 
     def _request(self, function: Callable[[], object]) -> None:
         if self._token is not None:

@@ -14,6 +14,7 @@ from typing import Any
 from p2pfl_torrent.config.own_values import remember
 from p2pfl_torrent.core.errors import ConfigError, quoted
 from p2pfl_torrent.core.meanings import DECLARED, FROM_MODEL, Compared
+from p2pfl_torrent.core.user_input import is_printable_name
 
 MAX_ENTRIES, MAX_NAME = 16, 48
 MAX_TEXT = 72  # characters; a longer value is replaced by its hash
@@ -76,7 +77,7 @@ def meanings(same: object, labels: Mapping[str, Any]) -> Compared:
 
 
 def _is_name(name: object) -> bool:
-    return isinstance(name, str) and 0 < len(name) <= MAX_NAME and name.isprintable()
+    return isinstance(name, str) and 0 < len(name) <= MAX_NAME and is_printable_name(name)
 
 
 def _as_text(value: Any) -> str:

@@ -115,7 +115,9 @@ class BlockedPaths:
     async def _keep_detour(self, member: PeerId, scope: trio.CancelScope) -> None:
         """Keep a circuit to a neighbour open, and try the direct path now and then."""
         with scope:
-            direct_at = trio.current_time() + DIRECT_RETRY
+            # An open member reaches a hidden peer by a circuit, although that peer can dial it.
+            is_untried = is_hidden(self._traversal.addrs) and bool(self._host.relay_of(member))
+            direct_at = trio.current_time() + (0.0 if is_untried else DIRECT_RETRY)
             while True:
                 with suppress(DialError), trio.move_on_after(DIAL_TIMEOUT):
                     if not self._host.relay_of(member):
@@ -133,8 +135,8 @@ class BlockedPaths:
         message = (
             f"This peer cannot reach {member} at {self._addresses(member)}, although that site "
             f"is running. {effect} Have the firewalls between the two sites allow that "
-            "connection. Or set network.relay: true at a site that both reach and have in "
-            "network.bootstrap, and restart only that site."
+            "connection. Or set network.relay: true at a site that both reach, and restart "
+            "only that site."
         )
         self._warn(f"blocked path to {member}", message)
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection
 
 import trio
 
 from p2pfl_torrent.core.membership.statements import LEFT
-from p2pfl_torrent.core.peers import CIRCUIT, PeerId, is_hidden
+from p2pfl_torrent.core.peers import PeerId, is_hidden, lacks_relay
 from p2pfl_torrent.core.user_events import (
     EdgeChanged,
     PeerEvent,
@@ -18,12 +18,12 @@ from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver
 from p2pfl_torrent.drivers.membership_driver import MembershipDriver
 from p2pfl_torrent.overlay.connection.dialing import OTHER_KEY
 from p2pfl_torrent.overlay.idle_connections import ConnectionTrimmer
-from p2pfl_torrent.overlay.reach.relay_server import HOP, serve_relay
+from p2pfl_torrent.overlay.reach.relay_server import HOP, RelayServer
+from p2pfl_torrent.peer.network.path_check import CHECK_INTERVAL, PathCheck
 from p2pfl_torrent.peer.node.adapters import HostDialer
 from p2pfl_torrent.peer.node.local_peer import LocalPeer
 from p2pfl_torrent.peer.node.swarm_discovery import parse_nodes
 
-CHECK_INTERVAL = 0.5  # seconds between two looks at the edges
 TRIM_INTERVAL = 5.0  # seconds between two looks for unused connections
 UNREACHABLE_AFTER = 5.0  # seconds without a connection to a hidden member before that is reported
 
@@ -42,6 +42,7 @@ class Connectivity:
     Attributes:
         unreachable: the members that this peer cannot dial and that cannot dial it, for lack of a
             relay.
+        paths: stops a new run in which two members have no path.
     """
 
     def __init__(
@@ -64,34 +65,51 @@ class Connectivity:
         self._nodes = self._bootstrap_nodes | parse_nodes(network.relay_nodes)
         self._reported = ReachabilityChanged("untested")
         self._missing_since: dict[PeerId, float] = {}
-        self._used_relays: set[str] = set()  # the configured ones that have relayed for this peer
+        self._used_relays: set[str] = set()  # those that have relayed for this peer
+        self._server: RelayServer | None = None
+        self.paths = PathCheck(local.host, local.traversal, exchange, membership)
 
     async def run(self) -> None:
-        """Follow the changes, and relay for the members if that is configured, until cancelled."""
+        """Follow the changes, and relay for the members if this peer may, until cancelled.
+
+        Raises:
+            JoinError: as ``PathCheck.check``.
+        """
         self._traversal.on_change = self._announce
         self._traversal.circuits.introduce = self._introduce
-        if self._local.config.network.relay:
-            addrs = self._local.addrs if self._local.config.network.announce else ()
-            serve_relay(self._local.host, self._are_members, addrs=addrs)
+        self._server = self._local.relay_for(self._are_members)
         try:
             self._announce()
             while True:
                 await trio.sleep(CHECK_INTERVAL)
                 self._move_to_direct_connections()
+                self._offer_members_as_relays()
                 self._report_unreachable(trio.current_time())
+                self.paths.check()
         finally:
             self._traversal.on_change = self._traversal.circuits.introduce = None
+            self._traversal.offer_members({})
             self._local.host.remove_handler(HOP)
 
     async def close_unused(self) -> None:
         """Close unused connections to members that are no neighbours, until cancelled."""
-        if self._local.config.network.relay:
-            return  # hidden members keep such connections in order to be dialled
         trimmer = ConnectionTrimmer(self._local.host)
         while True:
             await trio.sleep(TRIM_INTERVAL)
             needed = {*self._exchange.neighbours, *self._nodes, *self._traversal.relays}
+            if self._server is not None:
+                needed |= self._server.served_peers()
             await trimmer.trim(self._exchange.machine.live.keys() - needed)
+
+    def _offer_members_as_relays(self) -> None:
+        if self._local.config.network.relay_nodes or not self._traversal.may_use_members:
+            return
+        machine = self._membership.machine
+        present = machine.joining() | {member.peer for member in machine.roster()}
+        members = {str(peer): machine.addrs(peer) for peer in present - {self._local.id}}
+        self._traversal.offer_members(
+            {peer: addrs for peer, addrs in members.items() if addrs and not is_hidden(addrs)}
+        )
 
     def via(self, peer: PeerId) -> str:
         """The address of the relay that carries this peer's stream to a neighbour, if any."""
@@ -125,7 +143,7 @@ class Connectivity:
 
     def _warn_of_relays(self) -> None:
         for relay, why in self._traversal.relay_failures.items():
-            if OTHER_KEY in why:
+            if OTHER_KEY in why and relay in self._nodes:
                 text = (
                     f"The node {self._address_of(relay)} cannot relay for this peer, since it has "
                     f"another key now: {why.rpartition(': ')[2]}. Members that cannot be dialled "
@@ -142,10 +160,10 @@ class Connectivity:
                 self._report(WarningIssued(f"relay {relay}", text))
 
     async def _introduce(self, relay: str) -> None:
-        """Send the members' records to a bootstrap node, which relays only for those it knows."""
-        addrs = self._bootstrap_nodes.get(PeerId(relay))
-        if addrs is not None:
-            await self._membership.introduce(PeerId(relay), addrs)
+        """Send the members' records to a node or a member: it relays only for those it knows."""
+        peer = PeerId(relay)
+        if addrs := self._bootstrap_nodes.get(peer) or self._membership.machine.addrs(peer):
+            await self._membership.introduce(peer, addrs)
 
     def _are_members(self, *peers: str) -> bool:
         table = self._membership.machine.member_table
@@ -181,7 +199,7 @@ class Connectivity:
         self.unreachable = {
             peer
             for peer in self.unreachable - machine.left()
-            if (_lacks_relay(machine.addrs(peer)) or self._traversal.relay_limit)
+            if (lacks_relay(machine.addrs(peer)) or self._traversal.relay_limit)
             and self._local.host.path_to(peer) is None
         }
 
@@ -196,9 +214,9 @@ class Connectivity:
             return f"the relay {limit}"
         if lost := self._describe_lost_relays():
             return f"this peer has lost its relay: {lost}"
-        if not _lacks_relay(self._membership.machine.addrs(peer)):
+        if not lacks_relay(self._membership.machine.addrs(peer)):
             return self._dialer.failures.get(peer) or "neither it nor its relays answer"
-        if not _lacks_relay(self._traversal.addrs):
+        if not lacks_relay(self._traversal.addrs):
             return "it accepts no connections, has no relay, and has not dialled this peer"
         self.unreachable.add(peer)
         return NO_RELAY
@@ -208,7 +226,3 @@ def describe_unreachable(members: Collection[PeerId]) -> str:
     """Explain in a sentence why this peer is alone, although these members are there."""
     who = f"{min(members)} is" if len(members) == 1 else f"{len(members)} other members are"
     return f"{who} there, but {NO_RELAY}."
-
-
-def _lacks_relay(addrs: Sequence[str]) -> bool:
-    return any(address.startswith(CIRCUIT) for address in addrs)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import random
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import (
     AbstractAsyncContextManager,
     ExitStack,
@@ -28,6 +28,12 @@ from p2pfl_torrent.overlay.pubsub.gossip import Gossip, open_gossip
 from p2pfl_torrent.overlay.reach.autonat import serve_autonat
 from p2pfl_torrent.overlay.reach.lan_discovery import open_lan_discovery
 from p2pfl_torrent.overlay.reach.nat_traversal import NatTraversal, open_nat_traversal
+from p2pfl_torrent.overlay.reach.relay_server import (
+    MayConnect,
+    RelayLimits,
+    RelayServer,
+    serve_relay,
+)
 from p2pfl_torrent.peer.node.admission_controller import AdmissionController
 from p2pfl_torrent.peer.node.event_feed import EventFeed
 from p2pfl_torrent.peer.node.lan_search import LanSearch
@@ -43,6 +49,16 @@ from p2pfl_torrent.system.files import make_private_directory
 from p2pfl_torrent.system.processes import allow_open_files
 
 ALL_INTERFACES = "/ip4/0.0.0.0/tcp/0"
+
+
+@dataclass(frozen=True, slots=True)
+class AddressPrinter:
+    """An ``on_address`` of this package. It gets the secret only if the user must pass that on."""
+
+    show: Callable[[str], object]
+
+    def __call__(self, address: str) -> None:
+        self.show(address)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -81,9 +97,31 @@ class LocalPeer:
         return PeerId(self.identity.peer_id)
 
     @property
-    def printed_addrs(self) -> tuple[str, ...]:
-        """The addresses that the user passes on. They may contain the secret, so never log them."""
+    def whole_addrs(self) -> tuple[str, ...]:
+        """The addresses that a program passes on. They may contain the secret: never log them."""
         return self.addrs if self.secret is None else self.secret.added_to(self.addrs)
+
+    def relay_for(self, are_members: MayConnect) -> RelayServer | None:
+        """Relay between members from now on; None if ``network.relay`` does not allow that.
+
+        Only admitted peers are offered the protocol, so strangers get no reservation either.
+        """
+        network = self.config.network
+        is_automatic = network.relay == "auto" and not self.admission.machine.is_open
+        if not (network.relay == "on" or is_automatic):
+            return None
+        limits = RelayLimits.for_swarm(self.config.federate.client_num)
+        return serve_relay(self.host, are_members, limits, self.addrs if network.announce else ())
+
+    def pass_addresses(self, on_address: Callable[[str], object] | None) -> None:
+        """Call a function with each address. It gets the whole address, unless it is a printer."""
+        if on_address is None:
+            return
+        addrs = self.whole_addrs
+        if isinstance(on_address, AddressPrinter) and self.secret is not None:
+            addrs = self.secret.printed_with(self.addrs)
+        for address in addrs:
+            on_address(address)
 
 
 @asynccontextmanager
@@ -121,6 +159,7 @@ async def open_local_peer(
         if secret is not None:
             with suppress(DiskFullError):  # which is reported when the peer stores its run
                 secret.store(state_dir)
+                secret.offer_locally(local, state_dir)
         admission.on_warning = partial(feed.emit, is_urgent=True)
         announced = with_peer_id(config.network.announce, local)
         rng = random.Random(f"{config.swarm.seed}/{os.urandom(8).hex()}")

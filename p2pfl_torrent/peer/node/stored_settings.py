@@ -7,6 +7,7 @@ from pathlib import Path
 
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.config.stored_runs import defaults_in_use, with_defaults_of_run
+from p2pfl_torrent.config.swarm_secret import SECRET_VARIABLE, users_secret_in_variable
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.genesis import Terms
 from p2pfl_torrent.core.step_plan import StepPlan
@@ -78,9 +79,10 @@ def with_stored_admission(config: PeerConfig) -> PeerConfig:
     """
     if not continues_open_run(config):
         return config
-    if config.security.secret:
+    if config.security.secret or users_secret_in_variable():
+        source = "security.secret" if config.security.secret else SECRET_VARIABLE
         raise ConfigError(
-            f"{config.storage.state_dir} holds an open run, which security.secret cannot close: "
-            "remove that key to finish the run, or go on in a new run (storage.previous_dir)."
+            f"{config.storage.state_dir} holds an open run, which {source} cannot close: remove "
+            "that setting to finish the run, or go on in a new run (storage.previous_dir)."
         )
     return config.with_values(security__admission="open")

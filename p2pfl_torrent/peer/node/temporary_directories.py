@@ -8,10 +8,7 @@ the directory of a peer that has failed waits for that.
 from __future__ import annotations
 
 import atexit
-import hashlib
 import itertools
-import os
-import sys
 import threading
 from contextlib import suppress
 from dataclasses import dataclass
@@ -31,7 +28,7 @@ class SiteDirectory:
     """A temporary state directory of this process.
 
     Attributes:
-        has_earlier_key: whether its key is that of an earlier start of the command.
+        has_earlier_key: whether its key is that of an earlier start of the site.
         has_agreement: whether ``agree`` uses it. Its result then serves all runs of the process,
             and the first of them runs in this directory.
         has_peer: whether a peer has begun a run in it.
@@ -61,21 +58,17 @@ class TemporaryDirectories:
         self._directories: list[SiteDirectory] = []
         self._lock = threading.RLock()
 
-    def next_command(self, part: int) -> str:
-        """Return the hash by which the next peer finds its directory again after a restart.
+    def count_peer(self) -> int:
+        """Return the number of this process's next peer, from 1.
 
         The process has survived the peers that have failed so far, so their directories are
         deleted.
-
-        Args:
-            part: ``task.part``, which a launcher may set without changing the command.
         """
         with self._lock:
             for directory in list(self._directories):
                 if directory.has_failed:
                     self._discard(directory)
-            command = _working_directory(), sys.orig_argv[1:], sys.argv, next(self._numbers), part
-        return hashlib.sha256(ascii(command).encode()).hexdigest()
+            return next(self._numbers)
 
     def add(self, directory: SiteDirectory) -> None:
         """Take charge of a directory."""
@@ -109,7 +102,7 @@ class TemporaryDirectories:
         directory.can_return = False
         directory.has_failed = False
         if directory.has_agreement:
-            directory.state.set_command("")
+            directory.state.set_origin(None)
             with suppress(OSError):  # the rest goes when the process exits
                 delete_swarm(directory.state.path)
         elif directory in self._directories:
@@ -117,7 +110,7 @@ class TemporaryDirectories:
             directory.state.delete()
 
     def end_process(self) -> None:
-        """Delete all directories but those to which the command may return."""
+        """Delete all directories but those to which the site may return."""
         has_crashed = isinstance(uncaught_error(), Exception) or abnormal_end.has_happened.is_set()
         with self._lock:
             while self._directories:
@@ -126,12 +119,6 @@ class TemporaryDirectories:
                     directory.state.release()
                 else:
                     directory.state.delete()
-
-
-def _working_directory() -> str:
-    with suppress(FileNotFoundError):  # it was deleted
-        return os.getcwd()
-    return ""
 
 
 directories = TemporaryDirectories()

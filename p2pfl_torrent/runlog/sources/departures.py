@@ -80,8 +80,8 @@ def how_to_export(model: str, state_dir: Path, *, is_temporary: bool) -> str:
     if not is_temporary:
         return advice
     return (
-        f"{advice} That directory is kept for a week if this error ends the program. To go on "
-        "from it, name it as storage.state_dir."
+        f"{advice} That directory is kept for a week if this error ends the program, unless the "
+        "program fails again. To go on from it, name it as storage.state_dir."
     )
 
 
@@ -106,6 +106,8 @@ def describe_farewell(life: Lifecycle) -> str:
             "This site has left for good, so the others go on without it. To make them wait "
             "instead, stop it by SIGTERM, or call sys.exit() within its training."
         )
+    if len(life.membership.roster()) < life.round_terms.min_members:  # this peer has left it
+        seconds = life.pace.wait_without_this_peer()
     return (
         f"This site is away, so the others wait up to {duration(seconds)} for it: start it again. "
         "To go on without it, they create a file named go-on in their state directories."
@@ -169,7 +171,7 @@ class Departures:
         addrs = self._life.membership.addrs(self._life.membership.local)
         if self._lists_sites or not addrs or is_hidden(addrs):
             return ""
-        return " If it has lost its state directory, give it this site's whole address."
+        return " If it has lost its state directory, give it this site's address and the secret."
 
 
 def describe_finished_run(config: PeerConfig, last_round: int, advice: Advice) -> str:

@@ -110,7 +110,7 @@ def test_a_site_that_waits_is_told_at_once_who_has_left_and_why(error, cause):
     waiting.join()
     assert short_id(left[0]) in warning
     assert cause in warning
-    assert warning.endswith("give it this site's whole address.")
+    assert warning.endswith("give it this site's address and the secret.")
 
 
 @pytest.mark.thorough

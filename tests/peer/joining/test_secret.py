@@ -5,6 +5,7 @@ import io
 import re
 import shlex
 import traceback
+import unicodedata
 from contextlib import aclosing, suppress
 from functools import partial
 
@@ -23,8 +24,17 @@ from p2pfl_torrent import (
     agree,
 )
 from p2pfl_torrent.cli import main
-from p2pfl_torrent.config.swarm_secret import SECRET_VARIABLE, new_secret, secret_in, without_secret
+from p2pfl_torrent.config.swarm_secret import (
+    DRAWN_VARIABLE,
+    SECRET_VARIABLE,
+    launcher_variables,
+    new_secret,
+    secret_in,
+    secret_in_variable,
+    without_secret,
+)
 from p2pfl_torrent.core.membership.credentials import OTHER_SECRET
+from p2pfl_torrent.core.user_input import MAX_COMPOSED
 from p2pfl_torrent.overlay.host import open_host
 from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.overlay.parallel.messages import PROTOCOL_ID as PARALLEL
@@ -33,8 +43,10 @@ from p2pfl_torrent.overlay.reach.circuits import STOP
 from p2pfl_torrent.overlay.stream import StreamBroken
 from p2pfl_torrent.peer.bootstrap_node import serve_bootstrap
 from p2pfl_torrent.peer.export.model_export import export_model
+from p2pfl_torrent.peer.node.local_peer import AddressPrinter
 from p2pfl_torrent.protocols.admission_protocol import PROTOCOL_ID as ADMISSION
-from tests.peer.swarms import until
+from p2pfl_torrent.wording import printable
+from tests.peer.swarms import identities, until
 
 TYPED = "correct horse battery staple"
 OTHER = "another secret that is long enough"
@@ -46,10 +58,15 @@ class Site:
     """Adds its number to its weight in each of two rounds."""
 
     def __init__(self, number, *sources, **keys):
+        self.printed = []
         self.model = torch.nn.Linear(1, 1, bias=False)
         torch.nn.init.zeros_(self.model.weight)
         keys = {name.replace("__", "."): value for name, value in keys.items()}
-        self.peer = AsyncPeer([*sources, {"rounds": 2, "peers": 2, **keys}], self.model)
+        self.peer = AsyncPeer(
+            [*sources, {"rounds": 2, "peers": 2, **keys}],
+            self.model,
+            on_address=AddressPrinter(self.printed.append),
+        )
         self.events = self.peer.events()
         self.number = number
 
@@ -104,7 +121,7 @@ async def test_the_printed_address_admits_a_site_and_pastes_without_quotes():
 
 
 @pytest.mark.parametrize("source", ["key", "variable", "key before variable"])
-async def test_a_given_secret_comes_before_the_address_and_is_not_printed(
+async def test_a_key_comes_before_the_address_and_no_given_secret_is_printed(
     source, monkeypatch, tmp_path
 ):
     keys = {"security__secret": TYPED} if "key" in source else {}
@@ -115,7 +132,8 @@ async def test_a_given_secret_comes_before_the_address_and_is_not_printed(
         address = await first.start(nursery)
         if source == "key before variable":
             monkeypatch.setenv(SECRET_VARIABLE, OTHER)
-        second = Site(2, address=f"{address}/secret/{new_secret()}", **keys)
+        other = f"/secret/{new_secret()}" if keys else ""
+        second = Site(2, address=address + other, **keys)
         await second.run()
 
     assert (first.weight, second.weight) == (3, 3)
@@ -260,7 +278,7 @@ async def test_a_restart_needs_no_address_and_a_new_secret_can_be_set(tmp_path):
     assert await run_all(*(Site(n, **keys, **each) for n, each in enumerate(folders, 1))) == [6, 6]
 
 
-async def test_a_stored_open_run_continues_and_says_that_it_is_open(tmp_path):
+async def test_a_stored_open_run_continues_and_says_that_it_is_open(tmp_path, monkeypatch):
     folders = [{"state_dir": str(tmp_path / name)} for name in "ab"]
     async with trio.open_nursery() as nursery:
         address = await Site(1, security__admission="open", **folders[0]).start(nursery)
@@ -268,11 +286,181 @@ async def test_a_stored_open_run_continues_and_says_that_it_is_open(tmp_path):
 
     with pytest.raises(ConfigError, match="holds an open run"):
         Site(1, security__secret=TYPED, **folders[0])
+    monkeypatch.setenv(SECRET_VARIABLE, TYPED)
+    with pytest.raises(ConfigError, match=f"which {SECRET_VARIABLE} cannot close"):
+        Site(1, **folders[0])
+    monkeypatch.setenv(DRAWN_VARIABLE, "1")  # as under `run` and the testnet
     with pytest.warns(P2PFLWarning, match="stays open"):
         weights = await run_all(
             Site(1, rounds=3, **folders[0]), Site(2, rounds=3, address=address, **folders[1])
         )
     assert weights == [4.5, 4.5]
+
+
+async def test_sites_on_loopback_print_no_secret_and_find_it_by_the_peer_id(tmp_path, monkeypatch):
+    async with trio.open_nursery() as nursery:
+        first = Site(1, peers=3)
+        await first.start(nursery)
+        second = Site(2, peers=3, address=first.printed)
+        await second.start(nursery)
+        with monkeypatch.context() as other_user:
+            other_user.setenv("XDG_STATE_HOME", str(tmp_path))
+            refusal = await refusal_of(Site(9, address=first.printed), ConfigError)
+        await Site(3, peers=3, address=second.printed).run()
+
+    assert first.weight == 4
+    assert "only for the same user on the same machine" in refusal
+    for site in (first, second):
+        assert secret_in(site.peer.addrs[0])
+        assert site.printed == [without_secret(site.peer.addrs[0])]
+
+
+@pytest.mark.parametrize("cause", ["other machines", "no home"])
+async def test_only_the_site_that_has_drawn_the_secret_prints_it(cause, tmp_path, monkeypatch):
+    keys = {"network__announce": "/dns4/localhost/tcp/1"} if cause == "other machines" else {}
+    if cause == "no home":
+        (tmp_path / "file").touch()
+        monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "file"))
+    folders = [{"state_dir": str(tmp_path / name), **keys} for name in "ab"]
+    async with trio.open_nursery() as nursery:
+        first = Site(1, **folders[0])
+        secret = secret_in(await first.start(nursery))
+        [place] = first.peer._runner.local.host.addrs()
+        second = Site(2, address=f"{place}/secret/{secret}", **folders[1])
+        await second.start(nursery)
+        nursery.cancel_scope.cancel()
+    async with trio.open_nursery() as nursery:
+        again = [Site(number, **folder) for number, folder in enumerate(folders, 1)]
+        for site in again:
+            await site.start(nursery)
+        nursery.cancel_scope.cancel()
+
+    printed = [secret_in(site.printed[0]) for site in (first, second, *again)]
+    assert printed == [secret, "", secret, ""]
+
+
+async def test_an_old_address_does_not_lead_to_the_next_run_in_its_directory(tmp_path):
+    async with trio.open_nursery() as nursery:
+        first = Site(1, state_dir=str(tmp_path))
+        await first.start(nursery)
+        nursery.cancel_scope.cancel()
+    (tmp_path / "secret").write_text(new_secret())
+
+    assert "has no secret" in await refusal_of(Site(2, address=first.printed), ConfigError)
+
+
+async def test_a_variable_that_contradicts_the_address_or_the_state_changes_nothing(
+    tmp_path, monkeypatch
+):
+    async with trio.open_nursery() as nursery:
+        address = await Site(1, state_dir=str(tmp_path)).start(nursery)
+        nursery.cancel_scope.cancel()
+    before = {path: path.read_bytes() for path in files_in(tmp_path)}
+
+    monkeypatch.setenv(SECRET_VARIABLE, OTHER)
+    for keys in ({"address": address}, {"state_dir": str(tmp_path)}):
+        refusal = await refusal_of(Site(1, **keys), ConfigError)
+        assert refusal.startswith(f"{SECRET_VARIABLE} has another secret than the")
+    assert {path: path.read_bytes() for path in files_in(tmp_path)} == before
+
+    for variables in ({SECRET_VARIABLE: secret_in(address)}, launcher_variables(OTHER)):
+        for name, value in variables.items():
+            monkeypatch.setenv(name, value)
+        async with trio.open_nursery() as nursery:
+            await Site(1, state_dir=str(tmp_path)).start(nursery)
+            nursery.cancel_scope.cancel()
+        assert (tmp_path / "secret").read_text() == secret_in(address)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "${P2PFL_TORRENT_SECRET}",
+        "${oc.env:SWARM_SECRET,none}",
+        "study-1-${SWARM_SECRET_2027}",
+        "$SWARM_SECRET_OF_THE_STUDY",
+        "$env:SWARM_SECRET_OF_STUDY",
+        "$(cat /run/secrets/swarm)",
+        "%SWARM_SECRET_OF_THE_STUDY%",
+        "{{ vault_swarm_secret }}",
+        "${{ secrets.SWARM_SECRET }}",
+        "<the secret of your swarm>",
+        "P2PFL_TORRENT_SECRET_VALUE",
+        "CHANGE_ME_TO_SOMETHING_RANDOM",
+        "your-long-random-secret-1",
+        "x" * 32,
+    ],
+)
+def test_a_placeholder_is_no_secret(text, monkeypatch):
+    with pytest.raises(ConfigError, match=r"security\.secret is a placeholder"):
+        PeerConfig.from_mapping({"security.secret": text})
+    monkeypatch.setenv(SECRET_VARIABLE, text)
+    with pytest.raises(ConfigError, match=f"{SECRET_VARIABLE} is a placeholder"):
+        secret_in_variable()
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["$k9Lw2{Qz7%mB1<xR4>tN8&e", "Zm9vYmFy+/x1Qq8sLw0pT3vN==", "0f" * 3 + "9a7c41e5d2b86f30"],
+)
+def test_a_random_secret_may_have_any_characters(text):
+    assert PeerConfig.from_mapping({"security.secret": text}).security.secret == text
+
+
+@pytest.mark.parametrize(
+    "form", ['"{}"', "'{}'", "{}.", "`{}`.", "\u201c{}.\u201d", "<{}>", "['{}']"]
+)
+def test_an_address_may_be_copied_with_its_punctuation(form):
+    for address in (ADDRESS, f"{ADDRESS}/secret/{new_secret()}"):
+        config = PeerConfig.from_mapping({"address": form.format(address)})
+        assert config.network.bootstrap == [address]
+
+
+@pytest.mark.parametrize("key", ["security.secret", "swarm.name", "swarm.site_name"])
+def test_a_very_long_text_is_refused_before_it_is_normalised(key, monkeypatch):
+    lengths = []
+    normalize = unicodedata.normalize
+
+    def measure(form, text):
+        lengths.append(len(text))
+        return normalize(form, text)
+
+    monkeypatch.setattr(unicodedata, "normalize", measure)
+    with pytest.raises(ConfigError):
+        PeerConfig.from_mapping({key: "a" + "\u0301\u0316" * 5000})
+    assert max(lengths, default=0) <= MAX_COMPOSED
+
+
+def test_a_name_may_have_the_joiners_of_its_script():
+    name = "\u0622\u0632\u0645\u0627\u06cc\u0634\u200c\u06af\u0627\u0647"
+    assert PeerConfig.from_mapping({"site": name}).swarm.site_name == printable(name) == name
+    with pytest.raises(ConfigError):  # it would look like another site's name
+        PeerConfig.from_mapping({"site": "nor\u200cth"})
+
+
+def test_init_keeps_the_file_with_the_secret_out_of_git(tmp_path):
+    (tmp_path / ".gitignore").write_text("*.pt")
+    for name in ("swarm.yaml", "study [2].yaml"):
+        assert main(["init", str(tmp_path / name), "--yes"]) == 0
+    rules = (tmp_path / ".gitignore").read_text().splitlines()
+    assert rules == ["*.pt", "/swarm.yaml", r"/study\ \[2\].yaml"]
+
+
+@pytest.mark.parametrize("policy", ["open", "allowlist"])
+async def test_a_stranger_cannot_occupy_the_name_of_a_listed_swarm(policy, tmp_path):
+    *listed, intruder = identities(tmp_path, 3)
+
+    def site(number, admission, allow, **keys):
+        keys |= {"security__admission": admission, "security__allow": allow}
+        return Site(number, address=node, state_dir=str(tmp_path / str(number)), **keys)
+
+    async with trio.open_nursery() as nursery:
+        node = without_secret(await start_node(nursery))
+        stranger = site(3, policy, [] if policy == "open" else [*listed, intruder], peers=3)
+        await stranger.start(nursery)
+        await until(lambda: stranger.peer._runner.snapshot() is not None)
+        assert await run_all(*(site(number, "allowlist", listed) for number in (1, 2))) == [3, 3]
+        nursery.cancel_scope.cancel()
 
 
 def files_in(folder):

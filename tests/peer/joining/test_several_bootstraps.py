@@ -23,7 +23,7 @@ from p2pfl_torrent.learning.state import describe
 from p2pfl_torrent.overlay.host import Host, open_host
 from p2pfl_torrent.overlay.identity import Identity, verify
 from p2pfl_torrent.overlay.stream import Stream
-from p2pfl_torrent.overlay.swarm_registry import SwarmRegistry
+from p2pfl_torrent.overlay.swarm_registry import SwarmRegistry, _place
 from p2pfl_torrent.peer.bootstrap_node import BootstrapAdmission
 from p2pfl_torrent.peer.member.swarm_member import SwarmMember
 from p2pfl_torrent.peer.node.adapters import StreamAdapter
@@ -183,7 +183,7 @@ def genesis(run_id: str) -> Genesis:
 
 def register_members(node: Bootstrap, of: Genesis, members: int) -> None:
     """Register members of a swarm at a bootstrap node."""
-    swarm = node.registry._swarms.get(("", of.terms.name)) or node.registry._register("", of)
+    swarm = node.registry._swarms.get(_place("", of.terms)) or node.registry._register("", of)
     for _ in range(members):
         identity = Identity.ephemeral()
         peer = PeerId(identity.peer_id)
@@ -202,7 +202,7 @@ async def test_a_new_swarm_is_registered_at_every_bootstrap_node() -> None:
     async with bootstrap_node() as first, bootstrap_node() as second:
         assert await find(first, second) == genesis("mine")
         for node in (first, second):
-            assert node.registry._swarms["", terms().name].genesis == genesis("mine")
+            assert node.registry._swarms[_place("", terms())].genesis == genesis("mine")
 
 
 def stop_after_one_answer(node: Bootstrap) -> None:

@@ -56,7 +56,7 @@ async def test_further_connections_leave_room_for_a_missing_member(request):
     def further_of_second():
         return sites[0].peer.member.connection.parallel.num_open(sites[1].peer.local.id) - 1
 
-    keys = [SAME, DIALS_ONLY, SAME]
+    keys = [{**SAME, "network.relay": False}, DIALS_ONLY, {**SAME, "network.relay": False}]
     world = calm_world(request)
     with trio.CancelScope() as run:
         async with distant_swarm(world, keys, rounds=2, train=train) as sites:

@@ -9,23 +9,32 @@ from typing import Any
 
 import pytest
 import trio
+from libp2p.peer.id import ID
+from libp2p.relay.circuit_v2.pb import circuit_pb2 as pb
 from libp2p.relay.circuit_v2.protocol import CircuitV2Protocol
 from libp2p.tools.anyio_service import background_trio_service
 
 from p2pfl_torrent import JoinError
 from p2pfl_torrent.config.swarm_secret import SECRET_VARIABLE, without_secret
+from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import (
     ChunkReceived,
     EdgeChanged,
     MemberChanged,
     ReachabilityChanged,
+    RoundStarted,
     WarningIssued,
 )
+from p2pfl_torrent.overlay.connection.dialing import DialError
+from p2pfl_torrent.overlay.host import open_host
+from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.overlay.reach import nat_traversal
+from p2pfl_torrent.overlay.reach.circuits import request_from_relay
 from p2pfl_torrent.overlay.reach.hole_punching import HolePuncher
 from p2pfl_torrent.overlay.reach.reachability_check import ReachabilityCheck, Verdict
 from p2pfl_torrent.peer.bootstrap_node import serve_bootstrap
 from p2pfl_torrent.peer.network import connectivity
+from p2pfl_torrent.peer.network.path_check import NO_PATH, PathCheck
 from tests.overlay.connection.test_interop import a_stock_host
 from tests.peer.swarms import (
     SECRET,
@@ -35,10 +44,12 @@ from tests.peer.swarms import (
     at_once,
     config,
     identities,
+    swarm,
     until,
 )
 
 LOOPBACK = ["/ip4/127.0.0.1/tcp/0"]
+REDUCE: dict[str, Any] = {"federate": {"mode": "reduce"}}
 MODEL_BYTES = 2 * 64 * 128 * 4
 
 
@@ -141,16 +152,115 @@ async def test_an_unmodified_py_libp2p_relay_carries_the_rounds_of_a_closed_swar
     assert [set(relays_used(member)) for member in members] == [{relay}, {relay}]
 
 
-@pytest.mark.slow
-async def test_a_member_relays_if_it_is_asked_to() -> None:
-    public = Member(config(3, [], "", {"network": {"relay": True}}), 1)
+@pytest.mark.parametrize(
+    "sections",
+    [{}, {"network": {"relay": True}, "security": {"admission": "open"}}],
+    ids=["by default", "in an open swarm if it is asked to"],
+)
+async def test_a_member_relays(sections) -> None:
+    public = Member(config(3, [], "", sections), 1)
     async with running(public):
         await until(lambda: bool(public.peer.addrs))
         [address] = public.peer.addrs
-        hidden = [hidden_member(number, [address], count=3) for number in (2, 3)]
+        hidden = [hidden_member(number, [address], count=3, **sections) for number in (2, 3)]
         async with running(*hidden):
             pass
     assert set(relays_used(hidden[0])) == {"", without_secret(address)}
+
+
+async def test_a_member_relays_for_those_that_have_only_the_address_of_a_node() -> None:
+    async with bootstrap_nodes(1, 0) as nodes:
+        public = Member(config(3, list(nodes), "", REDUCE), 1)
+        hidden = [hidden_member(number, list(nodes), count=3, **REDUCE) for number in (2, 3)]
+        async with running(public, *hidden):
+            pass
+    assert f"/p2p/{public.id}" in relays_used(hidden[0])
+
+
+async def test_a_hidden_member_replaces_the_circuit_of_an_open_one_within_seconds() -> None:
+    async def train(member: Member, round: int) -> None:
+        await trio.sleep(4)
+
+    first = Member(config(4, [], "", REDUCE), 1)
+    async with running(first, before_exchange=train):
+        await until(lambda: bool(first.peer.addrs))
+        hidden = hidden_member(2, first.peer.addrs, count=4, **REDUCE)
+        others = [Member(config(4, list(first.peer.addrs), "", REDUCE), n) for n in (3, 4)]
+        async with running(hidden, *others, before_exchange=train):
+            await until(lambda: bool(hidden.reports))
+            assert not any(hidden.node.local.host.relay_of(other.id) for other in others)
+
+
+@pytest.mark.parametrize("admission", ["secret", "open"])
+async def test_a_member_relays_for_no_stranger(admission: str) -> None:
+    sections = {"security": {"admission": admission}}
+    public = Member(config(3, [], "", sections), 1)
+    async with trio.open_nursery() as nursery, open_host(Identity.ephemeral(), []) as stranger:
+        nursery.start_soon(public.take_part, at_once)
+        await until(lambda: bool(public.peer.addrs))
+        hidden = hidden_member(2, public.peer.addrs, count=3, **sections)
+        nursery.start_soon(hidden.take_part, at_once)
+        await until(lambda: bool(hidden.events_of(ReachabilityChanged)))
+        assert bool(hidden.events_of(ReachabilityChanged)[0].relays) == (admission == "secret")
+        await stranger.connect(public.id, list(map(without_secret, public.peer.addrs)), 10)
+        target = pb.PeerId(id=ID.from_base58(hidden.id).to_bytes())
+        for request in (
+            pb.HopMessage(type=pb.HopMessage.RESERVE),
+            pb.HopMessage(type=pb.HopMessage.CONNECT, peer=target),
+        ):
+            with pytest.raises(DialError, match="does not speak"):
+                await request_from_relay(stranger, public.id, request)
+        nursery.cancel_scope.cancel()
+
+
+async def test_all_sites_stop_before_round_1_if_two_have_no_path() -> None:
+    errors: list[str] = []
+
+    async def fail_to_join(member: Member) -> None:
+        with pytest.raises(JoinError) as caught:
+            async with member.peer:
+                pytest.fail("it has begun to train")
+        errors.append(str(caught.value))
+
+    with trio.fail_after(30):
+        async with trio.open_nursery() as nursery:
+            public = Member(config(3, [], "", {"network": {"relay": False}, **REDUCE}), 1)
+            nursery.start_soon(fail_to_join, public)
+            await until(lambda: bool(public.peer.addrs))
+            hidden = [hidden_member(n, public.peer.addrs, count=3, **REDUCE) for n in (2, 3)]
+            for member in hidden:
+                nursery.start_soon(fail_to_join, member)
+    assert errors == [NO_PATH.format(*sorted(member.id for member in hidden))] * 3
+
+
+async def test_one_member_cannot_stop_the_others_by_naming_one(monkeypatch) -> None:
+    def name_first(check: PathCheck) -> PeerId | None:
+        return None if check._membership.local == members[0].id else members[0].id
+
+    async def train_for_long(member: Member, round: int) -> None:
+        await trio.sleep(10)
+
+    monkeypatch.setattr(PathCheck, "_member_without_path", name_first)
+    async with swarm(2, before_exchange=train_for_long, **REDUCE) as members:
+        await all_done(members)
+
+
+async def test_a_newcomer_without_a_path_stops_alone() -> None:
+    has_failed = trio.Event()
+
+    async def wait_for_newcomer(member: Member, round: int) -> None:
+        await has_failed.wait()
+
+    sections = {**REDUCE, "federate": {**REDUCE["federate"], "absence_timeout": 0}}
+    public = Member(config(2, [], "", {"network": {"relay": False}, **sections}), 1)
+    async with running(public, before_exchange=wait_for_newcomer):
+        await until(lambda: bool(public.peer.addrs))
+        hidden, newcomer = (hidden_member(n, public.peer.addrs, **sections) for n in (2, 3))
+        async with running(hidden, before_exchange=wait_for_newcomer):
+            await until(lambda: bool(hidden.events_of(RoundStarted)))
+            with pytest.raises(JoinError, match="cannot reach each other"), trio.fail_after(60):
+                await newcomer.take_part(wait_for_newcomer)
+            has_failed.set()
 
 
 @pytest.mark.real_time
@@ -183,8 +293,11 @@ async def test_edges_move_to_a_direct_connection(monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.slow
-async def test_members_that_cannot_reach_each_other_say_what_to_do(skipping_clock) -> None:
-    federate = {"join_timeout": 16.0}
+@pytest.mark.parametrize("join_timeout", [9.0, 86_400.0])
+async def test_members_that_cannot_reach_each_other_say_what_to_do(
+    skipping_clock, join_timeout: float
+) -> None:
+    federate = {"join_timeout": join_timeout}
     async with bootstrap_nodes(1, 0) as nodes, trio.open_nursery() as nursery:
         members = [hidden_member(number, list(nodes), federate=federate) for number in (1, 2)]
         errors: list[str] = []
@@ -197,9 +310,11 @@ async def test_members_that_cannot_reach_each_other_say_what_to_do(skipping_cloc
         for member in members:
             nursery.start_soon(fail_to_join, member)
         await until(lambda: len(errors) == 2)
-    assert errors[0] in [
-        f"{member.id} is there, but {connectivity.NO_RELAY}." for member in members
-    ]
+    if join_timeout < 10:
+        expected = [f"{member.id} is there, but {connectivity.NO_RELAY}." for member in members]
+        assert errors[0] in expected
+    else:
+        assert errors == [NO_PATH.format(*sorted(member.id for member in members))] * 2
     for member, other in (members, members[::-1]):
         assert EdgeChanged(other.id, "unreachable", connectivity.NO_RELAY) in member.events
 

@@ -35,7 +35,8 @@ PLANS = {
         SWARM,
         rounds=2,
     ),
-    "cut short": with_last(DEADLINE, rate=0.75 * SLOW_RATE),  # no chunk of s2 arrives in time
+    # No chunk of s2 arrives in time.
+    "cut short": with_last({**DEADLINE, "network.relay": False}, rate=0.75 * SLOW_RATE),
     "late trainer": with_last(DEADLINE, training=8.0),
     "late on a ring": RunPlan(
         (*(USUAL,) * 3, SitePlan(training=15.0)),

@@ -12,6 +12,7 @@ from tests.virtual.cases import BlockedPair, Case, Fault
 
 pytestmark = pytest.mark.slow
 
+NO_RELAYS = {"network.relay": False}
 ROUNDS = 14
 SECURE = {"federate.secure_sums": True}
 
@@ -37,11 +38,13 @@ def warned_of_paths(outcome):
 
 
 @pytest.mark.parametrize(
-    ("sites", "first"), [pytest.param(3, 3, marks=pytest.mark.first_level), (5, 0)]
+    ("sites", "first"), [pytest.param(3, 3, marks=pytest.mark.first_level), (5, 3)]
 )
 def test_both_ends_name_the_path_and_a_restart_of_the_relay_rescues_the_run(sites, first, run):
     restart = Fault("interrupt", 0, max(1, first), "waiting", 65, 2)
-    outcome = run(blocked_case(sites, first, faults=(restart,), later_relays=(0,)))
+    outcome = run(
+        blocked_case(sites, first, faults=(restart,), later_relays=(0,), settings=NO_RELAYS)
+    )
 
     blocked_at = times_of(outcome, "s1", f"training, round {first}$")[0] if first else 0
     for site, other in ((1, 2), (2, 1)):
@@ -60,12 +63,22 @@ def test_both_ends_name_the_path_and_a_restart_of_the_relay_rescues_the_run(site
 )
 def test_with_a_relay_rounds_take_at_most_twice_as_long(sites, first, settings, run):
     usual = run(Case((1,) * sites, 6, settings=settings))
-    outcome = run(blocked_case(sites, first, relays=(0,), settings=settings))
+    outcome = run(blocked_case(sites, first, settings=settings))
 
     assert not outcome.problems
     assert usual_round(outcome, "s1") < 2 * usual_round(usual, "s1")
     assert times_of(outcome, "s1", f"^ROUND {max(1, first)}:")[0] < 60
     assert warned_of_paths(outcome) == {"s1", "s2"}
+
+
+def test_a_new_run_with_a_blocked_path_and_no_relay_stops(run):
+    outcome = run(blocked_case(3, 0, settings=NO_RELAYS))
+
+    errors = [problem for problem in outcome.problems if " raises " in problem]
+    assert errors  # the first error ends the case
+    assert all("s1 (s1) and s2 (s2) cannot reach each other" in error for error in errors)
+    assert outcome.seconds < 120
+    assert not any(times_of(outcome, site, "^ROUND") for site in ("s0", "s1", "s2"))
 
 
 def test_the_relay_is_spared_once_the_path_works_again(run):
