@@ -115,7 +115,7 @@ def measure(swarm: str, coding: str, training: float, rounds: int, factor: int) 
     closes = [c for n, c in run.world.nodes[PeerId("peer-0")].closed.items() if 1 < n <= rounds]
     return CodingResult(
         seconds=(last - first) / (rounds - 1) - training,
-        depth=fmean(each.depth for c in closes for each in owner_reports(c, layout, set(), ())),
+        depth=fmean(each.depth for c in closes for each in owner_reports(c, layout, set())),
         models_equal=len({(o.round, o.model_hash) for o in run.outcomes}) == rounds + 1,
     )
 

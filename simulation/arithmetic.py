@@ -26,6 +26,7 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.plan import Plan
 from p2pfl_torrent.core.round.round_merger import MergedRound
 from p2pfl_torrent.core.round.round_runner import ExchangeResult
+from p2pfl_torrent.core.routes import MODES
 from p2pfl_torrent.core.transfer.average_manifest import layout_at
 from p2pfl_torrent.core.transfer.manifest import Level, Manifest, UpdateId
 from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry
@@ -330,18 +331,10 @@ class Arithmetic:
             return np.asarray(np.median(rows, axis=0))
         return np.asarray(np.average(rows, axis=0, weights=weights))
 
-    def _as_merged(self, update: UpdateId, merged: MergedRound, chunk: int) -> Vector:
-        """Return the values with which a chunk of an update counts."""
-        sent = self._sent[update]
-        if update not in merged.rebased:
-            return sent.values[chunk]
-        change = sent.values[chunk] - sent.base[chunk]
-        return self._values(self._states[merged.start_hash], chunk) + change
-
-    def _central_update(self, close: ev.CloseRound, merged: MergedRound) -> int:
+    def _central_update(self, close: ev.CloseRound) -> int:
         """Return the position of the update that is closest to its n - f - 2 nearest ones."""
         updates = [
-            flat(self._as_merged(each.manifest.update, merged, k) for k in self._chunks)
+            flat(self._sent[each.manifest.update].values[k] for k in self._chunks)
             for each in close.contributions
         ]
         near = len(updates) - self._plan.terms.aggregation.byzantine - 2
@@ -397,25 +390,28 @@ class Arithmetic:
             except RemoteProtocolError:  # this peer could not get the weights that it changes
                 return None, updates
         rows, weights, boosts = [], [], []
+        updates = {}
+        is_sealed = MODES[self._plan.terms.mode].has_seals
         for each in close.contributions:
             if chunk not in each.chunks:
-                if chunk in each.wanted:
+                if chunk in each.wanted and not is_sealed:
                     return None, {}  # the rules for replacing it have tests of their own
                 continue
             sent = self._sent[each.manifest.update]
-            rows.append(self._as_merged(each.manifest.update, merged, chunk))
+            rows.append(sent.values[chunk])
             weights.append(each.weight * sent.factors[chunk])
-            is_rebased = each.manifest.update in merged.rebased
-            has_boost = sent.boosts and (is_rebased or sent.base_hash == merged.start_hash)
-            boosts.append(sent.boosts[chunk][EXACT_DEPTH] if has_boost else np.ones(1))
+            boosts.append(sent.boosts[chunk][EXACT_DEPTH] if sent.boosts else np.ones(1))
+            updates[each.manifest.update] = EXACT_DEPTH
         owners = {each.manifest.owner for each in close.contributions}
         is_plain = self._plan.aggregator.is_weighted or len(owners) == len(close.contributions)
         if len(rows) < self._plan.aggregator.least or not is_plain:
-            return None, {}
+            return None, updates
         if self._plan.aggregator.name == "krum":
-            rows = [rows[self._central_update(close, merged)]]
+            if not all(each.status == "complete" for each in close.contributions):
+                return None, updates
+            rows = [rows[self._central_update(close)]]
             weights = [1.0]
-        return self._merged(rows, weights, boosts, self._values(start, chunk)), {}
+        return self._merged(rows, weights, boosts, self._values(start, chunk)), updates
 
     def _merged(
         self, rows: list[Vector], weights: list[float], boosts: list[Vector], start: Vector
@@ -500,7 +496,7 @@ class Arithmetic:
         terms, first = self._plan.terms, self._layout.chunks[chunk].slices[0]
         is_hidden = terms.privacy is not None or terms.secure_sums is not None
         is_control = first.tensor >= len(self._plan.model.tensors)
-        return terms.mode == "reduce" and not (is_hidden or is_control)
+        return self._plan.has_common_model and not (is_hidden or is_control)
 
 
 def _error(layout: Layout) -> float:

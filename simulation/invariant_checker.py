@@ -237,8 +237,7 @@ class InvariantChecker:
         """A peer has averaged a round."""
         plan, new_hash = self._network.plan, merged.model_hash
         uses_start = merged.result.unmerged_chunks or plan.aggregator.optimizer is not None
-        start = merged.start_hash if uses_start or merged.rebased else b""
-        start += b"".join(sorted(merged.baseless | merged.rebased))
+        start = merged.start_hash if uses_start else b""
         if merged.result.unmerged_chunks and not plan.has_common_model:
             start += process.name.encode()  # those chunks keep what this peer has trained
         self._invariants.counts_what_was_signed(process, close)

@@ -13,6 +13,7 @@ from p2pfl_torrent.core.lifecycle.final_handover import FINAL_MODEL
 from p2pfl_torrent.core.lifecycle.gathering import Gathering, members_needed
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.routes.reduce.committee_route import CommitteeRoute
+from p2pfl_torrent.core.seals.succession import grace_seconds
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
 from p2pfl_torrent.core.transfer.messages import Have
 from p2pfl_torrent.core.user_events import DeadlineSet, WarningIssued
@@ -133,14 +134,17 @@ class Invariants:
     # --- during a round ------------------------------------------------------------------------
 
     def waits_no_longer(self, process: SimulatedProcess) -> None:
-        """No peer waits longer than its deadline with the extension, except to download layers."""
+        """No peer waits longer than its deadline with the extension, except to download."""
         if process.thawed_at == self.network.now:
             return  # its own timers are among the events that have waited
         limit = self.exchange_limits.get(process.name)
         if limit is None or process.now <= limit:
             return
         idle = min(process.now - limit, self.network.now - process.receives_until)
-        if not self.network.layout.compression.is_layered or idle > IDLE_OVERTIME:
+        if process.machine.route.has_seals:  # a decider and its successor may both have failed
+            idle -= 2 * grace_seconds(self.terms.exchange_timeout)
+        has_overtime = self.network.layout.compression.is_layered or process.machine.route.has_seals
+        if not has_overtime or idle > IDLE_OVERTIME:
             raise self._violation(process, "a peer waits past its deadline and the extension")
 
     def opens_by_quorum(self, process: SimulatedProcess, event: DeadlineSet) -> None:

@@ -35,8 +35,8 @@ _SHARES = [  # codecs that read this key work with few other settings, and would
     if "chunk.progressive_share" in codec.reads
     for share in (0.0, 0.0, 0.03, 1.0)
 ]
-_ROUTES: Sequence[Settings] = (
-    *[{"federate.mode": mode} for mode in ("swarm", *MODES) if mode != "distributed"],
+_ROUTES: Sequence[Settings] = (  # a further entry would change what all recorded seeds draw
+    *[{"federate.mode": m} for m in ("swarm", *MODES) if m not in ("distributed", "independent")],
     _REDUCE,
     {**_REDUCE, "topology.type": "groups", "topology.group_size": 3},
     {**_REDUCE, "federate.secure_sums": True},

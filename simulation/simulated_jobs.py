@@ -28,6 +28,12 @@ async def do_job(job: ev.Job, node: SimulatedNode, merger: RoundMerger) -> list[
     """Do a job as a real peer does, apart from cheating, and return the events for the machine."""
     if isinstance(job, ev.SumChunks):
         return [await merger.sum(job)]
+    if isinstance(job, ev.SignSeal):
+        return [await merger.seal(job)]
+    if isinstance(job, ev.DeleteFiles):
+        if node.rounds is not None:
+            await node.rounds.do_job(job)
+        return []
     if job.round != node.machine.round or node.start is None:
         return []
     if node.rounds is not None:

@@ -147,6 +147,8 @@ class SimulatedNetwork:
             ev.StoreComplete: self._complete_chunk,
             ev.AverageChunks: self._start_job,
             ev.SumChunks: self._start_job,
+            ev.SignSeal: self._start_job,
+            ev.DeleteFiles: self._start_job,
             ev.Drop: self._drop,
             ev.CloseRound: self._close_round,
             ev.MissedRound: self._miss_round,

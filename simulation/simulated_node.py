@@ -120,11 +120,13 @@ class SimulatedNode:
         for chunk in range(len(self.manifests[update].entries)):
             self.blocks.pop((update, chunk), None)
 
-    def restore_from(self, old: SimulatedNode) -> Iterator[ev.Restarted | ev.Restored]:
+    def restore_from(self, old: SimulatedNode) -> Iterator[ev.ExchangeEvent]:
         """Take over the disk of the peer's previous process, and yield the machine's events."""
         self.disk = disk = old.disk
         if disk.finished:
             yield ev.Restarted(max(disk.finished) + 1, disk.merged_in)
+        if self.machine.route.has_seals:
+            yield ev.SealsRestored(disk.weights.last_seal, disk.weights.own_seal)
         self.manifests, self.blocks, self.complete = old.manifests, old.blocks, old.complete
         size = self.machine.layout.num_files
         for update, manifest in list(self.manifests.items()):

@@ -68,10 +68,13 @@ class StoredWeights:
     Attributes:
         checkpoints: round -> the hash of the state that it ended with, and that state.
         kept: what stages keep, by name.
+        own_seal, last_seal: the encoded seals that it has last signed, and last merged.
     """
 
     checkpoints: dict[int, tuple[bytes, Arrays]] = field(default_factory=dict)
     kept: dict[str, KeptInMemory] = field(default_factory=dict)
+    own_seal: bytes = b""
+    last_seal: bytes = b""
 
     def find(self, state_hash: bytes) -> Arrays | None:
         """Return the state with a hash; None if no checkpoint has it."""
@@ -148,16 +151,8 @@ class SimulatedStorage:
         state, write = _empty(self._plan.state)
         return fill(write), self.save(round, state)
 
-    async def bases(
-        self, manifests: Sequence[Manifest], *, fetch: bool
-    ) -> Mapping[UpdateId, Arrays | None]:
-        found: dict[bytes, Arrays | None] = {}
-        for manifest in manifests:
-            base_hash = manifest.header.base_hash
-            found[base_hash] = found.get(base_hash) or self.weights.find(base_hash)
-            if fetch and found[base_hash] is None:
-                found[base_hash] = await self._fetch(base_hash, [manifest.owner], False)
-        return {manifest.update: found[manifest.header.base_hash] for manifest in manifests}
+    async def base(self, manifest: Manifest) -> Arrays | None:
+        return self.weights.find(manifest.header.base_hash)
 
     async def fetch_start(
         self, base_hash: bytes, owners: Collection[PeerId], *, is_patient: bool
@@ -182,6 +177,9 @@ class SimulatedStorage:
         self, manifest: Manifest, averages: Mapping[int, AveragedChunk]
     ) -> None:
         self._updates.keep(manifest, [bytes(averages[chunk].file) for chunk in manifest.sources])
+
+    async def store_seal(self, wire: bytes) -> None:
+        self.weights.own_seal = wire
 
     def delete_files(self, updates: Collection[UpdateId]) -> None:
         for update in filter(self._updates.manifests.__contains__, updates):

@@ -294,6 +294,7 @@ class TrainingPeer(ABC):
         self, report: RoundReport, close: ev.CloseRound | None, merged: MergedRound | None
     ) -> None:
         """See ``round_runner.RecordRound``."""
+        self.disk.weights.last_seal = close.seal.wire if close and close.seal else b""
         if close is not None:
             self.disk.members[close.round] = close.members
             self.disk.merged_in.update(
@@ -310,6 +311,7 @@ class TrainingPeer(ABC):
     async def store_taken(self, taken: TakenState) -> None:
         """See ``Runtime.store_taken``."""
         last = taken.round - 1
+        self.disk.weights.last_seal = b""
         self.disk.finished[last] = TAKEN, self._storage.save(last, taken.arrays)
         self.disk.merged_in.update(dict.fromkeys(map(UpdateId, taken.contained), last))
 

@@ -255,6 +255,7 @@ class VirtualPeer(TrainingPeer):
         if not self.life.round_terms.has_deadline:  # a real download gets more time as it goes on
             left *= MAX_EXTENSIONS
         self._checker.downloads_for(min(seconds, left))
+        self._process.receives_until = max(self._process.receives_until, arrives)
         await self.sleep(min(seconds, left))
         return seconds <= left
 

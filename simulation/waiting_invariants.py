@@ -168,7 +168,7 @@ class WaitingInvariants(Invariants):
         for peer in sorted(self._trainers(close.round) - _counted(close)):
             is_needed = not isinstance(route, EverybodyRoute) or (
                 route.waits_for(peer, close.round)
-                and route.chunks_to_fetch(peer, close.round).count
+                and route.chunks_fetched_by(process.name, peer, close.round).count
             )
             if is_needed and group_of(peer) == group_of(process.name):
                 yield self.network.process(peer)

@@ -128,6 +128,7 @@ CORE_LAYERS = (
     "transfer",
     "adaptation",
     "membership",
+    "seals",
     "exchange",
     "routes",
     "lifecycle",

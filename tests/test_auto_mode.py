@@ -46,7 +46,6 @@ def route_of(config):
         (5, {"topology": {"type": "star"}}, "swarm", "star"),
         (5, {"topology": {"type": "custom", "custom_graph": RING}}, "swarm", "custom"),
         (5, {"topology": {"connections": 2}}, "swarm", "mesh"),
-        (5, {"bittorrent": {"fill": "round_start"}}, "swarm", "mesh"),
         (5, {"network": {"uplink": 30}}, "reduce", "full"),
     ],
 )

@@ -221,7 +221,7 @@ def _depths(world: SimulatedNetwork, peers: list[PeerId]) -> list[float]:
     closes = world.nodes[peers[-1]].closed.values()
     counted = dict.fromkeys(peers, 0.0)
     for close in closes:
-        for report in owner_reports(close, world.layout, set(), ()):
+        for report in owner_reports(close, world.layout, set()):
             counted[report.owner] += report.depth * report.chunks / report.total / len(closes)
     return list(counted.values())
 

@@ -40,7 +40,7 @@ class Experiment:
 
 def importance() -> Experiment:
     """Which chunks to send first, if the deadline cuts rounds short."""
-    first = Condition(selection="importance")
+    first = Condition(mode="independent", selection="importance")
     random = replace(first, order="random", selection="random", fill="renormalise")
     best = [replace(first, order=order) for order in ("change", "fisher")]
     brief = [random, replace(random, fill="last"), *best]
@@ -60,13 +60,12 @@ def importance() -> Experiment:
 
 def importance_text() -> Experiment:
     """The same for a Transformer, with the policies that are best or simplest."""
-    first = Condition(task="text", selection="importance")
+    first = Condition(task="text", mode="independent", selection="importance")
     random = replace(first, order="random", selection="random", fill="renormalise")
     policies = [random, replace(random, fill="last")]
     policies += [replace(first, order=order) for order in ("change", "fisher", "snip")]
     policies += [replace(first, order=order, fill_decay=0.5) for order in ("change", "fisher")]
     policies.append(replace(first, order="fisher", fill="renormalise"))
-    policies += [replace(p, fill="recycle", fill_decay=0.5) for p in (random, policies[-1])]
     return Experiment(
         what="which chunks first, for a small Transformer",
         conditions=[replace(p, fraction=f) for f in (0.1, 0.2, 0.4) for p in policies],
@@ -77,9 +76,10 @@ def importance_text() -> Experiment:
 
 
 WHOLE = Condition(rounds=15)
+INDEPENDENT = replace(WHOLE, mode="independent")
 FILLS = (
-    *(replace(WHOLE, fill=fill) for fill in ("last", "renormalise", "round_start")),
-    replace(WHOLE, fill_decay=0.5),
+    *(replace(INDEPENDENT, fill=fill) for fill in ("last", "renormalise", "round_start")),
+    replace(INDEPENDENT, fill_decay=0.5),
 )
 CLEAN = Condition(rounds=10, scheme="iid")
 PLAIN_CHUNKS = Condition(rounds=15, chunks=9)  # of 8 KiB, the default for such a small model
@@ -100,10 +100,7 @@ SETTINGS = (
     replace(REAL_MODEL, compression="topk", topk_share=0.1),
     replace(REAL_MODEL, mode="reduce"),
     replace(REAL_MODEL, mode="reduce", compression="int8"),
-    *(
-        replace(REAL_MODEL, fraction=0.7, fill=fill, fill_decay=0.7)
-        for fill in ("last", "recycle", "renormalise", "round_start")
-    ),
+    replace(REAL_MODEL, fraction=0.7),
     replace(REAL_MODEL, aggregator="fedprox", proximal=0.01),
     *(
         replace(REAL_MODEL, aggregator=rule)
@@ -136,6 +133,17 @@ PUBLISHED = replace(REDUCED, task="mnist_lenet", scheme="dirichlet(0.5)", rounds
 EXPERIMENTS = {
     "importance": importance(),
     "importance-text": importance_text(),
+    "seals": Experiment(
+        what="one sealed model, or what each peer has at its own deadline",
+        conditions=[
+            replace(way, fraction=fraction)
+            for fraction in (0.7, 0.4, 0.2)
+            for way in (WHOLE, replace(INDEPENDENT, fill_decay=0.7))
+        ],
+        varied=("fraction", "mode"),
+        baseline=WHOLE,
+        within=("fraction",),
+    ),
     "fills": Experiment(
         what="what replaces a chunk that has not arrived",
         conditions=[WHOLE, *(replace(r, fraction=f) for f in (0.7, 0.4, 0.2) for r in FILLS)],
@@ -274,10 +282,10 @@ EXPERIMENTS = {
         baseline=PUBLISHED,
     ),
     "settings": Experiment(
-        what="every codec, fill and aggregator, for a ResNet-18 and a small Transformer",
+        what="every codec and aggregator, for a ResNet-18 and a small Transformer",
         conditions=[replace(way, task=task) for task in ("digits", "text") for way in SETTINGS],
         varied=(
-            *("task", "compression", "delta", "fraction", "fill", "aggregator", "clip_norm"),
+            *("task", "compression", "delta", "fraction", "aggregator", "clip_norm"),
             *("plain_lr", "mode"),
         ),
         baseline=REAL_MODEL,

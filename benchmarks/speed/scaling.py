@@ -202,7 +202,7 @@ def measure(
     return ScalingResult(
         topology=swarm.config.topology.type,
         seconds=after - before - TRAINING,
-        depth=fmean(each.depth for c in closes for each in owner_reports(c, layout, set(), ())),
+        depth=fmean(each.depth for c in closes for each in owner_reports(c, layout, set())),
         control_kb=median(world.control_bytes.values()) / ROUNDS / 1e3,
         message_seconds=max(world.message_seconds.values()) / ROUNDS,
         complete=all(close.closed_by == "complete" for close in closes),

@@ -16,7 +16,7 @@ from p2pfl_torrent.core.topology_names import BUILT_IN
 from p2pfl_torrent.core.user_input import parse_float, parse_int, restore_address
 from p2pfl_torrent.learning.demo.recipes import RECIPES
 
-MODES = ("auto", "swarm", "reduce", "neighbour", "fragment")
+MODES = ("auto", "swarm", "reduce", "independent", "neighbour", "fragment")
 MAX_MEMBERS = 1024  # of a swarm; as in core.membership, whose imports would slow down --help
 MAX_DEMO_PEERS = 500  # processes of a demo
 WEEK_SECONDS, CENTURY_DAYS = 604_800, 36_500  # in seconds, in days
@@ -280,8 +280,8 @@ def _demo(commands: Any) -> None:
         help="how updates become one model, as in federate.aggregator (fedavg)")  # fmt: skip
     _add_round_options(command)
     add("--announcements", choices=("streams", "pubsub"),
-        help="how chunks are announced in the mode swarm, as bittorrent.announcements "
-        "(pubsub)")  # fmt: skip
+        help="how chunks are announced in the modes swarm and independent, as "
+        "bittorrent.announcements (pubsub)")  # fmt: skip
     add("--slow-link", type=_slow_link, metavar="MBIT",
         help="Mbit/s that the last peer can send, or a rate such as 160kbit")  # fmt: skip
     _add_data_options(command, "digits")

@@ -82,7 +82,7 @@ def estimate_needed_link(
         down = updates_received(config, neighbours) * (update + MESSAGE_BYTES) / timeout
         most_neighbours = max(map(len, neighbours.values()), default=0)
         copies = 1.0 if compression.is_layered else min(SENT_COPIES, most_neighbours)
-        if not MODES[config.federate.mode].has_common_model:
+        if not MODES[config.federate.mode].passes_updates_on:
             copies = updates_received(config, neighbours)  # no neighbour passes its update on
         up = (copies * update + (len(neighbours) - 1) * MESSAGE_BYTES / 2) / timeout
     return NeededLink(megabytes * 1e6, timeout, headroom * down, headroom * up)

@@ -230,7 +230,9 @@ def _route(config: Sections) -> Iterator[Stage]:
     shares = mode.has_committees
     reads: tuple[str, ...] = ("federate.collect_share", "network.uplink")
     if not shares:
-        reads = (*_LATE_UPDATES.split(), "chunk.architecture")
+        reads = ("chunk.architecture",)
+    if not mode.has_common_model:
+        reads += tuple(_LATE_UPDATES.split())
     if mode.can_use_pubsub:
         reads += ("bittorrent.announcements",)
     yield Stage(

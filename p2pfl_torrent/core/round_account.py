@@ -27,23 +27,24 @@ class OwnerReport:
         num_samples: its weight before any discount. A short round raises it above the samples.
         weight: its weight in the average: num_samples times the staleness discount.
         chunks: number of its chunks that were received in time and merged.
-        filled: number of missing chunks that were replaced by the owner's last received one.
+        filled: number of missing chunks that were replaced by the owner's last received one; 0 in
+            the modes with a common model.
         total: number of chunks in an update.
-        status: "complete", "partial", "late" (merged in this round, but trained in an earlier one),
-            "missing" (not received, though its owner is live), "dead" (its owner died first),
-            "dropped" (older than max_staleness), "refused" (its values could not be averaged),
-            "another base" (only in logs of earlier versions; see is_rebased), "absent" (its owner
-            did not take part in the round: it was disconnected, stopped without leaving, returned
-            too late, or had no data), "left" (its owner left, and no other member has replaced
-            it) or "repeated" (its owner has a new key, and the update of the key that it takes for
-            its former one has counted instead).
+        status: "complete", "partial", "late" (merged in this round, but trained in an earlier one;
+            only without a common model), "missing" (not received in time, though its owner is
+            live), "dead" (its owner died first), "dropped" (too old to count), "refused" (its
+            values could not be averaged), "another base" (only in logs of earlier versions),
+            "absent" (its owner did not take part in the round: it was disconnected, stopped without
+            leaving, returned too late, or had no data), "left" (its owner left, and no other member
+            has replaced it) or "repeated" (its owner has a new key, and the update of the key that
+            it takes for its former one has counted instead).
         critical: share of its critical chunks that had arrived when the round closed, 0-1. These
             are the chunks that its owner ranked highest; ``bittorrent.critical_share`` sets how
             many.
         depth: with ``chunk.compression: progressive``, the bytes that have counted of the merged
             chunks, as a share of their exact values, 0-1. With other codecs it is 1.
-        is_rebased: whether its change was added to other weights than it was trained from. Its
-            training has then counted, but not what only those weights had learned before.
+        is_rebased: whether its change was added to other weights than it was trained from; true
+            only in logs of earlier versions.
     """
 
     owner: PeerId

@@ -196,7 +196,7 @@ class Peer(BasePeer):
 
         If this peer is too slow for a deadline, the call hands in its weights in the round that is
         open by then, and reports that round. After the last round, it only loads the final model,
-        unless other members call it too and the mode is ``swarm``, ``neighbour`` or ``fragment``.
+        unless other members call it too and the mode is not ``reduce``.
 
         Args:
             num_samples: number of training samples behind the update: its weight in the average.

@@ -69,7 +69,7 @@ class Store:
         self.layout = layout
         self.saves_space = saves_space
         self.is_durable = is_durable
-        self._dir = state_dir
+        self.state_dir = state_dir
         self._is_packed = is_packed
         self._keep_rounds = max(1, keep_rounds)
         self._fill_max_age = fill_max_age
@@ -131,7 +131,7 @@ class Store:
     def _load_published(self, decode: Decode) -> None:
         """Load the update that was published last, even if the database has lost it."""
         try:
-            manifest = decode(read_file(self._dir / PUBLISHED))
+            manifest = decode(read_file(self.state_dir / PUBLISHED))
         except (OSError, RemoteProtocolError):  # none, or a partial write before publishing
             return
         self.published = manifest.update
@@ -190,7 +190,7 @@ class Store:
         self.published = manifest.update
 
     def _write_published(self, manifest: Manifest) -> None:
-        path, data = self._dir / PUBLISHED, manifest.encode()
+        path, data = self.state_dir / PUBLISHED, manifest.encode()
         try:
             descriptor = open_descriptor(path, os.O_WRONLY | os.O_CREAT)
             try:
@@ -200,7 +200,7 @@ class Store:
             finally:
                 os.close(descriptor)
             if not self._is_published_durable:  # the last process may have been killed before this
-                sync_directory(self._dir)
+                sync_directory(self.state_dir)
                 self._is_published_durable = True
         except OSError as error:
             raise storage_error(path, error) from error
@@ -298,7 +298,7 @@ class Store:
         self._db.enqueue("INSERT OR REPLACE INTO rounds VALUES (?, ?, ?, ?)", *row)
         self._db.end_round()
         self.record_merged(dict.fromkeys(merged_updates, round))
-        remove(self._dir / QUARANTINED_NAME)
+        remove(self.state_dir / QUARANTINED_NAME)
 
     def record_merged(self, merged_updates: Mapping[UpdateId, int]) -> None:
         """Record which updates were merged, here or into a state downloaded from another peer.
@@ -313,7 +313,7 @@ class Store:
     @property
     def lost_rounds(self) -> bool:
         """Whether a damaged database was quarantined, and no round was finished since."""
-        return (self._dir / QUARANTINED_NAME).exists()
+        return (self.state_dir / QUARANTINED_NAME).exists()
 
     def closed_by(self, round: int) -> str | None:
         """How a finished round was closed; None if it is not finished."""

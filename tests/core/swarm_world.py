@@ -92,10 +92,12 @@ class World(simulation.SimulatedNetwork):
         gossip: bool = True,
         policy: ExchangePolicy | None = None,
         seed: int = 0,
+        mode: str = "independent",
+        aggregator: str = "fedavg",
     ) -> None:
         layout = cut_model(model, num_chunks=chunks, block_size=block_size)
         super().__init__(
-            genesis=_genesis(terms, layout),
+            genesis=_genesis(terms, layout, mode, aggregator),
             layout=layout,
             links=simulation.EqualLinks(latency, rate),
             policy=policy,
@@ -151,7 +153,7 @@ class World(simulation.SimulatedNetwork):
         """Begin a round at some peers, or at all that are alive."""
         for name in names if names is not None else list(self.nodes):
             if not self[name].killed:
-                self.feed(name, ev.RoundOpened(round, (), **about))
+                self.feed(name, ev.RoundOpened(round, (), start=base_hash(round), **about))
 
     def update(self, name: str, round: int, *, samples: int = 10, salt: str = "") -> Manifest:
         """Create, store and sign a peer's update. The same arguments give the same update."""
@@ -164,7 +166,7 @@ class World(simulation.SimulatedNetwork):
             swarm=self.genesis.swarm_id,
             round=round,
             owner=PeerId(name),
-            base_hash=hashlib.sha256(f"base {round}".encode()).digest(),
+            base_hash=base_hash(round),
             num_samples=samples,
             sizes=[len(data) for data in files],
             ranks=ranks,
@@ -241,6 +243,11 @@ def exchanging(**about: Any) -> World:
     return world
 
 
+def base_hash(round: int) -> bytes:
+    """Return the hash from which all peers begin a round."""
+    return hashlib.sha256(f"base {round}".encode()).digest()
+
+
 def weights(spec: ModelSpec, seed: str) -> dict[str, Array]:
     """Return random weights of a model; the same seed gives the same ones."""
     digest = hashlib.sha256(seed.encode()).digest()
@@ -253,12 +260,12 @@ def terms(**changes: float) -> RoundTerms:
     return msgspec.structs.replace(TERMS, **changes)
 
 
-def _genesis(round_terms: RoundTerms, layout: Layout) -> Genesis:
+def _genesis(round_terms: RoundTerms, layout: Layout, mode: str, aggregator: str) -> Genesis:
     topology = TopologyTerms("full", 3, 2, (), ())
     agreed = Terms(
         name="world",
-        mode="swarm",
-        aggregator="fedavg",
+        mode=mode,
+        aggregator=aggregator,
         seed=0,
         model=layout.spec.fingerprint(),
         layout=layout.digest,

@@ -24,7 +24,7 @@ from p2pfl_torrent.core.genesis import decode_genesis, decode_terms, encode_term
 from p2pfl_torrent.core.model.aggregation import staleness_factor
 from p2pfl_torrent.core.model.averaging import average_slice
 from p2pfl_torrent.core.model.chunk_files import decode_chunk_file, encode_chunk_file
-from p2pfl_torrent.core.model.chunk_values import Changes, add_start
+from p2pfl_torrent.core.model.chunk_values import add_start
 from p2pfl_torrent.core.model.chunking import (
     Layout,
     cut_model,
@@ -183,28 +183,6 @@ def test_a_reader_reads_this_manifest() -> None:
     assert alone == manifest.signed
 
 
-def test_an_owner_that_sends_its_change_writes_these_files_and_this_manifest() -> None:
-    case = MANIFEST["change"]
-    base = compressed_arrays(SPEC, case["base"])
-    changes = Changes(SPEC, ARRAYS, base)
-    files = [encode_plain_chunk(LAYOUT, chunk.index, changes) for chunk in LAYOUT.chunks]
-    made = make_manifest(
-        layout=LAYOUT,
-        swarm=SWARM,
-        round=MANIFEST["header"]["round"],
-        owner=PeerId(KEY.peer_id),
-        base_hash=model_hash(SPEC, base),
-        num_samples=MANIFEST["header"]["num_samples"],
-        sizes=[len(file) for file in files],
-        ranks=MANIFEST["ranks"],
-        blocks=[block_hashes(file, LAYOUT.block_size) for file in files],
-        sign=KEY.sign,
-        is_change=True,
-    )
-    assert [file.hex() for file in files] == case["files"]
-    assert made.encode().hex() == case["encoded"]
-
-
 def test_a_reader_adds_this_change_to_its_own_start() -> None:
     case = MANIFEST["change"]
     assert decode(bytes.fromhex(case["encoded"])).header.is_change
@@ -300,7 +278,7 @@ def test_a_stream_names_an_update_by_its_hash_but_once() -> None:
 
 def test_every_message_has_its_vector() -> None:
     assert m.PROTOCOL_ID == EXCHANGE["protocol"]
-    assert len({case["name"] for case in EXCHANGE["messages"]}) == 17
+    assert len({case["name"] for case in EXCHANGE["messages"]}) == 19
 
 
 def test_a_hello_without_a_revision_has_the_first() -> None:

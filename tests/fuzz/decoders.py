@@ -45,6 +45,8 @@ from p2pfl_torrent.core.model.compression import Compression
 from p2pfl_torrent.core.model.tensors import NUMPY_DTYPES, Array, ModelSpec, TensorSpec
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.patches import decode_patch
+from p2pfl_torrent.core.routes.named_files import chunks_of
+from p2pfl_torrent.core.seals.seal import decode_seal
 from p2pfl_torrent.core.transfer import messages as m
 from p2pfl_torrent.core.transfer.average_manifest import (
     AverageHeader,
@@ -146,6 +148,11 @@ def frame(data: bytes) -> None:
 def availability(data: bytes) -> None:
     for item in m.decode_availability_gossip(data).updates:
         Bitfield.from_bytes(item.chunks, len(LAYOUT.chunks))
+
+
+def seal(data: bytes) -> None:
+    for named in decode_seal(data, SWARM, accept_any_signature).seal.updates:
+        chunks_of(named, 9)
 
 
 def manifest(data: bytes) -> None:
@@ -489,6 +496,7 @@ def _decoders() -> dict[str, Decoder]:
     return {
         "frame": Decoder(frame, remote, from_hex(EXCHANGE["messages"], "frame")),
         "availability": Decoder(availability, remote, available),
+        "seal": Decoder(seal, remote, from_hex(vectors("seal")["seals"], "wire")),
         "manifest": Decoder(manifest, remote, manifests),
         "chunk_table": Decoder(chunk_table, remote, (table,)),
         "averages": Decoder(averages, remote, (AVERAGES, COPIES)),

@@ -101,7 +101,6 @@ WAYS = {
     "fedadagrad": Way(1.0, aggregator="fedadagrad"),
     "clipped": Way(0.05, clip_norm=1.0, is_mean=False),
     "last": Way(0.1, fill="last", is_mean=False),
-    "recycle": Way(0.05, fill="recycle", is_mean=False),
     "renormalise": Way(0.05, fill="renormalise", is_mean=False),
     "round_start": Way(0.1, fill="round_start", is_mean=False),
 }
@@ -181,7 +180,6 @@ class Swarm:
             self.layout,
             {c.index: self.sources(updates, c.index, round) for c in self.layout.chunks},
             self.aggregator,
-            set(self.bases) - set(updates) if self.way.fill == "recycle" else (),
             clip_norm=self.way.clip_norm,
         )
         merged, result = merge_plan(

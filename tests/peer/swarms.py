@@ -175,7 +175,10 @@ def claim_start(member: Member, base_hash: bytes) -> None:
     async def check_nothing(round: int, expected: bytes) -> None:
         pass
 
-    member.swarm_member.life.base_hash = base_hash
+    life = member.swarm_member.life
+    life.base_hash = life.machine.state.start = base_hash
+    if life.machine.route.has_seals:
+        life.machine.route.seals.begin_round(life.round, base_hash, is_caught_up=False)
     member.swarm_member.round_runner.context.storage.check_checkpoint = check_nothing
 
 

@@ -45,6 +45,7 @@ from simulation.seed_runner import run
 from simulation.simulated_run import Case, Result
 
 PEERS, ROUNDS = 5, 3
+INDEPENDENT = {"federate.mode": "independent"}  # for rules that a seal makes needless
 REDUCE = {"federate.mode": "reduce"}
 LAYERS = {**REDUCE, "chunk.compression": "progressive", "chunk.progressive_share": 0.03}
 
@@ -156,21 +157,22 @@ BUGS = (
         lambda right: lambda self, manifest, request, data: None),
     Bug("a Cancel is not answered", "slow", 0, (Uploader, "handle_message"), _ignore_cancel),
     Bug("updates are summed in the order of arrival", "calm", 0, (UpdateRegistry, "mergeable"),
-        _in_order_of_arrival),
+        _in_order_of_arrival, INDEPENDENT),
     Bug("one update is enough to set the deadline", "churn", 0, (RoundClock, "quorum"),
         lambda right: lambda self, live: 1),
     Bug("the deadline has no effect", "slow", 19, (DeadlineWindow, "is_over"),
-        lambda right: property(lambda self: False)),
+        lambda right: property(lambda self: False), INDEPENDENT),
     Bug("peers wait for dead members", "churn", 5, (ExchangeMachine, "_members_now"),
         _keep_dead_members),
     Bug("two updates for one round are accepted", "poison", 1, (UpdateRegistry, "has_equivocated"),
-        lambda right: lambda self, owner, round: False),
+        lambda right: lambda self, owner, round: False, INDEPENDENT),
     Bug("a merged update is merged again", "churn", 0, (UpdateRegistry, "mark_merged"),
-        _merge_again),
+        _merge_again, INDEPENDENT),
     Bug("a chunk is announced before it is complete", "poison", 1, (Inbox, "_piece"),
         _announce_early),
     Bug("updates of the next round are merged", "churn", 4, (UpdateRegistry, "mergeable"),
-        lambda right: lambda self, round, max_staleness: right(self, round + 1, max_staleness + 1)),
+        lambda right: lambda self, round, max_staleness: right(self, round + 1, max_staleness + 1),
+        INDEPENDENT),
     Bug("a suspected member does not refute", "partition", 0, (Membership, "_refute"),
         lambda right: lambda self, now: None),
     Bug("dead members are never contacted again", "partition", 2, (Membership, "_take_effects"),
@@ -191,8 +193,8 @@ BUGS = (
         (waiting, "_for_absent"), lambda right: lambda facts, goal: ()),
     Bug("closing: a second update is signed after a restart", "farewell", 5,
         (Lifecycle, "signed_update"), lambda right: lambda self, round: None),
-    Bug("catching up: updates in the fetched weights are merged again", "churn", 4,
-        (Lifecycle, "begin"), _forget_takeover),
+    Bug("catching up: updates in the fetched weights are merged again", "churn", 0,
+        (Lifecycle, "begin"), _forget_takeover, INDEPENDENT),
     Bug("overlap: the training during an exchange is dropped", "calm", 0,
         (overlapped_rounds, "apply_delayed_average"),
         lambda right: lambda spec, aggregate, start, trained: right(spec, aggregate, start, start),
@@ -222,7 +224,7 @@ BUGS = (
         (CommitteeRoute, "receipt"), lambda right: lambda *_: Receipt(set()), REDUCE),
     Bug("carry over: a change that has not counted is dropped", "slow", 0,
         (carry_over, "_add_missed"),
-        lambda right: lambda context, update, chunks, start, aggregate: aggregate, REDUCE),
+        lambda right: lambda context, update, chunks, start, aggregate, keeps: aggregate, REDUCE),
     Bug("carry over: what topk left out is forgotten", "calm", 0,
         (Unsent, "load_before"),
         lambda right: lambda self, round: None, {"chunk.compression": "topk"}),
@@ -232,7 +234,7 @@ BUGS = (
         (Progressive, "encode_average"), lambda right: Progressive.encode, LAYERS),
     Bug("ending: a peer does not warn of another final model", "farewell", 14,
         (FinalHandover, "_warn_of_other_models"), lambda right: lambda self, is_restart: None),
-    Bug("ending: a peer keeps a final model that few have", "farewell", 8,
+    Bug("ending: a peer keeps a final model that few have", "farewell", 10,
         (FinalHandover, "_adopt_majority"),
         lambda right: lambda self: self._runtime.sleep(0.0)),
 )  # fmt: skip

@@ -147,10 +147,10 @@ def test_with_overlap_a_site_counts_in_every_round(how):
 def test_a_site_counts_that_has_closed_its_round_before_the_others(round, how):
     sites, calm = (Consortium(rounds=2, mode="swarm") for _ in range(2))
     sites.reach(round, 4 * MINUTE)
-    while sites[LARGE].round == round:
-        sites.wait(0.01)
-    assert sites[SMALL].machine.state.phase == "exchanging"
-    sites.interrupt(LARGE, MINUTE, how)
+    while not (closed := [each for each in (LARGE, SMALL) if round in sites[each].closed]):
+        sites.wait(0.001)
+    [first] = closed
+    sites.interrupt(first, MINUTE, how)
     assert sites.finish() == calm.finish()
 
 

@@ -1,6 +1,5 @@
 """A lead gains nothing if it signs true averages, but names start weights of its own."""
 
-from dataclasses import replace
 from itertools import count
 
 import numpy as np
@@ -105,7 +104,7 @@ def test_two_halves_with_one_lead_regain_one_model(monkeypatch, late_sites):
     async def split(self, close, *rest):
         bases = await start_of_averages(self, close, *rest)
         is_apart = close.round == 1 and self._context.local in "23"
-        return replace(bases, start_hash=other_hash, start=other) if is_apart else bases
+        return (other_hash, other) if is_apart else bases
 
     monkeypatch.setattr(RoundMerger, "_start_of_averages", split)
     run = one_lead_of_four(lambda site, round: 6 if round == 2 and site in late_sites else 1, 4)

@@ -180,7 +180,7 @@ def test_a_killed_peer_delays_nobody_and_comes_back_with_its_disk() -> None:
     run = federation("abcd", rounds=6, seconds=20.0)
     world = run.world
     world.at(30.0, lambda: run.kill(PeerId("d")))
-    world.at(70.0, lambda: run.restart(PeerId("d")))
+    world.at(90.0, lambda: run.restart(PeerId("d")))
     run.run()
     assert set(run.rounds.values()) == {7}
     assert max(outcome.at for outcome in run.outcomes) < 6 * 20.0 + 60.0
@@ -306,7 +306,7 @@ def test_topk_sends_later_what_it_has_left_out() -> None:
         assert added - 2.5 < array.mean() < added
 
 
-@pytest.mark.parametrize("mode", ["swarm", "neighbour", "fragment"])
+@pytest.mark.parametrize("mode", ["swarm", "independent", "neighbour", "fragment"])
 def test_a_restarted_peer_still_has_what_it_received(mode: str) -> None:
     run = federation(
         "abcd", rounds=1, mode=mode, share=0.7, window=100.0, down=BYTES / 8.0, seconds=10.0
@@ -327,7 +327,8 @@ def test_a_restarted_peer_still_has_what_it_received(mode: str) -> None:
     [outcome] = [outcome for outcome in run.outcomes if outcome.peer == "b"]
     assert outcome.completeness == 1.0
     counted = {count.manifest.owner: set(count.chunks) for count in node.closed[1].contributions}
-    fetched = {owner: set(node.machine.route.chunks_to_fetch(owner, 1)) for owner in run.learners}
+    fetched_by = node.machine.route.chunks_fetched_by
+    fetched = {owner: set(fetched_by(node.name, owner, 1)) for owner in run.learners}
     assert counted == {owner: chunks for owner, chunks in fetched.items() if chunks}
     assert len(counted) == 4
 
@@ -376,7 +377,7 @@ def test_with_overlap_a_peer_that_trains_slowly_delays_nobody() -> None:
     slow.seconds = 40.0
     run.run()
     assert set(run.rounds.values()) == {6}
-    assert any(outcome.taken_over for outcome in run.outcomes if outcome.peer == "d")
+    assert {len(found) for found in hashes(run).values()} == {1}
     others = [outcome.at for outcome in run.outcomes if outcome.peer != "d"]
     assert max(others) < 5 * (5.0 + 10.0) + 10.0
 
@@ -411,24 +412,7 @@ def test_a_server_optimizer_keeps_its_moments_between_rounds() -> None:
 def test_a_peer_that_comes_back_gets_the_moments_from_others() -> None:
     run = federation("abcd", rounds=6, seconds=20.0, aggregator="fedyogi")
     run.world.at(30.0, lambda: run.kill(PeerId("d")))
-    run.world.at(70.0, lambda: run.restart(PeerId("d")))
+    run.world.at(90.0, lambda: run.restart(PeerId("d")))
     run.run()
     assert any(outcome.taken_over for outcome in run.outcomes)
     assert len({outcome.model_hash for outcome in run.outcomes if outcome.round == 6}) == 1
-
-
-@pytest.mark.thorough
-def test_filling_with_an_old_change_is_closer_than_filling_with_old_values() -> None:
-    """Each peer adds the same number in every round, so an old change is as good as a new one."""
-
-    def last_of(fill: str) -> float:
-        run = federation("abcd", rounds=4, window=8.0, down=0.4 * 3 * BYTES / 8.0, fill=fill)
-        run.run()
-        assert min(outcome.completeness for outcome in run.outcomes) < 0.8
-        arrays = [
-            np.asarray(array, np.float64) for m in run.models.values() for array in m.values()
-        ]
-        return float(np.mean([array.mean() for array in arrays]))
-
-    wanted = 4 * (0 + 1 + 2 + 3) / 4
-    assert abs(last_of("recycle") - wanted) < 0.5 * abs(last_of("last") - wanted)

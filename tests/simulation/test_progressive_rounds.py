@@ -94,7 +94,7 @@ def depths(run, round):
 
 def shares(run, round):
     close = run.world.nodes["0"].closed[round]
-    return [owner.depth for owner in owner_reports(close, run.world.layout, set(), ())]
+    return [owner.depth for owner in owner_reports(close, run.world.layout, set())]
 
 
 def average_depths(run, round):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import pairwise, product
 
 import numpy as np
 import numpy.typing as npt
@@ -143,7 +143,7 @@ def test_it_reaches_the_common_optimum_which_plain_averaging_misses() -> None:
 
 def test_a_missing_chunk_of_controls_is_left_out_like_one_of_weights() -> None:
     """Each chunk is the mean of those that arrived, and the next round trains from that."""
-    down = 0.6 * 3 * BYTES / 10.0
+    down = 0.8 * 3 * BYTES / 10.0
     run = federation(
         "abcd", rounds=2, window=10.0, down=down, aggregator="scaffold", make_learner=WeightsFirst
     )
@@ -173,12 +173,13 @@ def test_a_missing_chunk_of_controls_is_left_out_like_one_of_weights() -> None:
     assert split
 
 
-@pytest.mark.parametrize("down_for", [3.0, 45.0])
-@pytest.mark.parametrize("at", [30.0, 20.02, 41.0])
+@pytest.mark.parametrize(
+    ("at", "down_for"), [*product([30.0, 20.02, 41.0], [3.0, 45.0]), (30.0, 65.0), (20.02, 65.0)]
+)
 def test_a_restarted_peer_continues_with_the_controls_of_its_last_update(
     at: float, down_for: float
 ) -> None:
-    """It is killed in training or during an exchange, and is away for a moment or for a round."""
+    """It is killed in training or during an exchange, and is away for a moment or for rounds."""
     run = federation("abcd", rounds=6, seconds=20.0, aggregator="scaffold", make_learner=Puller)
     run.world.at(at, lambda: run.kill(PeerId("d")))
     run.world.at(at + down_for, lambda: run.restart(PeerId("d")))
@@ -186,7 +187,7 @@ def test_a_restarted_peer_continues_with_the_controls_of_its_last_update(
     assert set(run.rounds.values()) == {7}
     assert len({model_hash(MODEL, model) for model in run.models.values()}) == 1
     assert len({outcome.model_hash for outcome in run.outcomes if outcome.round == 6}) == 1
-    assert down_for < 20 or any(o.taken_over for o in run.outcomes if o.peer == "d")
+    assert down_for < 60 or any(o.taken_over for o in run.outcomes if o.peer == "d")
     calls = puller(run, "d").calls
     rounds = [call.round for call in calls]
     assert rounds == sorted(set(rounds))  # no round is trained again after its update was published

@@ -19,6 +19,8 @@ ONE_AUTHOR = "a chunk has one average"
 # The checks that a run can switch off.
 DEADLINE_INVARIANTS = (ONE_MODEL, NOBODY_LOST, TIMELY_COUNT, ONE_AUTHOR)
 SPLIT_ROUNDS = "split rounds among healthy sites"
+ROUNDS = "rounds with an average"
+FORKS = "rounds with several averages"
 SLOW_LEAD = "a lead's link is slow in that round"
 SLOW_FOR_GOOD = "a link is slow for good"
 FINAL_MODELS_DIFFER = "the final models differ"

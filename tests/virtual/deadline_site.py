@@ -17,6 +17,7 @@ from p2pfl_torrent.core.routes.reduce.round_state import RoundState
 from p2pfl_torrent.core.user_events import ChunkReceived, DeadlineSet, RoundClosed
 from p2pfl_torrent.peer.peer_identity import identity_of
 from p2pfl_torrent.peer.peer_runner import PeerRunner
+from testnet.virtual.links import Lane
 from tests.virtual.cases import Case
 from tests.virtual.ledger import TENSORS, Ledger, Weights, samples_of
 from tests.virtual.network import Machine
@@ -53,8 +54,9 @@ class DeadlineSite:
     Attributes:
         history: the peer's events, with their times.
         led: in the mode reduce, the chunks that it has led in each round.
-        averages: in that mode, the averages that it knew of each round and chunk, each with the
-            start weights that it names.
+        decided: in the mode swarm, the rounds whose seals it has signed and merged.
+        averages: in the mode reduce, the averages that it knew of each round and chunk, each with
+            the start weights that it names.
         slow_since: when its link has become slow; infinite if it has not.
         fast_since: when its link has stopped being slow; infinite while it is.
         rounded: in that mode, the rounds and chunks of which it knew an average of layers.
@@ -70,12 +72,15 @@ class DeadlineSite:
         self.name = f"s{number}"
         self.history: list[tuple[float, object]] = []
         self.exchanges: list[Exchange] = []
+        self.decided: set[int] = set()
         self.led: dict[int, set[int]] = {}
         self.averages: dict[tuple[int, int], dict[bytes, bytes]] = {}
         self.slow_since = math.inf
         self.fast_since = 0.0
         self.rounded: set[tuple[int, int]] = set()
         self.is_lost = False
+        self.others: list[DeadlineSite] = []
+        self._round = 0  # by which its link's rate is set
         self._case = case
         self._ledger = ledger
         self.ip = f"198.18.{number}.1"
@@ -101,8 +106,14 @@ class DeadlineSite:
         task_status.started(f"/ip4/{self._machine.ip}/tcp/{PORT}/p2p/{self.id}")
         async with self.peer.run():
             self.layout = self.peer.member.layout
+            self.has_seals = self.peer.member.life.machine.route.has_seals
             await self._train()
         self.final = self.peer.member.final_weights.weights
+
+    @property
+    def lanes(self) -> tuple[Lane, Lane]:
+        """Both directions of its link."""
+        return self._machine.host.up, self._machine.host.down
 
     def warnings(self, topic: str) -> list[str]:
         """Return the messages of the peer's warnings on a topic."""
@@ -131,6 +142,8 @@ class DeadlineSite:
         self.history.append((timeline.now, event))
         if isinstance(event, RoundClosed):
             route = self.peer.member.life.machine.route
+            if route.has_seals and (merged := route.seals.followed) and merged.decider == self.id:
+                self.decided.add(event.round)
             if route.has_committees:
                 self.led[event.round] = set(route.state.committees.led_by(self.id))
                 for chunk in range(len(self.layout.chunks)):
@@ -142,6 +155,9 @@ class DeadlineSite:
         weights = self.peer.member.start_weights()
         for round in self.peer.member.rounds():
             self._set_rate(round)
+            # With seals, a slow site stays in its round. Its link must not stay slow for that.
+            for other in self.others if self.has_seals else ():
+                other._set_rate(round - 1)
             weights = self._ledger.train(weights, self.number, round)
             await take_steps(self.peer, self._case.trainings[self.number], STEPS)
             began_at = timeline.now
@@ -156,6 +172,9 @@ class DeadlineSite:
             self.exchanges.append(call)
 
     def _set_rate(self, round: int) -> None:
+        if round <= self._round:
+            return
+        self._round = round
         machine = self._machine
         for link in self._case.slow_links:
             if link.site == self.number and link.first <= round <= (link.last or round):

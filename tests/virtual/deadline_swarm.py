@@ -13,13 +13,16 @@ import trio
 from p2pfl_torrent import RoundFinished
 from p2pfl_torrent.core.lifecycle.final_handover import FINAL_MODEL
 from p2pfl_torrent.core.lifecycle.model_check import OTHER_RESULT
+from p2pfl_torrent.core.seals.succession import grace_seconds
 from p2pfl_torrent.core.user_events import ChunkReceived, MemberChanged
 from tests.virtual.cases import Case, Outcome
 from tests.virtual.deadline_cases import (
     FINAL_MODELS_DIFFER,
+    FORKS,
     NOBODY_LOST,
     ONE_AUTHOR,
     ONE_MODEL,
+    ROUNDS,
     ROUNDS_TO_REUNITE,
     SLOW_FOR_GOOD,
     SLOW_LEAD,
@@ -60,6 +63,8 @@ class DeadlineSwarm:
         self._case = case
         self._ledger = Ledger(count, case.rounds, case.values, case.momentum)
         self._sites = [DeadlineSite(number, case, self._ledger) for number in range(count)]
+        for site in self._sites:
+            site.others = [other for other in self._sites if other is not site]
         self._exemptions: dict[str, str] = {}
         self._decisions = Decisions()
         self._transfers = Transfers({site.ip: site.id for site in self._sites})
@@ -81,7 +86,7 @@ class DeadlineSwarm:
             cpu_seconds=time.process_time(),
             trace=network.trace.hexdigest()[:16],
             exemptions=self._exemptions,
-            figures={SPLIT_ROUNDS: self._count_split_rounds()},
+            figures={SPLIT_ROUNDS: self._count_split_rounds(), **self._count_forks()},
         )
 
     def _count_split_rounds(self) -> int:
@@ -94,6 +99,15 @@ class DeadlineSwarm:
             for call in site.exchanges if is_quick and site.number not in slow_links else ():
                 models[call.report.next_round].add(_to_bytes(call.average))
         return sum(len(each) > 1 for each in models.values())
+
+    def _count_forks(self) -> dict[str, int]:
+        """Count the rounds, and those whose averages differ between any two sites."""
+        models = defaultdict(set)
+        for site in self._sites:
+            for call in site.exchanges:
+                if call.report.counted:
+                    models[call.report.round].add(call.report.model_hash)
+        return {ROUNDS: len(models), FORKS: sum(len(each) > 1 for each in models.values())}
 
     def _problems(self) -> Iterator[str]:
         yield from self._check_one_model()
@@ -177,10 +191,15 @@ class DeadlineSwarm:
         """After its deadline, a call goes on only while weights move."""
         due = max(call.began_at, site.deadline_of(call.report.round))
         allowed = GRACE_WITH_LAYERS if site.layout.compression.is_layered else GRACE
+        if site.has_seals:  # the decider may be slow, and its successor then waits for it
+            allowed += grace_seconds(self._case.settings["bittorrent.timeout"])
+        lanes = ()
         if any(link.site == site.number for link in self._case.slow_links):
+            # With seals, it must wait for the common model, whatever else fills its link.
+            lanes = site.lanes if site.has_seals else ()
             # On a full link, even the requests for the others' model take long.
             allowed += min(self._case.settings["bittorrent.timeout"], call.report.download_seconds)
-        if (idle := sum(self._transfers.pauses(due, call.ended_at))) > allowed:
+        if (idle := sum(self._transfers.pauses(due, call.ended_at, lanes))) > allowed:
             yield f"exchange has idled for {idle:.1f} s after its deadline"
 
     def _check_counted(self, site: DeadlineSite, call: Exchange) -> Iterator[str]:
@@ -264,10 +283,12 @@ def _to_bytes(model: Weights) -> bytes:
 
 
 def _timely_chunks(site: DeadlineSite, call: Exchange, owner: str, round: int) -> set[int]:
-    """Return the chunks of an update that a site had in time; in reduce, of those that it leads."""
+    """Return the chunks of an update that a site had in time, as the decider or their lead."""
     closed_at = call.began_at + call.report.exchange_seconds
     if not site.led:
-        return _received(site, owner, round, min(closed_at, site.deadline_of(call.report.round)))
+        is_open = round in site.decided and round == call.report.round
+        until = min(closed_at, site.deadline_of(round)) if is_open else 0.0
+        return _received(site, owner, round, until)
     until = min(closed_at, site.collecting_end(round))
     led = site.led.get(round, set())
     if owner == site.id:
@@ -284,7 +305,7 @@ def _describe(event: object) -> str:
     if not isinstance(event, RoundFinished):
         return str(event)
     report = event.report
-    owners = " ".join(f"{o.owner}:{o.status}{'(rebased)' * o.is_rebased}" for o in report.owners)
+    owners = " ".join(f"{o.owner}:{o.status}" for o in report.owners)
     return (
         f"ROUND {report.round}: {report.closed_by}, model {report.model_hash[:8]}, "
         f"download {report.download_seconds:.1f} s, {owners}"

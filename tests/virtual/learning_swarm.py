@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 from statistics import median
@@ -169,8 +169,10 @@ class LearningSwarm:
             for run, scores in runs.items()
             for digits, accuracy in scores._asdict().items()
         }
-        models = [{each.model_hash for each in site.reports} for site in self._sites]
-        figures["rounds with one model"] = len(set.intersection(*models))
+        models = defaultdict(set)  # a site that hands in late has no report of the round before
+        for report in (each for site in self._sites for each in site.reports):
+            models[report.next_round].add(report.model_hash)
+        figures["rounds with one model"] = sum(len(each) == 1 for each in models.values())
         figures["exact rounds"] = sum(bool(each.is_exact) for each in first.reports)
         figures["exchange seconds"] = median(each.seconds for each in first.reports)
         return figures

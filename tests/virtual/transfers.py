@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
 
 from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
 from p2pfl_torrent.core.transfer.messages import Piece
 from p2pfl_torrent.overlay.stream import Stream
 from p2pfl_torrent.protocols import piece_protocol, state_protocol
 from p2pfl_torrent.protocols.chunk_protocol import ChunkChannel
+from testnet.virtual.links import Lane
 from tests.virtual.timeline import PROCESS
 from tests.virtual.world import timeline
 
@@ -25,17 +27,34 @@ class Transfers:
 
     def __init__(self, ids: Mapping[str, str]) -> None:
         self._spans: list[tuple[float, float]] = []
+        self._busy: dict[int, list[tuple[float, float]]] = defaultdict(list)
+        self._tap_lanes()
         self._tap_pieces(ids)
         self._tap_downloads()
 
-    def pauses(self, start: float, end: float) -> list[float]:
-        """Return the seconds of each stretch between two times in which no weights have moved."""
+    def pauses(self, start: float, end: float, lanes: Iterable[Lane] = ()) -> list[float]:
+        """Return the seconds of each stretch between two times in which no weights have moved.
+
+        Args:
+            lanes: the time in which these have carried any bytes is no pause either.
+        """
         pauses = []
-        for sent_at, arrived_at in sorted([*self._spans, (end, end)]):
+        busy = (span for lane in lanes for span in self._busy[id(lane)])
+        for sent_at, arrived_at in sorted([*self._spans, *busy, (end, end)]):
             if start < sent_at <= end:
                 pauses.append(sent_at - start)
             start = max(start, arrived_at)
         return pauses
+
+    def _tap_lanes(self) -> None:
+        occupy = Lane.occupy
+
+        def tapped_occupy(lane, now, size):
+            free_at = occupy(lane, now, size)
+            self._busy[id(lane)].append((timeline.now, timeline.now + free_at - now))
+            return free_at
+
+        Lane.occupy = tapped_occupy
 
     def _tap_pieces(self, ids: Mapping[str, str]) -> None:
         sent_at = {}

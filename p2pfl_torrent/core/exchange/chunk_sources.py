@@ -10,7 +10,6 @@ from p2pfl_torrent.core.model.aggregation import AggregationPlan
 from p2pfl_torrent.core.model.aggregators import FEDAVG, make_aggregator
 from p2pfl_torrent.core.model.chunk_values import ChunkSource
 from p2pfl_torrent.core.model.chunking import Layout
-from p2pfl_torrent.core.transfer.manifest import UpdateId
 
 
 def plan_merge(
@@ -27,9 +26,8 @@ def plan_merge(
         rule = replace(FEDAVG, optimizer=aggregator.optimizer)
         return AggregationPlan(layout, sources, rule, has_averages=True, round=close.round)
     versions = chunk_sources(layout, close, terms)
-    recycled = fills_by_change(close, terms)
     return AggregationPlan(
-        layout, versions, aggregator, recycled, own, terms.clip_norm, round=close.round
+        layout, versions, aggregator, own=own, clip_norm=terms.clip_norm, round=close.round
     )
 
 
@@ -38,9 +36,9 @@ def chunk_sources(
 ) -> dict[int, list[ChunkSource]]:
     """For each chunk, the versions to average, in the order in which all peers sum them.
 
-    Missing chunks are replaced according to ``RoundTerms.fill``. With ``importance_weighting``, a
-    version's weight is multiplied by the ``importance_factor`` of the chunk's rank in its update. A
-    replacement has the rank of the missing chunk.
+    Without a seal, missing chunks are replaced according to ``RoundTerms.fill``. With
+    ``importance_weighting``, a version's weight is multiplied by the ``importance_factor`` of the
+    chunk's rank in its update. A replacement has the rank of the missing chunk.
     """
     total = len(layout.chunks)
     chunks: dict[int, list[ChunkSource]] = {chunk.index: [] for chunk in layout.chunks}
@@ -48,7 +46,7 @@ def chunk_sources(
         manifest, weight = contribution.manifest, contribution.weight
         owner = manifest.owner
         versions: dict[int, ChunkSource] = {}
-        if terms.rounds.fill == "round_start":
+        if terms.rounds.fill == "round_start" and close.seal is None:
             versions = dict.fromkeys(contribution.wanted, (owner, None, weight))
         versions.update(dict.fromkeys(contribution.chunks, (owner, manifest.update, weight)))
         for chunk, substitute in contribution.substitutes.items():
@@ -59,21 +57,6 @@ def chunk_sources(
                 factor = importance_factor(manifest.entries[chunk].rank, total)
             chunks[chunk].append((owner, update, weight * factor))
     return chunks
-
-
-def fills_by_change(close: ev.CloseRound, terms: Terms) -> frozenset[UpdateId]:
-    """The older updates of which the change is averaged, not the values.
-
-    No update is both merged itself and a substitute in the same round, so this holds for all of its
-    chunks.
-    """
-    if terms.rounds.fill != "recycle":
-        return frozenset()
-    return frozenset(
-        substitute.update
-        for contribution in close.contributions
-        for substitute in contribution.substitutes.values()
-    )
 
 
 def importance_factor(rank: int, total: int) -> float:

@@ -47,14 +47,10 @@ class DeliveryTimes:
 
     Another member's update is delivered when it is here, and this peer's own when the neighbours
     have announced it.
-
-    Args:
-        is_for_all: whether every member fetches every update.
     """
 
-    def __init__(self, exchange: ExchangeState, *, is_for_all: bool) -> None:
+    def __init__(self, exchange: ExchangeState) -> None:
         self._exchange = exchange
-        self._is_for_all = is_for_all
         self._exact_bytes = rules.exact_bytes(exchange.layout)
         self._rounds: dict[PeerId, int] = {}  # of each owner's last update
         self._underway: dict[PeerId, _Underway] = {}
@@ -199,10 +195,9 @@ class DeliveryTimes:
         All members are sent each new rate, so a small change is ignored.
         """
         seen = self._exchange.seen
-        if self._is_for_all:
-            rate = rules.choose_downlink(self._estimates(now), self.least_downlink())
-            if max(rate, seen.downlink) > rules.LEAST_DOWNLINK_CHANGE * min(rate, seen.downlink):
-                seen.downlink = rate
+        rate = rules.choose_downlink(self._estimates(now), self.least_downlink())
+        if max(rate, seen.downlink) > rules.LEAST_DOWNLINK_CHANGE * min(rate, seen.downlink):
+            seen.downlink = rate
         return seen.downlink
 
     def finish_round(self, now: float) -> None:

@@ -86,12 +86,15 @@ class ExchangeMachine:
     ) -> None:
         terms = genesis.terms
         terms = replace(terms, topology=topology or terms.topology, rounds=rounds or terms.rounds)
+        if route.has_seals:  # what has missed its round stays with its owner
+            terms = replace(terms, rounds=replace(terms.rounds, max_staleness=0))
         deadline = terms.rounds.exchange_timeout if terms.rounds.is_set("exchange_timeout") else 0.0
         picker = dataclasses.replace(
             policy.picker, deadline_seconds=deadline, **route.picker_settings
         )
         policy = dataclasses.replace(policy, picker=picker)
-        self.state = state = ExchangeState(local, terms, layout, policy, rng)
+        state = ExchangeState(local, terms, layout, policy, rng, genesis.swarm_id, verify)
+        self.state = state
         self.route = route(state)
         self.announcer = state.announcer = PubsubAnnouncer(
             state.registry, state.num_files, self.route.fetcher_view, self.route.is_for
@@ -99,11 +102,9 @@ class ExchangeMachine:
         self.local, self.round_terms, self.layout = local, state.round_terms, layout
         self.registry, self.reputation = state.registry, state.reputation
         self.picker, self.downloader, self.uploader = state.picker, state.downloader, state.uploader
-        self.inbox = Inbox(state, self.route, genesis.swarm_id, verify)
+        self.inbox = Inbox(state, self.route)
         self._roster = ev.RosterUpdated(dict(state.live), frozenset())
         self.merges_missed_round = False  # instead of downloading the others' average
-        self._was_left_behind = False  # the others finished this round before its deadline here
-        self._leaves_out_late = False  # to get the same average as those that closed the round
         self._handlers: Handlers = {
             **self.inbox.handlers,
             ev.RosterUpdated: self._members_now,
@@ -201,14 +202,10 @@ class ExchangeMachine:
     def _round_opened(self, event: ev.RoundOpened, now: float) -> list[TransferEffect]:
         """Begin a round, and stop downloading updates that have expired or were merged."""
         state = self.state
-        # A peer that was left behind did not see the end of its last round, and so does not know
-        # which updates arrived in time for it.
-        last_round = state.round - 1 if self._was_left_behind else state.round
         state.round = event.round
-        self._was_left_behind = False
+        state.start = event.start
         state.phase = "training"
         state.opened_at = now
-        self._leaves_out_late = False
         self.merges_missed_round = False
         state.clock = RoundClock(self.round_terms, state.round, now, state.terms.least_updates())
         state.overtime = Overtime()
@@ -229,7 +226,7 @@ class ExchangeMachine:
         state.draw = draw_members(state.terms, state.round, members)
         if state.draw is not None:
             effects.extend(self._members_now(self._roster, now))
-        effects.extend(self.route.round_opened(event, last_round, now))
+        effects.extend(self.route.round_opened(event, now))
         self.registry.remove_headers_before(state.oldest_round())
         # After the last round, chunks are of use only if this peer's loop goes on.
         self.downloader.set_awaiting_state(state.round > self.round_terms.total)
@@ -284,9 +281,6 @@ class ExchangeMachine:
         missed = state.clock.is_over(now) or self.inbox.is_left_behind()
         effects: list[ExchangeEffect] = []
         if manifest.update not in self.registry:  # else it was published before a restart
-            # Members that did not wait for this peer may have closed the round before its
-            # deadline. They merge this update in the next round, and so must this peer.
-            self._leaves_out_late = not missed and self._have_others_closed()
             self.inbox.record_header(manifest.signed, now)
             wanted = self.route.chunks_to_fetch(self.local, manifest.round)
             self.registry.add(manifest, Bitfield.full(state.num_files), wanted)
@@ -294,7 +288,7 @@ class ExchangeMachine:
             effects.append(ev.StoreManifest(manifest))
         known = self.registry[manifest.update]
         known.seen_at = now
-        known.arrived_late = missed or self._leaves_out_late
+        known.arrived_late = missed
         state.may_close = True
         state.clock.add_publisher(self.local)
         effects.extend(self.route.send_manifest(known, now))
@@ -326,24 +320,26 @@ class ExchangeMachine:
         has_result = self.route.begin_exchange(now) and not self.inbox.is_left_behind()
         if missed and not has_result:
             if self.inbox.is_left_behind() or not self.route.should_merge_late():
-                return [self._miss_round(now)]
-            self._leaves_out_late = self.route.has_common_model
+                return self._miss_round(now)
             self.merges_missed_round = True
         self.state.phase = "exchanging"
         self.downloader.set_awaiting_state(False)
         return [*self.state.request_all(now)]
 
-    def _miss_round(self, now: float) -> ev.MissedRound:
+    def _miss_round(self, now: float) -> list[ExchangeEffect]:
         state = self.state
-        assert state.clock is not None
         state.phase = "missed"
         self.route.exchange_ended(now)
-        # Before its deadline, a round is missed only because the others have gone on.
-        self._was_left_behind = not state.clock.is_over(now)
-        return ev.MissedRound(state.round)
+        missed = ev.MissedRound(state.round)
+        if not self.route.has_seals:
+            return [missed]
+        self.downloader.set_awaiting_state(True)  # a slow link is needed for the state
+        return [*state.request_all(now), missed]
 
     def _fetching_state(self, event: ev.FetchingState, now: float) -> list[TransferEffect]:
-        self.downloader.set_awaiting_state(event.is_fetching or self.inbox.is_left_behind())
+        is_missed = self.route.has_seals and self.state.phase == "missed"
+        is_expected = event.is_fetching or is_missed or self.inbox.is_left_behind()
+        self.downloader.set_awaiting_state(is_expected)
         return self.state.request_all(now)
 
     def _disk_space_changed(self, event: ev.DiskSpaceChanged, now: float) -> list[TransferEffect]:
@@ -356,7 +352,8 @@ class ExchangeMachine:
     # --- time --------------------------------------------------------------------------------
 
     def _tick(self, event: ev.Tick, now: float) -> list[TransferEffect]:
-        self.picker.set_deadline_pressure(self._predicted_miss(now))
+        pressure = 1.0 if self.route.fetches_in_step else self._predicted_miss(now)
+        self.picker.set_deadline_pressure(pressure)
         if event.late:  # 0 if the tick was not caused by a timer
             self.announcer.timer_was_late(event.late)
         expired = self.downloader.expire(now)
@@ -450,28 +447,23 @@ class ExchangeMachine:
     def _check_close(self, now: float) -> list[ExchangeEffect]:
         """Extend the round's deadline, or end the round, if it is time.
 
-        This runs after every event, and ``close_decision`` needs the state of all updates. So that
-        is called only if the decision may have changed: after an event that set ``may_close``, if
-        no chunk has become available for a while, or after the deadline. While the round waits for
-        a member's update, it ends before the deadline only if no missing chunk can arrive in time.
+        This runs after every event. While the round waits for a member's update, it ends before the
+        deadline only if no missing chunk can arrive in time.
         """
         state = self.state
         clock = state.clock
         if clock is None or state.phase != "exchanging":
             return []
-        if not clock.is_over(now):
-            if state.pace.awaits_absent:
-                return []
-            if not (state.may_close or state.has_settled(now)):
-                return []
+        if not self.route.is_decided and (state.is_held(now) or not state.is_review_due(now)):
+            return []
         state.may_close = False
         if self.inbox.is_left_behind():
-            return [self._miss_round(now)]
+            return self._miss_round(now)
         decision = self.route.close_decision(now)
         if decision is None:
             return []
         if decision == "missed":
-            return [self._miss_round(now)]
+            return self._miss_round(now)
         if decision == "extend":
             return [self._report_deadline(clock.extend(now), now)]
         return self._close_round(cast("ClosedBy", decision), now)
@@ -489,24 +481,17 @@ class ExchangeMachine:
             self.route.exchange_ended(now)
         state.phase = "closed"
         progress = self.route.progress()
-        contributions = self.route.contributions(without_late=self._leaves_out_late)
+        contributions = self.route.contributions()
         present = {each.manifest.owner for each in contributions if each.status != "late"}
-        behind = self.uploader.fetchers - present  # they may take this round's weights from others
-        effects: list[ExchangeEffect] = []
         for contribution in contributions:
-            update = contribution.manifest.update
-            self.registry.mark_merged(update, contribution.chunks, state.round)
-            if contribution.status == "late":  # a peer that catches up must not merge it again
-                effects.extend(
-                    self.announcer.announce_update(self.registry[update], with_manifest=False)
-                )
-            elif self.round_terms.max_staleness:
-                self.announcer.add_chunks_for(behind, update)
+            self.registry.mark_merged(
+                contribution.manifest.update, contribution.chunks, state.round
+            )
         expired = expired_updates(self.registry, state.round, self.round_terms.max_staleness)
         for known in expired:
             known.reported_dropped = True
         dropped = {(known.manifest.owner, known.manifest.round) for known in expired}
-        missing = tuple(sorted({*progress.waiting_for, *self.route.left_out()} - present))
+        missing = tuple(sorted(set(progress.waiting_for) - present))
         dropped.update(
             self.inbox.missed_updates.close_round(
                 state.round, missing, state.live.keys(), state.dead, contributions
@@ -516,8 +501,7 @@ class ExchangeMachine:
         if self.route.was_cut_off(contributions):
             completeness = 0.0  # not 1, although nothing was announced: this peer was cut off
             closed_by = "alone" if len(state.live) == 1 else closed_by
-        # A repeated chunk stays marked and announced as merged, so that no later round adds it.
-        counted = self._once_per_site(contributions)
+        counted = self._with_joint_status(contributions)
         close = ev.CloseRound(
             round=state.round,
             closed_by=closed_by,
@@ -535,19 +519,15 @@ class ExchangeMachine:
         reports, close = self.route.complete_close(close)
         closed = ev.ReportEvent(RoundClosed(state.round, closed_by, completeness))
         choices = map(ev.ReportEvent, state.choices.take())
-        merge = self.route.announce_merge(contributions)
-        return [*reports, *choices, *merge, *effects, closed, close]
+        return [*reports, *choices, closed, close]
 
-    def _once_per_site(
+    def _with_joint_status(
         self, contributions: tuple[ev.Contribution, ...]
     ) -> tuple[ev.Contribution, ...]:
-        """Return what counts of the updates, if a site has published under several keys."""
-        former_keys = self.state.pace.former_keys
+        """Mark a site's updates as complete if its several keys have all chunks together."""
         if not self.route.has_common_model:
             return contributions
-        if not self.route.has_committees:  # otherwise the leads have left out the repeats
-            contributions = former_keys.without_repeats(contributions, self.registry)
-        return former_keys.with_joint_status(contributions, self.registry)
+        return self.state.pace.former_keys.with_joint_status(contributions, self.registry)
 
     def _find_absentees(
         self, counted: tuple[ev.Contribution, ...], missing: tuple[PeerId, ...]
@@ -574,9 +554,6 @@ class ExchangeMachine:
         state = self.state
         if state.phase != "missed":
             raise LocalProtocolError(f"CloseMissedRound in round {self.round}, phase {state.phase}")
-        # After the last round, the others never merge late updates. Without them, too, this peer
-        # gets the same final model.
-        self._leaves_out_late = state.round == state.round_terms.total
         return self._close_round("deadline", now)
 
     def next_upload(self, peer: PeerId, now: float) -> Upload | m.Reject | None:

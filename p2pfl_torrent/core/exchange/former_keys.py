@@ -153,29 +153,6 @@ class FormerKeys:
 
     # --- a closed round ----------------------------------------------------------------------
 
-    def without_repeats(
-        self, contributions: Sequence[Contribution], registry: UpdateRegistry
-    ) -> tuple[Contribution, ...]:
-        """Leave each chunk of a site's training to its oldest key that has delivered the chunk.
-
-        Its other keys then get no substitute for that chunk either.
-        """
-        result = []
-        for each in contributions:
-            owner = each.manifest.owner
-            others = self._chunks_of_other_keys(each, contributions, registry)
-            ceded = set()
-            for chunk in set().union(*others.values()):
-                owners = [owner, *(key for key, chunks in others.items() if chunk in chunks)]
-                kept = self.one_per_site(owners, each.manifest.round)
-                if chunk not in each.chunks or owner not in kept:
-                    ceded.add(chunk)
-            if not ceded:
-                result.append(each)
-            elif not ceded.issuperset(each.chunks):
-                result.append(_without_chunks(each, ceded))
-        return tuple(result)
-
     def with_joint_status(
         self, contributions: Sequence[Contribution], registry: UpdateRegistry
     ) -> tuple[Contribution, ...]:
@@ -205,12 +182,3 @@ class FormerKeys:
             elif known.merged_in is not None:
                 found[key] = set(known.held)
         return found
-
-
-def _without_chunks(contribution: Contribution, chunks: Set[int]) -> Contribution:
-    return replace(
-        contribution,
-        chunks=tuple(k for k in contribution.chunks if k not in chunks),
-        wanted=tuple(k for k in contribution.wanted if k not in chunks),
-        substitutes={k: each for k, each in contribution.substitutes.items() if k not in chunks},
-    )

@@ -57,6 +57,10 @@ class LatestRounds:
         self._newest[owner] = max(round, self._newest.get(owner, 0))
         self.furthest = max(round, self.furthest)
 
+    def beyond(self, round: int) -> set[PeerId]:
+        """Return the members that have reached a later round."""
+        return {member for member, newest in self._newest.items() if newest > round}
+
     def has_passed(self, round: int, others: Collection[PeerId], quorum: int) -> bool:
         """Whether a quorum of the others, or all if they are fewer, are beyond the next round."""
         beyond = sum(self._newest.get(peer, 0) > round + 1 for peer in others)

@@ -16,7 +16,6 @@ from p2pfl_torrent.core.poll import Poll
 from p2pfl_torrent.core.transfer.manifest import ManifestHeader, UpdateId
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate, UpdateRegistry
 
-OLDER_CHUNK_FILLS = ("last", "recycle")  # values of ``RoundTerms.fill`` that use an older chunk
 MIN_FILL_FACTOR = 2.0**-40  # negligible beside fresh values, yet above zero, so that substitutes
 # alone still have an average
 
@@ -208,7 +207,6 @@ def select_contributions(
     registry: UpdateRegistry,
     dead: Collection[PeerId],
     weight: Callable[[PeerId, int], float] = lambda owner, num_samples: float(num_samples),
-    without_late: bool = False,
 ) -> tuple[Contribution, ...]:
     """Select what to merge in a round, in the order in which all peers sum it.
 
@@ -219,21 +217,12 @@ def select_contributions(
     Args:
         registry: the known updates.
         weight: returns the weight of an owner's update, from its number of samples.
-        without_late: leave out the updates of this round that arrived after its deadline, unless
-            there are no others. So a peer that is late itself gets the same average as the others.
     """
     mergeable = [
         known
         for known in registry.mergeable(round, round_terms.max_staleness)
         if _is_merged_now(known, round, round_terms.max_staleness, registry)
     ]
-    if without_late:
-        in_time = [
-            known
-            for known in mergeable
-            if not (known.arrived_late and known.manifest.round == round)
-        ]
-        mergeable = in_time or mergeable
     merged = {known.manifest.update for known in mergeable}
     result: list[Contribution] = []
     for known in mergeable:
@@ -261,11 +250,8 @@ def common_start(headers: Iterable[ManifestHeader]) -> bytes | None:
 
     Of two that are equally common, the lower one. After a partition, each half has its own. Where
     the start weights go into the aggregate, all peers must use the same ones to get equal models.
-    Updates with ``is_change`` were trained from incomplete weights, and vote only if all are such.
     """
-    headers = list(headers)
-    voting = [header for header in headers if not header.is_change] or headers
-    poll = Poll((header.owner, header.base_hash) for header in voting)
+    poll = Poll((header.owner, header.base_hash) for header in headers)
     return poll.winner if poll.voters else None
 
 
@@ -294,10 +280,8 @@ def _find_substitutes(
     merged: Set[UpdateId],
 ) -> dict[int, Substitute]:
     """Find an older update for each missing chunk, except those that are ``merged`` themselves."""
-    if known.is_complete or round_terms.fill not in OLDER_CHUNK_FILLS:
+    if known.is_complete or round_terms.fill != "last":
         return {}
-    if known.manifest.header.is_change and round_terms.fill == "last":
-        return {}  # the owner's weights are outdated, and its earlier ones even more so
     substitutes = {}
     for chunk in known.wanted:
         if chunk in known.held:

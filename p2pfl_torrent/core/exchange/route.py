@@ -7,6 +7,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set
 from typing import Any, ClassVar, NamedTuple
 
+from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.attendance import Attendance
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
@@ -14,7 +15,7 @@ from p2pfl_torrent.core.exchange.round_closing import RoundProgress
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import NO_NEEDS, Manifest, OwnerNeeds, decode_manifest
-from p2pfl_torrent.core.transfer.messages import Availability, Have, Message
+from p2pfl_torrent.core.transfer.messages import Availability, Have, Message, Seals
 from p2pfl_torrent.core.transfer.transfer_effects import TransferEffect
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
 
@@ -42,11 +43,14 @@ class Receipt(NamedTuple):
         counted: the chunks that are in this peer's result, or that may be, or will count later.
         elsewhere: further chunks that the results of other members may have.
         is_outvoted: whether other members are known to have agreed on another result.
+        keeps_weights: whether the update's chain has lost a fork. The peer then goes on from the
+            update's weights, which have all that the chain has learned.
     """
 
     counted: Set[int]
     elsewhere: Set[int] = frozenset()
     is_outvoted: bool = False
+    keeps_weights: bool = False
 
 
 class Route(ABC):
@@ -57,10 +61,13 @@ class Route(ABC):
         fetches_whole_updates: whether a peer fetches all chunks of an update or none.
         uses_num_samples: whether an update counts by its number of samples.
         has_committees: whether members average chunks for each other; late updates never count.
+        has_seals: whether a seal names what counts in a round; late updates never count.
         needs_direct_links: whether a peer fetches from members that no neighbour fetches from.
+        passes_updates_on: whether an update counts beyond its owner's neighbours.
         can_use_pubsub: whether all neighbours want to learn of all of a peer's new chunks.
         picker_settings: the fields of ``PickerPolicy`` that this route sets.
         handlers: of the events that only this route has.
+        fetches_in_step: whether all peers request the same chunks first in this round.
         group_number: of this peer's group; None if the swarm has no groups.
     """
 
@@ -68,11 +75,14 @@ class Route(ABC):
     fetches_whole_updates = True
     uses_num_samples = True
     has_committees = False
+    has_seals = False
     needs_direct_links = False
+    passes_updates_on = True
     can_use_pubsub = False
     picker_settings: ClassVar[Mapping[str, Any]] = {}
     decode_manifest: ClassVar[Callable[..., Manifest]] = staticmethod(decode_manifest)
     group_number: int | None = None
+    fetches_in_step = False
 
     def __init__(self, exchange: ExchangeState) -> None:
         self.exchange = exchange
@@ -112,8 +122,8 @@ class Route(ABC):
         return []
 
     @abstractmethod
-    def round_opened(self, event: ev.RoundOpened, seen: int, now: float) -> list[TransferEffect]:
-        """Begin a round. ``seen`` is the last one whose end this peer has seen."""
+    def round_opened(self, event: ev.RoundOpened, now: float) -> list[TransferEffect]:
+        """Begin a round."""
 
     def advance(self, now: float) -> list[ev.ExchangeEffect]:
         """Do what is due; called after every event."""
@@ -132,6 +142,10 @@ class Route(ABC):
     def is_for(self, peer: PeerId, manifest: Manifest) -> bool:
         """Whether a peer has any use for a manifest."""
         return True
+
+    def is_named(self, manifest: Manifest) -> bool:
+        """Whether a seal names an update, so that it is needed even if its owner signed two."""
+        return False
 
     @abstractmethod
     def fetcher_view(self, peer: PeerId, known: KnownUpdate) -> tuple[Bitfield | None, Bitfield]:
@@ -155,13 +169,13 @@ class Route(ABC):
     def update_added(self, known: KnownUpdate, via: PeerId) -> list[TransferEffect]:
         """Pass on the manifest of another member's new update."""
 
-    @abstractmethod
     def choose_offer(self, now: float, is_jump: bool) -> OfferedFiles:
         """Choose what this peer's next update has, if the codec has layers.
 
         Args:
             is_jump: whether its change is far larger than this peer's recent ones.
         """
+        raise NotImplementedError
 
     def update_published(self, manifest: Manifest, now: float) -> None:  # noqa: B027
         """Prepare to upload this peer's new update."""
@@ -210,6 +224,10 @@ class Route(ABC):
         """Handle a holder's message; False to let the machine handle it."""
         return False
 
+    def take_seals(self, holder: PeerId, message: Seals, now: float) -> list[ev.ExchangeEffect]:
+        """Handle a holder's seals; RemoteProtocolError if one is invalid."""
+        raise RemoteProtocolError("sent seals in a mode without them", holder)
+
     def take_request(
         self, fetcher: PeerId, message: Message, now: float
     ) -> Sequence[ev.ExchangeEffect] | None:
@@ -227,6 +245,15 @@ class Route(ABC):
         """Whether this peer is computing averages for other members."""
         return False
 
+    @property
+    def is_decided(self) -> bool:
+        """Whether another member has ended the round, so that this peer waits for no member."""
+        return False
+
+    def has_other_result(self) -> bool:
+        """Whether a member has got another state than this peer from the same seal."""
+        return False
+
     def has_collected(self, now: float) -> bool:
         """Whether the members that average for others have stopped waiting for updates."""
         return False
@@ -238,10 +265,6 @@ class Route(ABC):
     def review_downlink(self, now: float) -> int:
         """Estimate the downlink again, and return the rate for this peer's record; 0 for none."""
         return 0
-
-    def slowest_downlink(self) -> float:
-        """Return the slowest rate in the members' records that is not ignored, or else infinity."""
-        return math.inf
 
     def rounds_to_lag(self) -> int:
         """By how many rounds the others may be ahead before this peer must download their model."""
@@ -260,15 +283,11 @@ class Route(ABC):
         """As ``round_closing.close_decision``; or "missed", to download the round's result."""
 
     @abstractmethod
-    def contributions(self, *, without_late: bool) -> tuple[ev.Contribution, ...]:
+    def contributions(self) -> tuple[ev.Contribution, ...]:
         """What each update contributes to the round's result; see ``select_contributions``."""
 
     def exchange_ended(self, now: float) -> None:  # noqa: B027
         """Note that the round is closed or missed. Its updates are not marked as merged yet."""
-
-    def announce_merge(self, contributions: Sequence[ev.Contribution]) -> list[TransferEffect]:
-        """Return the first messages after a round has closed with these contributions."""
-        return []
 
     def receipt(self, update: Manifest, close: ev.CloseRound | None) -> Receipt:
         """Return the receipt of this peer's update. ``close`` is None if it missed the end."""
@@ -286,14 +305,6 @@ class Route(ABC):
     def was_cut_off(self, contributions: Sequence[ev.Contribution]) -> bool:
         """Whether the round's result has nothing of any other member."""
         return all(each.manifest.owner == self.local for each in contributions)
-
-    def lacks_updates(self, close: ev.CloseRound) -> bool:
-        """Whether this peer's result of a round lacks updates that the common model will have."""
-        return False
-
-    def left_out(self) -> Set[PeerId]:
-        """Return members whose updates the round may omit, although they have arrived here."""
-        return frozenset()
 
     def complete_close(self, close: ev.CloseRound) -> tuple[list[TransferEffect], ev.CloseRound]:
         """Return the effects of closing a round, and its result with the route's part."""

@@ -125,15 +125,6 @@ class ModelCheck:
             for answer in answers.values()
             if ours is not None and (answer.sources, answer.model_hash) == (ours.sources, theirs)
         ]
-        if not alike and life.machine.uploader.narrow_seconds:
-            self._warn(
-                "slow uplink",
-                "this peer's uplink was too slow to send its whole update by the deadline. The "
-                "others averaged what had arrived, so this peer's model differs from theirs until "
-                "the link is faster or the run ends. To send more, raise bittorrent.timeout at "
-                "every peer, or set chunk.compression.",
-            )
-            return None
         if ours is None or not alike:
             share = f"{sum(base != own for base in votes.values())} of {len(votes)} members"
             if (models := len(set(votes.values()))) > 2:

@@ -15,7 +15,7 @@ from __future__ import annotations
 import copy
 import math
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import KW_ONLY, dataclass, field, replace
 from functools import partial
 
 import numpy as np
@@ -95,8 +95,6 @@ class AggregationPlan:
     Attributes:
         sources: chunk index -> the updates to merge, in canonical order (by owner, then by round).
         aggregator: the rule. If it is unweighted, only the latest update of each owner counts.
-        recycled: old updates that replace missing ones. Only the change that each of them made to
-            its base is used, see ``SourceReader``.
         own: this peer's update, if peers need not end the round with the same model. A chunk that
             is not merged takes its values. If None, it takes those from the start of the round,
             which all peers have.
@@ -112,7 +110,7 @@ class AggregationPlan:
     layout: Layout
     sources: Mapping[int, Sequence[ChunkSource]]
     aggregator: Aggregator = FEDAVG
-    recycled: Collection[UpdateId] = ()
+    _: KW_ONLY
     own: ChunkSource | None = None
     clip_norm: float = 0.0
     has_averages: bool = False
@@ -140,8 +138,8 @@ class AggregationPlan:
             write_slice: called once for each slice of the model, in exchange order. It also gets
                 the slices of moments and rounding errors (``server_optimizers.state_spec``), which
                 ``start`` must hold too; chunks that are not merged keep theirs.
-            bases: returns the model that an update was trained from. That of a compressed or
-                recycled update must be known.
+            bases: returns the model that an update was trained from. That of a compressed update
+                must be known.
             map_chunks: merges some chunks at once, each of which takes that memory.
 
         Raises:
@@ -201,9 +199,7 @@ class Combiner:
             Averager, self._layout, plan.round or round, is_total=plan.has_averages
         )
         round_of_files = plan.round if plan.has_averages else None
-        self._reader = SourceReader(
-            self._layout, read, start, bases, plan.recycled, round_of_files, plan.changes
-        )
+        self._reader = SourceReader(self._layout, read, start, bases, round_of_files, plan.changes)
         self._is_mean = plan.aggregator.combine is None and not plan.clip_norm
         self._averager = self._new_averager()
         self._selected, self.below_guarantee = self._select_sources()

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
 import numpy as np
 
-from p2pfl_torrent.core.errors import LocalProtocolError, RemoteProtocolError
+from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.model.chunk_files import decode_chunk_file, files_of, split_chunk_file
 from p2pfl_torrent.core.model.chunking import ChunkLayout, Layout
 from p2pfl_torrent.core.model.slice_files import Prefixes
@@ -61,8 +61,6 @@ class SourceReader:
         read: returns a chunk's file.
         start: the weights at the start of the round.
         bases: returns the model that an update was trained from.
-        recycled: old updates that replace missing ones. Of these only the change since their base
-            is used, and added to ``start``. Their bases must be known.
         round: of the files if they are averages, for their thresholds; None for updates.
         changes: the updates whose files hold changes, which are added to ``start``.
 
@@ -77,7 +75,6 @@ class SourceReader:
         read: ChunkReader,
         start: Arrays,
         bases: BaseLookup,
-        recycled: Collection[UpdateId] = (),
         round: int | None = None,
         changes: Collection[UpdateId] = (),
     ) -> None:
@@ -86,7 +83,6 @@ class SourceReader:
         self._layout = layout
         self._read = read
         self._bases = bases
-        self._recycled = recycled
         self._round = round
         self._changes = changes
         self._non_finite: dict[tuple[int, int], Array] = {}  # by chunk and position of the slice
@@ -101,8 +97,7 @@ class SourceReader:
         """Whether values are views of mapped files, so that those of all updates use no memory."""
         compression = self._layout.compression
         has_exact_files = compression.is_layered and not self.has_prefixes(chunk, sources)
-        are_computed = self._recycled or self._changes
-        return (compression.is_plain or has_exact_files) and not are_computed
+        return (compression.is_plain or has_exact_files) and not self._changes
 
     def start_values(self, chunk: ChunkLayout) -> list[Array]:
         """Return the values of a chunk's slices at the start of the round."""
@@ -129,7 +124,7 @@ class SourceReader:
             try:
                 base = self._bases(update)
                 file = self._read(update, chunk.index)
-                if keeps_prefixes and base is self.start and update not in self._recycled:
+                if keeps_prefixes and base is self.start:
                     arrays, prefixes = split_chunk_file(self._layout, chunk.index, file, base)
                 else:
                     arrays = decode_chunk_file(self._layout, chunk.index, file, base, self._round)
@@ -140,8 +135,6 @@ class SourceReader:
                 continue
             if update in self._changes:
                 arrays = add_start(self._layout, chunk.index, arrays, self.start)
-            elif update in self._recycled:
-                arrays = self._recycle(chunk, arrays, base)
             yield ChunkValues(owner, weight, arrays, True, prefixes)
 
     def finite_values(
@@ -193,28 +186,6 @@ class SourceReader:
     def _refuse(self, owner: PeerId, chunk: ChunkLayout, reason: str) -> None:
         self.refused[owner, chunk.index] = RefusedChunk(owner, chunk.index, reason)
 
-    def _recycle(
-        self, chunk: ChunkLayout, old: Sequence[Array], base: Arrays | None
-    ) -> list[Array]:
-        """Return the start of this round plus the change that an old update made to its base.
-
-        Tensors that are not trained keep the old update's values.
-        """
-        if base is None:
-            raise LocalProtocolError("an old update can be reused only with its base")
-        starts, bases = self.start_values(chunk), self._layout.slices(base, chunk.index)
-        result = []
-        for part, start, old_values, base_values in zip(
-            chunk.slices, starts, old, bases, strict=True
-        ):
-            tensor = self._layout.spec.tensors[part.tensor]
-            if self._layout.spec.is_trained(tensor):
-                arrays = start, old_values, base_values
-                result.append(map_tiles(tensor.dtype, lambda s, x, b: s + (x - b), *arrays))
-            else:
-                result.append(old_values)
-        return result
-
 
 def has_diverged(dtype: str, array: Array, start: Array) -> bool:
     """Whether an array contains NaN or infinity where ``start`` does not have the same value."""
@@ -245,41 +216,12 @@ def _check_booleans(layout: Layout, chunk: ChunkLayout, arrays: Sequence[Array])
             )
 
 
-# Updates that hold their owner's change in place of its weights, in the swarm's usual files.
-#
-# A peer whose last average lacked what the others had has older weights than they do. An average
-# with those weights would undo a part of the others' training, so the peer sends only what it has
-# learned.
+# A stored round may have updates that hold their owner's change in place of its weights, in the
+# swarm's usual files. Their headers have ``is_change``.
 
 
 def _is_sent_as_change(spec: ModelSpec, tensor: TensorSpec) -> bool:
     return spec.role(tensor) is Role.TRAINED and tensor.name not in spec.controls
-
-
-class Changes(Mapping[str, Array]):
-    """The values that such an update holds. Each tensor is computed when it is read.
-
-    NaN and infinity at the start, as in a mask, have the change 0.
-    """
-
-    def __init__(self, spec: ModelSpec, weights: Arrays, start: Arrays) -> None:
-        self._spec = spec
-        self._tensors = {tensor.name: tensor for tensor in spec.tensors}
-        self._weights = weights
-        self._start = start
-
-    def __getitem__(self, name: str) -> Array:
-        tensor = self._tensors[name]
-        if not _is_sent_as_change(self._spec, tensor):
-            return self._weights[name]
-        arrays = self._weights[name], self._start[name]
-        return map_tiles(tensor.dtype, lambda w, s: np.where(np.isfinite(s), w - s, 0.0), *arrays)
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(self._tensors)
-
-    def __len__(self) -> int:
-        return len(self._tensors)
 
 
 def add_start(layout: Layout, index: int, slices: Sequence[Array], start: Arrays) -> list[Array]:

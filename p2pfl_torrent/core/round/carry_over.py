@@ -41,12 +41,17 @@ async def carry_over(
     missed = set(range(len(context.plan.layout.chunks))) - receipt.counted - receipt.elsewhere
     if not missed or context.plan.hides_updates:
         return None
-    add = partial(_add_missed, context, update, missed, start, aggregate)
+    add = partial(_add_missed, context, update, missed, start, aggregate, receipt.keeps_weights)
     return await context.storage.compute(add, shield=True)
 
 
 def _add_missed(
-    context: Context, update: Manifest, chunks: Collection[int], start: Arrays, aggregate: Arrays
+    context: Context,
+    update: Manifest,
+    chunks: Collection[int],
+    start: Arrays,
+    aggregate: Arrays,
+    keeps_weights: bool,
 ) -> dict[str, Array]:
     layout, weights = context.plan.layout, dict(aggregate)
     for index in chunks:
@@ -60,7 +65,10 @@ def _add_missed(
                 if weights[tensor.name] is aggregate[tensor.name]:
                     weights[tensor.name] = np.array(aggregate[tensor.name])
                 rows, before = slice_of(weights[tensor.name], part), layout.rows(start, part)
-                rows[...] = add_progress(layout.spec, tensor, rows, before, values)
+                if keeps_weights:
+                    rows[...] = values
+                else:
+                    rows[...] = add_progress(layout.spec, tensor, rows, before, values)
     return weights
 
 

@@ -91,14 +91,8 @@ class Storage(Protocol):
         """Store the state that ``fill`` writes. Returns its result, and the state's hash."""
         ...
 
-    async def bases(
-        self, manifests: Sequence[Manifest], *, fetch: bool
-    ) -> Mapping[UpdateId, Arrays | None]:
-        """Return the state that each update was trained from; None where it cannot be had.
-
-        Args:
-            fetch: whether to ask the owners for those that are not stored here.
-        """
+    async def base(self, manifest: Manifest) -> Arrays | None:
+        """Return the state that an update was trained from; None if it is not stored here."""
         ...
 
     async def fetch_start(
@@ -129,6 +123,10 @@ class Storage(Protocol):
         self, manifest: Manifest, averages: Mapping[int, AveragedChunk]
     ) -> None:
         """Store averages that this peer has signed."""
+        ...
+
+    async def store_seal(self, wire: bytes) -> None:
+        """Store the seal that this peer has signed, so that it signs no other for that round."""
         ...
 
     def delete_files(self, updates: Collection[UpdateId]) -> None:

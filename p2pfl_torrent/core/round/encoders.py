@@ -19,7 +19,6 @@ import numpy as np
 from p2pfl_torrent.core.errors import UpdateError
 from p2pfl_torrent.core.exchange.route import OfferedFiles
 from p2pfl_torrent.core.model.chunk_files import decode_chunk_file, encode_chunk_file
-from p2pfl_torrent.core.model.chunk_values import Changes
 from p2pfl_torrent.core.model.chunking import (
     TensorSlice,
     encode_plain_chunk_parts,
@@ -49,7 +48,6 @@ class Draft(NamedTuple):
         start: the weights at the start of the round.
         changes: since that start. They are measured only once, for both jumps and ranks.
         choose_offer: returns which layers and files to make, given whether the change is a jump.
-        prefers_change: whether files that would hold the weights should hold their change.
     """
 
     round: int
@@ -58,7 +56,6 @@ class Draft(NamedTuple):
     changes: MeasureChanges
     num_samples: int
     choose_offer: Callable[[bool], OfferedFiles]
-    prefers_change: bool = False
 
 
 class Files(NamedTuple):
@@ -66,7 +63,6 @@ class Files(NamedTuple):
 
     make: MakeFile
     needs: OwnerNeeds = NO_NEEDS
-    is_change: bool = False
 
 
 class Encoder(ABC):
@@ -94,12 +90,6 @@ class Encoder(ABC):
         """Return the changes since the others last had this peer's values, to rank chunks by."""
         return draft.changes
 
-    async def _as_change(self, draft: Draft) -> Draft:
-        """Return the draft with its change in place of its weights."""
-        spec = self._layout.spec
-        copy = partial(self._storage.copy, spec, Changes(spec, draft.arrays, draft.start))
-        return draft._replace(arrays=await self._storage.compute(copy))
-
 
 class SliceEncoder(Encoder):
     """Makes one file of each chunk, with the swarm's codec."""
@@ -111,9 +101,7 @@ class SliceEncoder(Encoder):
 
     async def encode(self, draft: Draft) -> Files:
         self._left_out = None if self._unsent is None else self._unsent.load_before(draft.round)
-        is_change = draft.prefers_change and not self._layout.compression.needs_base
-        sent = await self._as_change(draft) if is_change else draft
-        return Files(partial(self._make_file, sent, None), is_change=is_change)
+        return Files(partial(self._make_file, draft, None))
 
     @contextmanager
     def first_pass(self, draft: Draft, files: Files) -> Iterator[MakeFile]:
@@ -138,7 +126,7 @@ class SliceEncoder(Encoder):
         update = known.manifest.update
         base = None
         if layout.compression.needs_base:
-            base = (await storage.bases([known.manifest], fetch=False))[update]
+            base = await storage.base(known.manifest)
             if base is None:
                 return draft.changes
 
@@ -226,17 +214,14 @@ class LayerEncoder(Encoder):
         layers = await self._storage.compute(encode_all) if depths else []
         parts = {end: slice(begin, end) for begin, end in pairwise([0, *depths])}
 
-        is_change = draft.prefers_change and not depths  # layers are changes in any case
-        exact = (await self._as_change(draft) if is_change else draft).arrays
-
         def make_file(index: int) -> FileParts:
             place, chunk = divmod(index, count)
             if place == layout.num_layers and EXACT in offer.depths:
-                return list(encode_plain_chunk_parts(layout, chunk, exact))
+                return list(encode_plain_chunk_parts(layout, chunk, draft.arrays))
             part = parts.get(place + 1 if layout.num_layers else depths[-1])
             return [] if part is None else list(layers[chunk][part])
 
-        return Files(make_file, offer.needs, is_change)
+        return Files(make_file, offer.needs)
 
     async def undelivered_changes(self, draft: Draft) -> MeasureChanges:
         """Return the changes since this peer's last update, where that was a single file."""

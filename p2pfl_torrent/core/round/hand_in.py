@@ -16,7 +16,6 @@ from p2pfl_torrent.core.model_votes import MAX_ASKED, quorum_round
 
 MAX_FIRST_ROUNDS = 64  # a first training that takes more rounds of the others has probably hung
 UNSEEN_LEAD = 2  # rounds that the others can be ahead before their updates show it
-TRAINING_SLACK = 1.25  # a training is quick up to this multiple of the last timely one
 
 
 class HandIn:
@@ -28,9 +27,6 @@ class HandIn:
         # Seconds after the window opened: when the last update was ready, and one that was lost.
         self._ready_after = 0.0
         self._lost_after = math.inf
-        self._timely_training = 0.0  # the seconds of the last training that ended in time
-        self._late_at = -math.inf  # when this exchange began, if its update is late
-        self._was_only_behind = False  # the last update was late, but its exchange was quick
 
     @property
     def is_pending(self) -> bool:
@@ -61,9 +57,6 @@ class HandIn:
         """
         was_tight = self._ready_after > self._life.round_terms.exchange_timeout / 4
         self._lost_after = self._ready_after if was_lost and was_tight else math.inf
-        seconds = self._life.runtime.now() - self._late_at
-        self._was_only_behind = seconds < self._life.round_terms.exchange_timeout
-        self._late_at = -math.inf
         if self.is_pending:
             self._set_pending(False)
 
@@ -88,28 +81,13 @@ class HandIn:
         self._ready_after = now - clock.opened_at
         staleness = life.round_terms.max_staleness
         if not life.machine.is_too_late(now):
-            self._timely_training = life.activity.training_seconds
             # A peer that finishes just before the deadline would otherwise miss it in every round.
             return not staleness and self._ready_after >= 0.9 * self._lost_after
-        if staleness and self._trails_needlessly():
-            return True
-        self._late_at = now
         if staleness >= UNSEEN_LEAD and not life.machine.inbox.is_left_behind():
             return False  # it still counts, and asking over a slow link would only make it later
         missed = await self._others_round() - life.round
         may_have_hung = missed > MAX_FIRST_ROUNDS and not life.activity.usual_seconds
         return (not staleness or missed > staleness) and not may_have_hung
-
-    def _trails_needlessly(self) -> bool:
-        """Whether this peer is late again, although its training and its link are fast enough.
-
-        It would gain a little in each round, so that its updates would arrive around a deadline,
-        and split the models. Skipping one round puts it in step with the others.
-        """
-        life = self._life
-        is_link_fast = self._was_only_behind and not life.machine.state.seen.downlink
-        is_quick = life.activity.training_seconds <= TRAINING_SLACK * self._timely_training
-        return is_link_fast and is_quick and life.machine.route.has_common_model
 
     async def _others_round(self) -> int:
         """Ask the members for their round. A few silent ones must not make this peer later."""

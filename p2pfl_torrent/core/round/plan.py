@@ -92,14 +92,10 @@ class Plan:
 
     @property
     def kept_checkpoints(self) -> int:
-        """How many checkpoints a peer keeps: late changes and substitutes need older models."""
+        """How many checkpoints a peer keeps."""
         if needs_only_own_start(self.terms):
             return 2  # the start and the result of the last round
-        rounds, needs_base = self.terms.rounds, self.layout.compression.needs_base
-        oldest = rounds.max_staleness if needs_base else 0
-        if rounds.fill == "recycle" or (rounds.fill == "last" and needs_base):
-            oldest = max(oldest, rounds.fill_max_age)
-        return max(KEPT_CHECKPOINTS, oldest + 1)
+        return KEPT_CHECKPOINTS
 
 
 def needs_only_own_start(terms: Terms) -> bool:

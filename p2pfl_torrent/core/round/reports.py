@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping, Set
+from collections.abc import Mapping, Set
 
 from msgspec.structs import replace
 
@@ -66,7 +66,7 @@ class RoundReporter:
         # The owner of a refused average is only its signer, whose own update may be sound.
         refused = {chunk.owner for chunk in merged.result.refused if close.averages is None}
         used = _without_refused_averages(close, {each.chunk for each in merged.result.refused})
-        owners = owner_reports(used, self._plan.layout, refused, merged.baseless, merged.rebased)
+        owners = owner_reports(used, self._plan.layout, refused)
         now = self._life.runtime.now()
         closed_at = self._life.closed_at - close.overtime
         download_seconds = close.overtime + merged.download_seconds + self._life.catch_up_seconds
@@ -115,7 +115,7 @@ class RoundReporter:
         own = self._machine.registry.find(self._context.local, close.round)
         if own is None:
             return False
-        if close.averages:
+        if close.averages or self._machine.route.has_seals:
             return not self._machine.route.receipt(own.manifest, close).counted
         return own.arrived_late and own.merged_in is None
 
@@ -155,14 +155,11 @@ def owner_reports(
     close: ev.CloseRound,
     layout: Layout,
     refused: set[PeerId],
-    baseless: Container[UpdateId],
-    rebased: Container[UpdateId] = (),
 ) -> tuple[OwnerReport, ...]:
     """Return an entry for each owner: what of its update was merged, or why nothing was.
 
     Args:
         refused: owners whose chunks could not be averaged.
-        baseless, rebased: as in ``MergeBases``.
     """
     total = len(layout.chunks)
     reports = [
@@ -172,12 +169,11 @@ def owner_reports(
             num_samples=merged.manifest.header.num_samples,
             weight=merged.weight,
             chunks=len(merged.chunks),
-            filled=sum(each.update not in baseless for each in merged.substitutes.values()),
+            filled=len(merged.substitutes),
             total=total,
             status="refused" if merged.manifest.owner in refused else merged.status,
             critical=merged.critical_completeness,
             depth=_depth(merged, layout),
-            is_rebased=merged.manifest.update in rebased,
         )
         for merged in close.contributions
     ]

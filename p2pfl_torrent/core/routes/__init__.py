@@ -11,10 +11,12 @@ from p2pfl_torrent.core.routes.everybody import EverybodyRoute
 from p2pfl_torrent.core.routes.neighbours import FragmentRoute, NeighbourRoute
 from p2pfl_torrent.core.routes.reduce.committee_route import CommitteeRoute
 from p2pfl_torrent.core.routes.reduce.group_route import GroupRoute
+from p2pfl_torrent.core.routes.sealed import SealedRoute
 
 MODES: dict[str, type[Route]] = {
-    "swarm": EverybodyRoute,
-    "distributed": EverybodyRoute,  # another name for it in configurations
+    "swarm": SealedRoute,
+    "distributed": SealedRoute,  # another name for it in configurations
+    "independent": EverybodyRoute,
     "neighbour": NeighbourRoute,
     "fragment": FragmentRoute,
     "reduce": CommitteeRoute,

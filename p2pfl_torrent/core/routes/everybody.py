@@ -1,4 +1,4 @@
-"""The route of the mode ``swarm``: each peer fetches all updates, and averages them itself."""
+"""The route of the mode ``independent``: each peer fetches all updates, and decides by itself."""
 
 from __future__ import annotations
 
@@ -7,10 +7,8 @@ from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
-from p2pfl_torrent.core.exchange.delivery_times import DeliveryTimes
 from p2pfl_torrent.core.exchange.exchange_events import ExchangeEffect
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
-from p2pfl_torrent.core.exchange.merge_agreement import MergeAgreement
 from p2pfl_torrent.core.exchange.round_closing import (
     RoundProgress,
     close_decision,
@@ -18,7 +16,7 @@ from p2pfl_torrent.core.exchange.round_closing import (
     measure_progress,
     select_contributions,
 )
-from p2pfl_torrent.core.exchange.route import OfferedFiles, Route
+from p2pfl_torrent.core.exchange.route import Route
 from p2pfl_torrent.core.membership.overlay_topology import (
     Neighbours,
     connected_neighbours,
@@ -28,14 +26,12 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.chunk_order import Stripes
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
-from p2pfl_torrent.core.transfer.messages import Availability, Have
 from p2pfl_torrent.core.transfer.picker import Picker
 from p2pfl_torrent.core.transfer.transfer_effects import TransferEffect
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
 
 MESHED_TOPOLOGIES = ("full", "mesh")  # topologies in which a peer's neighbours are also connected
 # to each other, and so can exchange chunks
-SLOW_DOWNLOAD = 0.1  # of the deadline; after a longer one, a late peer may miss its next round too
 
 INTERVAL = 0.05  # seconds between two looks at all updates, at least
 SLOT_SHARE = 0.5  # of the deadline, for which a fetcher that has hung can hold an upload slot
@@ -61,10 +57,12 @@ class _MemberDownloads:
 class EverybodyRoute(Route):
     """Every peer fetches every update and averages them by their number of samples.
 
-    That is FedAvg (McMahan et al., AISTATS 2017). Other routes on which a peer averages updates
-    itself override ``chunks_fetched_by``, ``updates_per_round``, ``waits_for`` or ``weight``.
+    That is FedAvg (McMahan et al., AISTATS 2017). Each peer averages what it has at its own
+    deadline, so their models may differ. Other routes on which a peer averages updates itself
+    override ``chunks_fetched_by``, ``updates_per_round``, ``waits_for`` or ``weight``.
     """
 
+    has_common_model = False
     can_use_pubsub = True
 
     def __init__(self, exchange: ExchangeState) -> None:
@@ -74,15 +72,10 @@ class EverybodyRoute(Route):
         self._awaited: PeerId | None = None  # one of the members that the round waits for
         self._last_live = exchange.live
         self._gone_ahead: set[PeerId] = set()  # were awaited until they sat out the next round
-        self._deliveries: DeliveryTimes | None = None
-        if exchange.layout.compression.is_layered:
-            self._deliveries = DeliveryTimes(exchange, is_for_all=self.has_common_model)
-        self.handlers[ev.SpreadMeasured] = self._spread_measured
-        self._agreement: MergeAgreement | None = None  # of the current round, if there can be one
         self._slow_uplinks: SlowUplinks | None = None
-        has_deadline = self.has_common_model and exchange.policy.picker.deadline_seconds
+        has_deadline = self.passes_updates_on and exchange.policy.picker.deadline_seconds
         # With layers, a slow owner offers fewer of them instead.
-        self._has_stripes = bool(has_deadline) and self._deliveries is None
+        self._has_stripes = bool(has_deadline) and not exchange.layout.compression.is_layered
         if self._has_stripes:
             self._slow_uplinks = SlowUplinks(exchange)
         self._overlay: Neighbours = {}
@@ -124,29 +117,19 @@ class EverybodyRoute(Route):
         since = -math.inf if self.exchange.has_tight_links else since
         return self.exchange.announcer.all_active_since(since, self.exchange.live.keys())
 
-    def _spread_measured(self, event: ev.SpreadMeasured, now: float) -> list[TransferEffect]:
-        self.exchange.seen.probed_spread = event.seconds
-        return []
-
-    def choose_offer(self, now: float, is_jump: bool) -> OfferedFiles:
-        assert self._deliveries is not None
-        return OfferedFiles([self._deliveries.choose_depth(now, is_jump)])
-
     def advance(self, now: float) -> list[ev.ExchangeEffect]:
-        if self._deliveries is not None:
-            self._deliveries.measure(now)
         return [] if self._slow_uplinks is None else self._slow_uplinks.advance(now)
 
     def update_published(self, manifest: Manifest, now: float) -> None:
-        if self.exchange.terms.topology.type in MESHED_TOPOLOGIES:
+        if self.exchange.terms.topology.type in MESHED_TOPOLOGIES and not self.fetches_in_step:
             uploader = self.exchange.uploader
             uploader.start_super_seeding(manifest, self._all, now, has_stripes=self._has_stripes)
 
     def update_added(self, known: KnownUpdate, via: PeerId) -> list[TransferEffect]:
         exchange = self.exchange
-        if self._has_stripes:
+        if self._has_stripes and not self.fetches_in_step:
             self._choose_stripes(known.manifest)
-        effects = self._skip_if_merged(known.manifest.update)
+        effects = self._stop_if_over(known)
         return effects + exchange.announcer.forward_manifest(known, via, self._dependants())
 
     def _dependants(self) -> Set[PeerId]:
@@ -181,23 +164,27 @@ class EverybodyRoute(Route):
         if known.is_complete and self._dependants():  # no further chunk is worth waiting for
             exchange.announcer.hurry_for_subscribers()
 
-    # --- updates that weights from other members contain ---------------------------------------
+    # --- members and rounds ------------------------------------------------------------------
 
-    def round_opened(self, event: ev.RoundOpened, seen: int, now: float) -> list[TransferEffect]:
+    def round_opened(self, event: ev.RoundOpened, now: float) -> list[TransferEffect]:
         self._gone_ahead.clear()
-        if self.has_common_model and self.exchange.round_terms.has_deadline:
-            self._agreement = MergeAgreement(self.exchange, self._deliveries, now)
         if event.caught_up:
             self._caught_up_round = event.round
-        effects: list[TransferEffect] = []
-        for known in list(self.registry):
-            effects += self._skip_if_merged(known.manifest.update)
-            if event.caught_up:
-                effects += self._skip_if_in_time(known, seen)
-            is_over = known.manifest.round <= self.exchange.round_terms.total < event.round
-            if known.merged_in is not None or is_over:
-                effects += self.exchange.downloader.stop_update(known.manifest.update)
-        return effects
+        return [effect for known in list(self.registry) for effect in self._stop_if_over(known)]
+
+    def _stop_if_over(self, known: KnownUpdate) -> list[TransferEffect]:
+        """Stop downloading an update that has counted, or can no longer count.
+
+        Weights that were taken from another member may contain any update of an earlier round.
+        """
+        exchange = self.exchange
+        manifest = known.manifest
+        if known.merged_in is None and manifest.round < self._caught_up_round:
+            self.registry.mark_merged(manifest.update, known.held, self._caught_up_round - 1)
+        is_run_over = manifest.round <= exchange.round_terms.total < exchange.round
+        if known.merged_in is None and not is_run_over:
+            return []
+        return exchange.downloader.stop_update(manifest.update)
 
     def members_changed(self, roster: ev.RosterUpdated) -> list[TransferEffect]:
         effects = super().members_changed(roster)
@@ -206,99 +193,14 @@ class EverybodyRoute(Route):
             before = {**self.exchange.pace.absences.first_rounds(), **before}
         ahead = filter(self._is_ahead, before.keys() & roster.live.keys())
         self._gone_ahead.update(peer for peer in ahead if before[peer] <= self.exchange.round)
-        if self._caught_up_round:  # newcomers may have announced an update
-            for known in list(self.registry):
-                effects += self._skip_if_merged(known.manifest.update)
         return effects
-
-    def announced(self, message: Have | Availability) -> list[TransferEffect]:
-        agreement = self._agreement
-        if agreement and (self.exchange.seen.downlink or agreement.waits_until < math.inf):
-            self.exchange.may_close = True  # it may be the one that this peer follows
-        if isinstance(message, Have) or not self._caught_up_round:
-            return []
-        updates = (UpdateId(item.update) for item in message.updates)
-        return [effect for update in updates for effect in self._skip_if_merged(update)]
-
-    def _skip_if_merged(self, update: UpdateId) -> list[TransferEffect]:
-        """Do not merge an update that the weights taken from other members already contain.
-
-        Those members list what they contain, but the list has a limit. So it also counts if some
-        member merged the update before the round in which this peer took its weights.
-        """
-        exchange = self.exchange
-        known = self.registry.get(update)
-        if known is None or known.merged_in is not None:
-            return []
-        merged_in = self.registry.contained_since(known)
-        if merged_in is None and known.manifest.round < self._caught_up_round:
-            merged_in = exchange.downloader.merged_by_peer(
-                update, self._caught_up_round, exchange.members
-            )
-        if merged_in is None:
-            return []
-        self.registry.mark_merged(update, known.held, merged_in)
-        exchange.may_close = True
-        # Neighbours that took the same weights may have no other peer to learn this from.
-        exchange.announcer.add_chunks_for(exchange.live, update)
-        return exchange.downloader.stop_update(update)
-
-    def _skip_if_in_time(self, known: KnownUpdate, last_round: int) -> list[TransferEffect]:
-        """Do not merge an update that arrived in time in a round up to ``last_round``.
-
-        The weights taken from other members contain it. About updates that were late here, or of
-        rounds in which this peer had no part, ask the holders whether they merged them.
-        """
-        exchange = self.exchange
-        update, round = known.manifest.update, known.manifest.round
-        if known.merged_in is not None or round >= exchange.round:
-            return []
-        if (known.arrived_late or round > last_round) and round >= exchange.oldest_round():
-            return exchange.downloader.query_merged(update)
-        if not known.arrived_late:
-            self.registry.mark_merged(update, known.held, exchange.round - 1)
-            exchange.announcer.add_chunks_for(exchange.live, update)
-        return []
 
     # --- closing a round ---------------------------------------------------------------------
 
-    def review_downlink(self, now: float) -> int:
-        return 0 if self._deliveries is None else self._deliveries.review_downlink(now)
-
-    def slowest_downlink(self) -> float:
-        return math.inf if self._deliveries is None else self._deliveries.slowest_downlink()
-
-    def exchange_ended(self, now: float) -> None:
-        if self._deliveries is not None:
-            self._deliveries.finish_round(now)
-
-    def announce_merge(self, contributions: Sequence[ev.Contribution]) -> list[TransferEffect]:
-        if self._agreement is None:
-            return []
-        merged = {each.manifest.update: each.chunks for each in contributions}
-        return self.exchange.announcer.announce_merged(self.exchange.live, merged)
-
-    def rounds_to_lag(self) -> int:
-        return 1 if self._agreement is None else self._agreement.rounds_to_lag()
-
     def should_merge_late(self) -> bool:
-        exchange = self.exchange
-        terms = exchange.round_terms
-        if self._agreement is not None and self._agreement.can_follow_late():
-            return True
-        if not (terms.has_deadline and self.has_common_model and exchange.round < terms.total):
-            return False
-        quick_bytes = exchange.picker.measured_rate() * SLOW_DOWNLOAD * terms.exchange_timeout
-        is_link_slow = 0 < quick_bytes < exchange.layout.spec.nbytes
-        progress = self.progress()
-        has_all = progress.viable and not (progress.waiting_for or progress.has_missing)
-        return is_link_slow and has_all
+        return True
 
     def close_decision(self, now: float) -> str | None:
-        alone = self._decide_alone(now)
-        return alone if self._agreement is None else self._agreement.decide(alone, now)
-
-    def _decide_alone(self, now: float) -> str | None:
         exchange, clock = self.exchange, self.exchange.clock
         assert clock is not None
         if self._is_waiting() and not clock.is_over(now) and now < exchange.give_up_at(now):
@@ -313,9 +215,7 @@ class EverybodyRoute(Route):
         )
 
     def next_wakeup(self, now: float) -> float:
-        times = list(map(self.exchange.pace.absences.reconnects_until, self._gone_ahead))
-        if self._agreement is not None:
-            times.append(self._agreement.waits_until)
+        times = map(self.exchange.pace.absences.reconnects_until, self._gone_ahead)
         return min((time for time in times if time > now), default=math.inf)
 
     def _may_be_underway(self, now: float) -> bool:
@@ -352,7 +252,7 @@ class EverybodyRoute(Route):
         exchange = self.exchange
         is_back = member in exchange.pace.absences and not exchange.round_terms.has_deadline
         last = exchange.round if is_back else exchange.round + 1
-        return self.has_common_model and exchange.live[member] > last
+        return self.passes_updates_on and exchange.live[member] > last
 
     def _has_published(self, member: PeerId) -> bool:
         return self.registry.find(member, self.exchange.round) is not None
@@ -369,53 +269,15 @@ class EverybodyRoute(Route):
             expected=self._expected(live),
         )
 
-    def lacks_updates(self, close: ev.CloseRound) -> bool:
-        """Whether a neighbour has most of the round's updates, and more of them than this peer.
-
-        If all links are slow, all peers go on sending weights: only those draw their models
-        together. Nor does an owner count as a witness for its own update, since its uplink may be
-        the slow one, unless there is no third member.
-        """
+    def contributions(self) -> tuple[ev.Contribution, ...]:
         exchange = self.exchange
-        if not self.has_common_model:
-            return False
-        found = (self.registry.find(owner, close.round) for owner in exchange.live)
-        owners = {known.manifest.update: known.manifest.owner for known in found if known}
-        merged = {each.manifest.update for each in close.contributions if each.status == "complete"}
-        here = merged & owners.keys()
-        for neighbour in filter(exchange.downloader.has_holder, exchange.live):
-            there = self._whole_at(neighbour, close.round) & owners.keys()
-            lacking = {owners[update] for update in there - here}
-            is_witness = len(exchange.live) == 2 or bool(lacking - {neighbour})
-            if is_witness and len(there) > max(len(here), len(owners) / 2):
-                return True
-        return False
-
-    def _whole_at(self, neighbour: PeerId, round: int) -> set[UpdateId]:
-        """Return the updates that a neighbour has merged whole, or holds if it has not closed."""
-        downloader = self.exchange.downloader
-        if merged := downloader.merged_at(neighbour, round):
-            chunks = {update: downloader.merged_chunks(neighbour, update) for update in merged}
-            return {update for update in merged if len(chunks[update]) == self.exchange.num_chunks}
-        updates = (known.manifest.update for known in self.registry)
-        return {update for update in updates if downloader.has_all(neighbour, update)}
-
-    def left_out(self) -> Set[PeerId]:
-        if self._agreement is None or self._agreement.followed is None:
-            return frozenset()
-        return self.registry.publishers(self.exchange.round) & self.exchange.live.keys()
-
-    def contributions(self, *, without_late: bool) -> tuple[ev.Contribution, ...]:
-        exchange = self.exchange
-        registry = self.registry if self._agreement is None else self._agreement.updates_to_merge()
         return select_contributions(
             local=self.local,
             round=exchange.round,
             round_terms=exchange.round_terms,
-            registry=registry,
+            registry=self.registry,
             dead=exchange.dead,
             weight=lambda owner, samples: self.weight(owner, exchange.round, samples),
-            without_late=without_late,
         )
 
 

@@ -21,8 +21,8 @@ MAX_FRAGMENTS = 1024  # cached, since they are requested again and again during 
 class PartialRoute(EverybodyRoute):
     """A peer fetches only from its neighbours in the overlay, and so has a model of its own."""
 
-    has_common_model = False
     can_use_pubsub = False
+    passes_updates_on = False
 
     def __init__(self, exchange: ExchangeState) -> None:
         super().__init__(exchange)
@@ -74,8 +74,8 @@ class PartialRoute(EverybodyRoute):
     def members_changed(self, roster: ev.RosterUpdated) -> list[TransferEffect]:
         return self._update_wanted_chunks() + super().members_changed(roster)
 
-    def round_opened(self, event: ev.RoundOpened, seen: int, now: float) -> list[TransferEffect]:
-        return super().round_opened(event, seen, now) + self._update_wanted_chunks()
+    def round_opened(self, event: ev.RoundOpened, now: float) -> list[TransferEffect]:
+        return super().round_opened(event, now) + self._update_wanted_chunks()
 
     def _update_wanted_chunks(self) -> list[TransferEffect]:
         """Choose again which chunks to fetch, because the round or the members have changed.

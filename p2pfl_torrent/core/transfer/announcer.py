@@ -11,12 +11,10 @@ can still request many other chunks from this peer gets fewer announcements.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import NamedTuple
-
-from msgspec.structs import replace
 
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
@@ -216,16 +214,15 @@ class Announcer:
             messages.insert(0, ManifestData(known.manifest.encode()))
         return [ToFetcher(peer, each) for peer in peers for each in messages]
 
-    def announce_merged(
-        self, peers: Container[PeerId], merged: Mapping[UpdateId, Iterable[int]]
-    ) -> list[TransferEffect]:
-        """Announce the merged chunks of updates to some fetchers, in one message if they fit."""
-        entries = []
-        for update, chunks in merged.items():
-            bits = Bitfield.from_indices(self._num_chunks, chunks).to_bytes()
-            entries.append(replace(held_chunks(self._registry[update]), chunks=bits))
-        fetchers = [peer for peer in sorted(self._fetchers) if peer in peers]
-        return [ToFetcher(peer, each) for each in _batches(entries) for peer in fetchers]
+    def announce_round(self, peer: PeerId, round: int) -> list[TransferEffect]:
+        """Announce to a fetcher at once what is here of a round's updates, unless it has them."""
+        updates = [
+            known
+            for known in self._registry
+            if known.manifest.round == round
+            and (known.manifest.owner == peer or not _is_complete(self._view(peer, known)[0]))
+        ]
+        return [ToFetcher(peer, message) for message in _announcements(updates)]
 
     def audience(self, manifest: Manifest) -> list[PeerId]:
         """The fetchers that have any use for a manifest."""
@@ -364,6 +361,10 @@ class Announcer:
             if 0 < pending[update].count <= MAX_HAVE and updates[0].merged_in is None:
                 return [Have(update, tuple(pending[update]))]
         return _announcements(updates)
+
+
+def _is_complete(announced: Bitfield | None) -> bool:
+    return announced is not None and announced.complete
 
 
 def _announcements(updates: Sequence[KnownUpdate]) -> list[Availability]:

@@ -76,7 +76,7 @@ class ManifestHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknow
         table_hash: SHA-256 of the encoded chunk table.
         compression: ``Compression.name`` of the chunk files.
         is_change: whether the files hold the owner's change in place of its weights, although the
-            compression does not ask for that: see ``chunk_values``.
+            compression does not ask for that. Only stored updates have it: see ``chunk_values``.
     """
 
     version: Annotated[int, msgspec.Meta(ge=VERSION, le=VERSION)]
@@ -443,7 +443,6 @@ def make_manifest(
     blocks: Sequence[bytes],
     sign: Sign,
     needs: OwnerNeeds = NO_NEEDS,
-    is_change: bool = False,
 ) -> Manifest:
     """Create and sign the manifest of an update.
 
@@ -464,7 +463,6 @@ def make_manifest(
         payload_bytes=sum(sizes),
         table_hash=hashlib.sha256(encoded).digest(),
         compression=layout.compression.name,
-        is_change=is_change,
     )
     raw = header.encode()
     signed = SignedHeader(header, raw, sign(SIGNING_CONTEXT + raw))

@@ -158,11 +158,6 @@ class ManifestRequests:
         offer.chunks.update(chunks)
         self._update_queues(update, manifest)
 
-    def merged_at(self, peer: PeerId, round: int) -> list[UpdateId]:
-        """The updates that a peer announced as merged in a round."""
-        offers = ((update, each.offers.get(peer)) for update, each in self._manifests.items())
-        return [update for update, offer in offers if offer and offer.merged_in == round]
-
     def remove_offer(self, peer: PeerId, update: UpdateId) -> None:
         """Remove the announcement of a peer that does not have the manifest after all."""
         manifest = self._manifests.get(update)

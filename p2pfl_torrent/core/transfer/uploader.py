@@ -125,11 +125,7 @@ class Uploader:
             known = self._registry.get(UpdateId(message.update))
             if known is None:
                 return [ToFetcher(peer, NoManifest(message.update))]
-            # The fetcher may have missed rounds and downloaded a checkpoint. It must know whether
-            # that contains the update before it merges the update.
             held = ToFetcher(peer, Availability((held_chunks(known),)))
-            if message.is_known:
-                return [held]
             return [held, ToFetcher(peer, ManifestData(known.manifest.encode()))]
         raise RemoteProtocolError(f"{type(message).__name__} on a stream for questions", peer)
 

@@ -6,17 +6,15 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from functools import partial
 
-import msgspec
 import trio
 
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.config.combination_checks import short_round_conflict
 from p2pfl_torrent.config.open_keys import patience_of
 from p2pfl_torrent.config.stored_runs import defaults_in_use
-from p2pfl_torrent.core.decoding import MALFORMED, prepared
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
 from p2pfl_torrent.core.exchange.exchange_state import ExchangePolicy
@@ -59,6 +57,7 @@ from p2pfl_torrent.store import (
 from p2pfl_torrent.store.go_on_file import go_on_path
 from p2pfl_torrent.store.restart_files import save_defaults
 from p2pfl_torrent.store.stored_model import save_spec
+from p2pfl_torrent.store.stored_seals import decode_finished, load_own_seal
 
 
 def open_store(
@@ -94,7 +93,8 @@ def open_store(
 
 def _make_store(local: LocalPeer, genesis: Genesis, layout: Layout) -> Store:
     terms = genesis.terms.rounds
-    is_reduced = MODES[genesis.terms.mode].has_committees  # which replaces no missing chunk
+    route = MODES[genesis.terms.mode]
+    is_reduced = route.has_committees
 
     def decode(data: bytes) -> Manifest:
         return route_of(genesis.terms).decode_manifest(
@@ -114,7 +114,7 @@ def _make_store(local: LocalPeer, genesis: Genesis, layout: Layout) -> Store:
         swarm=genesis.swarm_id,
         # Updates that may still be merged are needed, even with a lower storage.keep_rounds.
         keep_rounds=max(local.config.storage.keep_rounds, terms.max_staleness),
-        fill_max_age=0 if is_reduced else local.config.bittorrent.fill_max_age,
+        fill_max_age=0 if route.has_common_model else local.config.bittorrent.fill_max_age,
         decode=decode,
         saves_space=is_reduced and not local.config.storage.keep_rounds,
         is_durable=bool(local.config.storage.state_dir),
@@ -181,18 +181,9 @@ def make_membership_machine(
     return machine
 
 
-class _Finished(msgspec.Struct):
-    """The number of members in a stored report; 0 if the round's model was downloaded instead."""
-
-    members: int = 0
-
-
 def recent_members(store: Store) -> list[int]:
     """Return the number of live members in each of the last rounds that this peer finished."""
-    found = []
-    for report in store.last_reports(RECENT_ROUNDS):
-        with suppress(*MALFORMED):
-            found.append(msgspec.json.decode(report, type=prepared(_Finished)).members)
+    found = (decode_finished(report).members for report in store.last_reports(RECENT_ROUNDS))
     return [members for members in found if members]
 
 
@@ -245,6 +236,9 @@ async def restore_updates(store: Store, exchange: ExchangeDriver, feed: EventFee
     merged = store.merged_updates()
     if (last := store.last_round()) is not None:
         exchange.feed(ev.Restarted(last[0] + 1, merged))
+    if exchange.machine.route.has_seals:
+        head = b"".join(decode_finished(report).seal for report in store.last_reports(1))
+        exchange.feed(ev.SealsRestored(head, load_own_seal(store.state_dir)))
     for manifest in store.manifests():
         recorded = store.recorded_chunks(manifest.update)
         blocks = await trio.to_thread.run_sync(_verified_blocks, store, manifest)

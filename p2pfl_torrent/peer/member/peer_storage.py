@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import math
 import os
 from collections import defaultdict, deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-import msgspec
 import trio
 
 from p2pfl_torrent.core.errors import DiskFullError
@@ -34,6 +32,7 @@ from p2pfl_torrent.peer.weights.state_fetcher import StateFetcher
 from p2pfl_torrent.store import Checkpoints, Store, StoreError
 from p2pfl_torrent.store.kept_arrays import StoredArrays, copy_arrays
 from p2pfl_torrent.store.old_remainder import delete_remainder
+from p2pfl_torrent.store.stored_seals import encode_finished, save_own_seal
 from p2pfl_torrent.system.processes import worker_threads
 
 _T = TypeVar("_T")
@@ -46,8 +45,6 @@ ENCODED_AT_A_TIME = 256 << 10  # bytes; for less, passing the work to a thread t
 MIN_PARALLEL_BYTES = 512 << 10  # of a chunk; with less, threads mostly wait for Python's lock
 MAX_PARALLEL_BYTES = 128 << 20  # of the chunks in work; coding needs some ten times as much memory
 
-MAX_FETCHED = 2  # bases fetched in one round; each is a whole model in memory until the merge
-MAX_BASE_SHARES = 2  # bases that may share a slot's time, if there are more bases than slots
 MERGE_PAUSE = 1.0  # seconds between two requests for weights that members are still computing
 
 
@@ -140,11 +137,8 @@ class PeerStorage:
             self._store.delete_spares()
         return await self.write(write)
 
-    async def bases(
-        self, manifests: Sequence[Manifest], *, fetch: bool
-    ) -> Mapping[UpdateId, Arrays | None]:
-        stored = await self._bases.load(manifests)
-        return await self._bases.fetch_missing(manifests, stored) if fetch else stored
+    async def base(self, manifest: Manifest) -> Arrays | None:
+        return await self._bases.load(manifest.header.base_hash)
 
     async def fetch_start(
         self, base_hash: bytes, owners: Collection[PeerId], *, is_patient: bool
@@ -167,7 +161,7 @@ class PeerStorage:
             store.record_merged(machine.registry.merged_before(machine.round))
 
         await self._disk_writer.record(record)
-        stored = msgspec.json.encode({"members": report.members} if close else {})
+        stored = encode_finished(close)
         new_hash = bytes.fromhex(report.model_hash)
         await self._disk_writer.record(
             partial(store.finish_round, report.round, report.closed_by, new_hash, stored, counted)
@@ -237,6 +231,10 @@ class PeerStorage:
 
         await self._disk_writer.retry(save)
 
+    async def store_seal(self, wire: bytes) -> None:
+        if self._store.is_durable:
+            await self.write(partial(save_own_seal, self._state_dir, wire))
+
     def delete_files(self, updates: Collection[UpdateId]) -> None:
         self._disk_writer.discard(updates)
         self._store.delete_files(updates)
@@ -268,14 +266,8 @@ def _encode_some(
     return files
 
 
-# Loads and fetches the models that updates were trained from.
-#
-# Needed only if the swarm sends changes instead of weights (``chunk.delta``, ``topk``), or fills
-# missing chunks with earlier changes (``bittorrent.fill: recycle``).
-
-
 class BaseModels:
-    """Finds the base model that a manifest names: in this peer's checkpoints, else at other peers.
+    """Finds the weights with a given hash: in this peer's checkpoints, or at other peers.
 
     A checkpoint whose hash is wrong counts as missing.
 
@@ -297,53 +289,6 @@ class BaseModels:
         self._state_fetcher = state_fetcher
         self._initial = initial
         self._timeout = timeout
-        self._fairness = _FetchFairness()
-
-    async def load(self, manifests: Iterable[Manifest]) -> dict[UpdateId, Arrays | None]:
-        """Load the base of each manifest, memory-mapped; None if this peer does not have it."""
-        base_hashes = {manifest.update: manifest.header.base_hash for manifest in manifests}
-        loaded = {base: await self._load(base) for base in set(base_hashes.values())}
-        return {update: loaded[base] for update, base in base_hashes.items()}
-
-    async def fetch_missing(
-        self, manifests: Sequence[Manifest], bases: dict[UpdateId, Arrays | None]
-    ) -> dict[UpdateId, Arrays | None]:
-        """Return ``bases`` with some of the missing ones, fetched from the owners of their updates.
-
-        At most ``MAX_FETCHED`` bases are fetched, in parallel slots and in the order of
-        `_FetchFairness`. If a base cannot be fetched, its slot tries the next one. The whole call
-        takes ``timeout`` seconds at most. If there are more bases than slots, each base gets a
-        share of that time. So an owner that names a base which nobody has, or sends one slowly,
-        does not keep others from being fetched.
-        """
-        missing = {update for update, base in bases.items() if base is None}
-        owners: defaultdict[bytes, set[PeerId]] = defaultdict(set)
-        for manifest in manifests:
-            if manifest.update in missing:
-                owners[manifest.header.base_hash].add(manifest.owner)
-        queue = deque(self._fairness.order(owners))
-        bases_per_slot = min(math.ceil(len(queue) / MAX_FETCHED), MAX_BASE_SHARES)
-        fetched: dict[bytes, Arrays] = {}
-
-        async def fetch_in_slot() -> None:
-            while queue:
-                base_hash = queue.popleft()
-                self._fairness.record_slot(owners[base_hash])
-                timeout = self._timeout / bases_per_slot
-                base = await self.fetch_start_weights(base_hash, owners[base_hash], timeout)
-                if base is not None:
-                    fetched[base_hash] = base
-                    return
-
-        with trio.move_on_after(self._timeout):
-            async with trio.open_nursery() as nursery:
-                for _ in range(MAX_FETCHED):
-                    nursery.start_soon(fetch_in_slot)
-        base_hashes = {manifest.update: manifest.header.base_hash for manifest in manifests}
-        return {
-            update: fetched.get(base_hashes[update]) if update in missing else base
-            for update, base in bases.items()
-        }
 
     async def fetch_start_weights(
         self,
@@ -378,7 +323,8 @@ class BaseModels:
             await trio.sleep(MERGE_PAUSE)
         return None
 
-    async def _load(self, base_hash: bytes) -> Arrays | None:
+    async def load(self, base_hash: bytes) -> Arrays | None:
+        """Load stored weights, memory-mapped; None if this peer does not have them."""
         round = self.round_of(base_hash)
         if round is None or not self._checkpoints.path(round).exists():
             return None
@@ -390,32 +336,3 @@ class BaseModels:
     def round_of(self, base_hash: bytes) -> int | None:
         """Return the round that ended with this hash; 0 for the start weights, None if unknown."""
         return 0 if base_hash == self._initial else self._store.find_round(base_hash)
-
-
-class _FetchFairness:
-    """Chooses the order in which bases are fetched, so that a few owners cannot use all slots.
-
-    A base's waiting time is the sum of its owners' waiting times: the calls since a base of theirs
-    last had a slot. So bases of many updates come first, and every base gets a slot in the end.
-    """
-
-    def __init__(self) -> None:
-        self._num_calls = 0  # of `order`; the unit of all times here
-        # The keys are members, of which a run has a limited number.
-        self._last_slot: dict[PeerId, int] = {}
-
-    def order(self, owners: Mapping[bytes, Set[PeerId]]) -> list[bytes]:
-        """Return the bases to fetch in this call, those that have waited longest first."""
-        self._num_calls += 1
-
-        def waiting_time(base_hash: bytes) -> int:
-            return sum(
-                self._num_calls - self._last_slot.setdefault(owner, self._num_calls - 1)
-                for owner in owners[base_hash]
-            )
-
-        return sorted(owners, key=lambda base_hash: (-waiting_time(base_hash), base_hash))
-
-    def record_slot(self, owners: Set[PeerId]) -> None:
-        """Note that a base of these owners got a slot, whether it arrives or not."""
-        self._last_slot.update(dict.fromkeys(owners, self._num_calls))

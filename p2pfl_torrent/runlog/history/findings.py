@@ -44,7 +44,8 @@ POOR_MODEL = (
 """The topics of the warnings that can explain a poor model."""
 
 MODE_TEXTS = {
-    "swarm": "each peer fetched the others' updates and averaged them",
+    "swarm": "each peer fetched the others' updates, and all averaged the same chunks",
+    "independent": "each peer averaged what it had at its own deadline, so the models may differ",
     "reduce": "each chunk's lead averaged it for all, and the peers fetched these averages",
     "neighbour": "each peer averaged with its neighbours only, so it has a model of its own",
     "fragment": "each peer averaged random chunks of its neighbours, so it has a model of its own",
@@ -415,12 +416,12 @@ class Findings:
     def _importance(self) -> Iterator[str]:
         """Say which chunks of all cut updates have arrived in time.
 
-        In other modes than these two, a peer does not fetch whole updates in that order.
+        In other modes than these, a peer does not fetch whole updates in that order.
         """
         transfers = [peer.transfers for peer in self._run.peers.values()]
         cut = sum((each.cut_chunks for each in transfers), Counter[bool]())
         timely = sum((each.timely_chunks for each in transfers), Counter[bool]())
-        if self._run.mode in ("swarm", "neighbour") and timely and cut[False]:
+        if self._run.mode in ("swarm", "independent", "neighbour") and timely and cut[False]:
             yield (
                 f"In all updates that were cut short, {timely[True] / cut[True]:.0%} of the more "
                 "important half of the chunks arrived in time, and "

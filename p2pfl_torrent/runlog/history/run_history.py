@@ -17,8 +17,8 @@ from p2pfl_torrent.runlog.history.round_history import RoundHistory
 
 TRANSFERS = (events.ChunkReceived, events.ManifestSeen)
 SILENCE = 60.0  # seconds; a running peer writes its statistics at least every five
-PARTIAL_MODES = ("neighbour", "fragment")
-"""The modes in which a peer fetches only from its neighbours, and so has a model of its own."""
+PARTIAL_MODES = ("independent", "neighbour", "fragment")
+"""The modes in which each peer has a model of its own."""
 
 
 class RunHistory:

@@ -166,7 +166,9 @@ def _missing_updates(
 ) -> Iterator[tuple[str, str]]:
     is_hidden = terms.privacy is not None or terms.secure_sums is not None
     goes_on = report.next_round <= report.total_rounds
-    carried = CARRIED_OVER if MODES[terms.mode].has_committees and goes_on and not is_hidden else ""
+    carried = (
+        CARRIED_OVER if MODES[terms.mode].has_common_model and goes_on and not is_hidden else ""
+    )
     if report.late and live.get(local, 0) > report.round:
         cause = "the others did not wait for this peer, which had been away"
         yield "late return", f"{cause}. They wait for it from round {live[local]} on.{carried}"
@@ -209,13 +211,6 @@ def _missing_updates(
             f"chunks of the updates of {named(sorted(invalid))} were left out, because their "
             "values were invalid, or belong to a model that this peer could not download. Look at "
             "the logs of those sites.",
-        )
-    if rebased := {own.owner for own in report.owners if own.is_rebased and own.merged} - {local}:
-        yield (
-            "rebased updates",
-            f"{named(sorted(rebased))} had trained from other weights, as after a missed deadline "
-            "or a split. That training has counted, but not what only those weights had learned "
-            f"before. {_advice(terms)}",
         )
 
 

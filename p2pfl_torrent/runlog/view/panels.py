@@ -58,9 +58,9 @@ def sites_panel(run: LiveRun, width: int, height: int) -> list[Line]:
 def chunks_panel(run: LiveRun, width: int, height: int, glyphs: GlyphSet) -> list[Line]:
     """Draw a row for each update of the latest round, darker for chunks that more peers have.
 
-    Only in the mode ``swarm`` should every chunk reach every peer.
+    Only the mode ``swarm`` has this panel. There, every chunk should reach every peer.
     """
-    if run.mode not in ("swarm", "") or height < 2:
+    if run.mode not in ("swarm", "independent", "") or height < 2:
         return []
     round, holders = run.chunk_holders()
     if not holders:

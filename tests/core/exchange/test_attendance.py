@@ -67,7 +67,7 @@ def test_a_newcomer_is_not_expected_before_its_first_round() -> None:
 
 
 def test_a_round_is_closed_with_the_names_of_those_that_it_lacked() -> None:
-    world = World("abcd", terms=terms(client_num=5))
+    world = World("abcd", terms=terms(client_num=5), mode="swarm")
     world.play()
     world.kill("d")
     world.members("abc", dead="d")
@@ -77,7 +77,7 @@ def test_a_round_is_closed_with_the_names_of_those_that_it_lacked() -> None:
 
 
 def test_a_peer_that_is_cut_off_during_a_round_closes_it_alone() -> None:
-    world = World("ab")
+    world = World("ab", mode="swarm")
     world.begin(1)
     world.publish("a")
     world.kill("b")

@@ -11,7 +11,7 @@ import pytest
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.transfer.messages import Availability, GetManifest, Request
+from p2pfl_torrent.core.transfer.messages import Request
 from tests.core.swarm_world import MODEL, World, terms
 
 LONG = terms(train_timeout=3600.0, exchange_timeout=600.0)
@@ -140,53 +140,6 @@ def test_one_of_two_peers_can_be_left_behind() -> None:
     world.run_until(lambda: world["h"].missed == [2], QUICK)
 
 
-def test_a_late_update_that_the_weights_do_not_contain_is_merged() -> None:
-    """s publishes its update of round 4 during round 5, in which h returns."""
-    world = World("abcsh", terms=LONG)
-    world.play(1)
-    world.begin(2)
-    freeze(world, "abcs")
-    for name in "abcs":
-        world.publish(name, 2)
-    world.run_until(lambda: all(2 in world[name].closed for name in "abcs"))
-    world.play(3, "abcs")
-    world.members("abc", dead="sh")
-    world.begin(4, "s")
-    world.play(4, "abc")
-    world.begin(5, "abc")
-    world.run(LONG.exchange_timeout)
-    world.publish("s", 4)
-    assert world["s"].missed == [4]
-    world.begin(5, "s", caught_up=True)
-    world.members("abcsh")
-    for name in "ab":
-        world.publish(name, 5)
-    world.run(1.0)
-    thaw(world, "abcs")
-    world.publish("h", 2)
-    world.run_until(lambda: world["h"].missed == [2], QUICK)
-    world.begin(5, "h", caught_up=True)
-    world.run(1.0)
-    for name in "csh":
-        world.publish(name, 5)
-    world.run_until(lambda: all(5 in world[name].closed for name in "abcsh"), QUICK)
-    counted = {world[name].counts(5) for name in "abcsh"}
-    assert len(counted) == 1
-    assert ("s", 4) in {(owner, of) for owner, of, _, _, _ in counted.pop()}
-
-
-def test_a_peer_with_the_manifest_asks_only_whether_the_update_was_merged() -> None:
-    world = World("ab")
-    world.play(1)
-    update = world["b"].updates[1]
-    asked = world["a"].machine.downloader.query_merged(update)
-    assert asked == [ev.ToHolder(PeerId("b"), GetManifest(update, is_known=True))]
-    answers = world.feed("b", ev.FromFetcher(PeerId("a"), GetManifest(update, is_known=True)))
-    [answer] = [effect.message for effect in answers if isinstance(effect, ev.ToFetcher)]
-    assert isinstance(answer, Availability)
-    assert [(item.update, item.counted_in) for item in answer.updates] == [(update, 1)]
-
-
 def test_a_single_member_far_ahead_leaves_nobody_behind() -> None:
     world = World("abch", terms=LONG)
     world.begin(1)
@@ -210,22 +163,6 @@ def test_members_in_the_next_round_leave_nobody_behind() -> None:
     world.publish("h")
     world.run(1.0)
     assert world["h"].missed == []
-
-
-def test_an_update_that_arrives_after_its_round_closed_is_not_taken_as_merged() -> None:
-    """a closes round 1 without x, receives the manifest of x afterwards, and misses round 2."""
-    world = World("abx", edges=["ab"], terms=terms(max_staleness=3))
-    world.members("ab", dead="x")
-    world.play(1, "ab")
-    world.feed("a", ev.ManifestGossip(PeerId("x"), world.update("x", 1).encode()))
-    world.begin(2)
-    world.run(LONG.train_timeout)
-    world.publish("a", 2)
-    assert world["a"].missed == [2]
-    world.begin(3, "a", caught_up=True)
-    known = world["a"].machine.registry.find(PeerId("x"), 1)
-    assert known is not None
-    assert known.merged_in is None
 
 
 def test_a_manifest_that_was_delivered_too_early_is_requested_in_its_round() -> None:

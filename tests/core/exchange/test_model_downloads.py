@@ -1,8 +1,6 @@
 """A peer does not wait for downloads of start weights that would probably be in vain."""
 
 import math
-from itertools import count
-from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -10,25 +8,6 @@ import pytest
 from p2pfl_torrent.core.round import model_downloads
 
 TIMEOUT = 4.0
-
-
-@pytest.mark.parametrize(("completeness", "attempts"), [(1.0, 2), (0.9, 1)])
-async def test_only_a_cut_transfer_pauses_downloads(completeness, attempts, monkeypatch):
-    monkeypatch.setattr(model_downloads, "transfer_seconds", lambda _, size, share: TIMEOUT * share)
-    context = Mock(storage=AsyncMock())
-    context.plan.state.nbytes = 1000
-    life = Mock()
-    life.runtime.now.side_effect = count()  # a download takes a second
-    life.machine.state.picker.total_rate.return_value = 1000
-    downloads = model_downloads.ModelDownloads(context, life)
-
-    for round in (1, 2):
-        close = SimpleNamespace(
-            round=round, closed_by="deadline", completeness=completeness, contributions=()
-        )
-        await downloads.fetch_start(close, b"start", ["a"])
-
-    assert context.storage.fetch_start.await_count == attempts
 
 
 @pytest.mark.parametrize(

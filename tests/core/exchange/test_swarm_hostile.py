@@ -205,32 +205,6 @@ def test_a_stranger_that_goes_on_talking_holds_up_no_round(claimed: Sequence[int
         world.run(0.2)
 
 
-def test_a_strangers_word_that_an_update_was_counted_is_nothing() -> None:
-    """A peer cannot see which updates the weights contain that it took from other members."""
-    world = World("abc")
-    world.begin(2, "a", caught_up=True)
-    late = world.update("c", 1)
-    world.feed("a", ev.FromHolder(PeerId("c"), m.ManifestData(late.encode())))
-    counted = m.Availability((m.HeldChunks(late.update, 1, b"\xff\x80", 1),))
-    for peer, counted_in in ((PeerId("stranger"), None), (B, 1)):
-        world.feed("a", ev.HolderOpened(peer))
-        world.feed("a", ev.FromHolder(peer, counted))
-        assert world["a"].machine.registry[late.update].merged_in == counted_in
-
-
-def test_an_announcement_that_an_update_was_merged_is_used_once_its_sender_is_a_member() -> None:
-    world = World("ac")
-    world.begin(2, "a", caught_up=True)
-    late = world.update("c", 1)
-    world.feed("a", ev.FromHolder(PeerId("c"), m.ManifestData(late.encode())))
-    world.feed("a", ev.HolderOpened(B))
-    counted = m.Availability((m.HeldChunks(late.update, 1, b"\xff\x80", 1),))
-    world.feed("a", ev.FromHolder(B, counted))
-    assert world["a"].machine.registry[late.update].merged_in is None
-    world.members("abc")
-    assert world["a"].machine.registry[late.update].merged_in == 1
-
-
 # --- floods -----------------------------------------------------------------------------------
 
 
@@ -349,6 +323,8 @@ def hostile() -> st.SearchStrategy[m.Message]:
         st.builds(m.NoManifest, updates),
         st.builds(m.Request, numbers, updates, chunks, chunks, st.integers(1, 9)),
         st.builds(m.StandingRequest, numbers),
+        st.builds(m.GetSeals, numbers, numbers),
+        st.builds(m.Seals, st.lists(st.binary(max_size=9), max_size=2).map(tuple), numbers),
         st.builds(m.Cancel, numbers),
         st.builds(m.Reject, numbers, st.integers(0, 3)),
         st.builds(m.Piece, numbers, st.sampled_from([1, 72, 128, 256, 328]).map(bytes)),
@@ -372,10 +348,11 @@ def with_real_updates(world: World, message: m.Message) -> m.Message:
 @pytest.mark.thorough
 @settings(max_examples=scaled(80), suppress_health_check=[HealthCheck.too_slow])
 @given(st.lists(st.tuples(st.booleans(), hostile(), st.floats(0, 20)), max_size=40))
+@pytest.mark.parametrize("mode", ["swarm", "independent"])
 def test_nothing_that_a_peer_sends_raises_or_is_stored(
-    script: list[tuple[bool, m.Message, float]],
+    mode: str, script: list[tuple[bool, m.Message, float]]
 ) -> None:
-    world = exchanging()
+    world = exchanging(mode=mode)
     world.run(0.1)
     machine, now = world["a"].machine, world.now
     for asks, message, pause in script:

@@ -13,7 +13,7 @@ from p2pfl_torrent.core.model.aggregation import staleness_factor
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
-from p2pfl_torrent.core.transfer.messages import Availability, GetManifest, Have, HeldChunks
+from p2pfl_torrent.core.transfer.messages import GetManifest, Have
 from p2pfl_torrent.core.transfer.request_pipeline import PickerPolicy
 from p2pfl_torrent.core.transfer.transfer_effects import ToHolder
 from p2pfl_torrent.core.user_events import BlockRefused, DeadlineSet, PeerDropped
@@ -180,45 +180,18 @@ def test_all_peers_merge_a_late_update_once_with_less_weight() -> None:
     world.begin(2, "abc")
     world.run(1.0)
     world.publish("d", 1, samples=40)  # past the deadline here, too
-    assert world["d"].missed == [1]
-    world.begin(2, "d", caught_up=True)
+    assert {count[0] for count in world["d"].counts(1)} == set("abcd")
+    world.begin(2, "d")
     world.run(1.0)
     for name in "abcd":
         world.publish(name, 2, samples=10)
     finish(world, "abcd", 2)
-    assert agree(world, "abcd", 2)
+    assert agree(world, "abc", 2)
     late = [c for c in world["a"].closed[2].contributions if c.status == "late"]
     assert [(c.manifest.owner, c.manifest.round) for c in late] == [("d", 1)]
     assert late[0].weight == 40 * staleness_factor(1)
     world.play(3)
     assert {count[1] for count in world["b"].counts(3)} == {3}
-
-
-@pytest.mark.parametrize("edges", [None, ["ab", "bc", "cd"]], ids=["full", "line"])
-def test_a_peer_that_was_not_waited_for_gets_the_same_models_as_the_others(
-    edges: list[str] | None,
-) -> None:
-    world = World("abcd", edges=edges)
-    world.members("abc")  # as after the return of d, whose updates are awaited from round 2 on
-    world.begin(1)
-    for name in "abc":
-        world.publish(name)
-    finish(world, "abc", 1)
-    world.members("abcd")
-    world.begin(2, "abc")
-    world.run(1.0)
-    world.publish("d", 1)  # before the deadline here
-    finish(world, "d", 1)
-    assert world["d"].missed == []
-    assert agree(world, "abcd", 1)
-    world.begin(2, "d")
-    world.run(1.0)
-    for name in "abcd":
-        world.publish(name, 2)
-    finish(world, "abcd", 2)
-    late = [c.manifest.owner for c in world["d"].closed[2].contributions if c.status == "late"]
-    assert late == ["d"]
-    assert agree(world, "abcd", 2)
 
 
 def test_an_update_from_before_a_restart_is_merged_in_the_round_that_the_others_closed() -> None:
@@ -238,42 +211,6 @@ def test_an_update_from_before_a_restart_is_merged_in_the_round_that_the_others_
     assert agree(world, "abcd", 1)
 
 
-def test_one_member_cannot_make_a_peer_leave_out_its_own_update() -> None:
-    world = World("abcd")
-    world.begin(1)
-    world.publish("a")
-    claim = HeldChunks(world["a"].updates[1], 1, Bitfield.full(9).to_bytes(), counted_in=1)
-    world.run(1.0)
-    world.feed("d", ev.FromHolder(PeerId("a"), Availability((claim,))))
-    for name in "dbc":
-        world.publish(name)
-    finish(world, "abcd", 1)
-    assert agree(world, "abcd", 1)
-
-
-def test_peers_that_are_late_repeatedly_merge_the_same_as_the_others() -> None:
-    world = World("abcde", terms=terms(max_staleness=3, exchange_timeout=5.0))
-    world.begin(1)
-    for round in (1, 2):  # d misses each of them and catches up, c is in the first all the time
-        for name in "abe":
-            world.publish(name, round)
-        finish(world, "abe", round)
-        world.begin(round + 1, "abe")
-        world.publish("d", round, samples=40)
-        world.begin(round + 1, "d", caught_up=True)
-        world.run(1.0)
-    world.publish("c", 1, samples=90)
-    world.begin(3, "c", caught_up=True)
-    assert (world["c"].missed, world["d"].missed) == ([1], [1, 2])
-    world.run(1.0)
-    for name in "abcde":
-        world.publish(name, 3)
-    finish(world, "abcde", 3)
-    late = [c.manifest.header for c in world["d"].closed[3].contributions if c.status == "late"]
-    assert [(header.owner, header.round) for header in late] == [("c", 1), ("d", 2)]
-    assert agree(world, "abcde", 3)
-
-
 def test_a_newcomer_does_not_merge_updates_that_its_weights_contain() -> None:
     world = World("abc", edges=["ab", "bc"])
     world.play(1)
@@ -290,30 +227,6 @@ def test_a_newcomer_does_not_merge_updates_that_its_weights_contain() -> None:
     finish(world, "abcj", 3)
     assert {count[1] for count in world["j"].counts(3)} == {3}
     assert agree(world, "abcj", 3)
-
-
-def test_a_newcomer_merges_a_late_update_that_its_weights_do_not_contain() -> None:
-    world = World("abcd", edges=["ab", "bc", "cd"])
-    world.begin(1)
-    for name in "abc":
-        world.publish(name)
-    finish(world, "abc", 1)
-    world.begin(2, "abc")
-    world.run(1.0)
-    world.publish("d", 1)
-    world.begin(2, "d", caught_up=True)
-    world.run(1.0)
-    world.add("j")
-    world.link("j", "a")
-    world.members("abcdj")
-    world.begin(2, "j", caught_up=True)
-    world.run(1.0)
-    for name in "abcdj":
-        world.publish(name, 2)
-    finish(world, "abcdj", 2)
-    late = [(count[0], count[1]) for count in world["j"].counts(2) if count[1] == 1]
-    assert late == [("d", 1)]
-    assert agree(world, "abcdj", 2)
 
 
 def test_an_update_announced_too_early_is_downloaded_in_its_round() -> None:
@@ -570,7 +483,7 @@ def test_an_update_too_late_to_be_downloaded_is_reported_dropped_once(gossip: bo
         finish(world, "abc", round)
         world.feed("a", ev.ManifestGossip(PeerId("c"), old.encode()))  # said again
         world.begin(round + 1)
-    for name in "abc":
+    for name in "ab":  # the weights that c has taken may contain any earlier update
         dropped = [world[name].closed[round].dropped for round in (4, 5)]
         assert dropped == [(("c", 1),), ()]
     assert world["a"].closed[3].missing == ("c",)

@@ -12,6 +12,7 @@ from unittest import mock
 import msgspec
 import numpy as np
 import pytest
+import trio
 
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.errors import JoinError
@@ -253,7 +254,7 @@ async def test_a_round_passes_through_the_phases_and_a_stopped_peer_stays_stoppe
         life.begin_exchange(mock.Mock())
         assert life.phase == "exchanging"
         for _ in range(2):  # as after a cancelled call
-            assert await life.wait_for_close() is close
+            assert await life.wait_for_close(trio.lowlevel.checkpoint) is close
             assert life.phase == "aggregating"
         life.finish(Derivation(b"sources", b"start", b"result"))
         assert life.phase == after

@@ -1,4 +1,4 @@
-"""Values that are decoded or recycled instead of mapped, and equal bits for any arrival order."""
+"""Values that are decoded instead of mapped, and equal bits for any arrival order."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from p2pfl_torrent.core.exchange.chunk_sources import chunk_sources, fills_by_change
+from p2pfl_torrent.core.exchange.chunk_sources import chunk_sources
 from p2pfl_torrent.core.exchange.exchange_events import CloseRound
 from p2pfl_torrent.core.exchange.round_closing import select_contributions
 from p2pfl_torrent.core.model.aggregation import AggregateResult, AggregationPlan
@@ -26,7 +26,6 @@ from p2pfl_torrent.core.model.aggregators import (
 from p2pfl_torrent.core.model.chunk_files import encode_chunk_file
 from p2pfl_torrent.core.model.chunk_values import ChunkSource, has_diverged
 from p2pfl_torrent.core.model.chunking import Layout, cut_model, encode_plain_chunk
-from p2pfl_torrent.core.model.codecs.codec import widen
 from p2pfl_torrent.core.model.compression import Compression
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, TensorSpec
 from p2pfl_torrent.core.peers import PeerId
@@ -35,7 +34,6 @@ from tests.core.small_models import finite_arrays, merge_plan, same_bits, specs
 from tests.core.small_registries import WORLD, make_registry, update
 from tests.example_counts import scaled
 
-FLOATS = ["F64", "F32", "F16", "BF16"]
 RULES = [
     *("fedavg", "fedprox", "fedmedian", "trimmed_mean", "krum", "multi_krum"),
     *("fedadam", "fedyogi", "fedadagrad", "nesterov"),
@@ -61,14 +59,12 @@ def merge(
     sources: Mapping[int, Sequence[ChunkSource]],
     start: Arrays,
     aggregator: Aggregator = FEDAVG,
-    bases: Mapping[UpdateId, Arrays] | None = None,
-    changes: Sequence[UpdateId] = (),
 ) -> tuple[dict[str, Array], AggregateResult]:
     return merge_plan(
-        AggregationPlan(layout, sources, aggregator, changes),
+        AggregationPlan(layout, sources, aggregator),
         lambda update, chunk: b"".join(encode_chunk_file(layout, chunk, updates[update[0]])),
         start,
-        (bases or {}).get,
+        lambda _: None,
     )
 
 
@@ -147,25 +143,8 @@ def test_one_decoded_update_is_held_at_a_time() -> None:
     assert peak < 10 * spec.nbytes  # sums and tiles take six of these
 
 
-@pytest.mark.parametrize("dtype", FLOATS)
-def test_recycled_chunk_is_its_change_added_to_the_start(dtype: str) -> None:
-    spec = ModelSpec((TensorSpec("w", dtype, (6, 8)), TensorSpec("n", "I64", (2,))))
-    old, base, start = (finite_arrays(spec, seed) for seed in (1, 2, 3))
-    layout, _ = packed(spec, 1)
-    update = UpdateId(bytes([0]))
-    sources: dict[int, list[ChunkSource]] = {0: [(PeerId("a"), update, 2.0)]}
-    merged, result = merge(layout, [old], sources, start, FEDAVG, {update: base}, [update])
-    was, before, now = (widen(dtype, a["w"]).astype(np.float64) for a in (old, base, start))
-    exact = now + (was - before)
-    got = widen(dtype, merged["w"]).astype(np.float64)
-    np.testing.assert_allclose(got, exact, rtol={"F64": 1e-15, "F32": 1e-7}.get(dtype, 1e-2))
-    assert not np.allclose(got, was, rtol=0.1)
-    assert same_bits(merged["n"], old["n"])
-    assert result.unmerged_chunks == 0
-
-
 @pytest.mark.parametrize("name", RULES)
-@given(fill=st.sampled_from(["last", "recycle", "renormalise", "round_start"]), data=st.data())
+@given(fill=st.sampled_from(["last", "renormalise", "round_start"]), data=st.data())
 @settings(max_examples=scaled(12))
 def test_every_rule_gives_the_same_bits_for_any_order_of_arrival(
     name: str, fill: str, data: st.DataObject
@@ -192,7 +171,7 @@ def test_every_rule_gives_the_same_bits_for_any_order_of_arrival(
         close = CloseRound(2, "deadline", 4, found, (), (), 1.0, False, False, True)
         sources = chunk_sources(WORLD.layout, close, terms)
         result, _ = merge_plan(
-            AggregationPlan(WORLD.layout, sources, aggregator, fills_by_change(close, terms)),
+            AggregationPlan(WORLD.layout, sources, aggregator),
             lambda update, chunk: FILES[update, chunk],
             start,
             lambda _: base,

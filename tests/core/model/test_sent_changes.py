@@ -1,4 +1,4 @@
-"""An update that holds a change counts as the reader's start plus that change, with any codec."""
+"""A stored update that holds a change counts as the start plus that change, with any codec."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ from safetensors import deserialize
 
 from p2pfl_torrent.core.model.aggregation import AggregationPlan
 from p2pfl_torrent.core.model.chunk_files import encode_chunk_file
-from p2pfl_torrent.core.model.chunk_values import Changes
 from p2pfl_torrent.core.model.chunking import cut_model, encode_plain_chunk
 from p2pfl_torrent.core.model.compression import Compression
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
@@ -52,7 +51,7 @@ def merged(codec: str, start, whole, changes) -> dict[str, np.ndarray]:
 
 @pytest.mark.parametrize("codec", ["none", "fp16", "bf16", "int8", "progressive"])
 def test_old_weights_undo_nothing(codec) -> None:
-    changes = Changes(SPEC, model(3, variance=4), model(1, variance=9))
+    changes = model(2, variance=4)
     result = merged(codec, model(10, variance=1), model(14, variance=2), changes)
     assert result["weight"] == pytest.approx(10 + (4 + 2) / 2)
     assert (result["variance"] == 3).all()
@@ -60,9 +59,9 @@ def test_old_weights_undo_nothing(codec) -> None:
 
 
 def test_a_mask_stays_infinite() -> None:
-    start, whole, base, trained = models = [model(each, 1) for each in (10, 14, 1, 3)]
-    for each in models:
-        each["weight"][0] = -np.inf
-    result = merged("none", start, whole, Changes(SPEC, trained, base))
+    start, whole, changes = (model(each, 1) for each in (10, 14, 2))
+    start["weight"][0] = whole["weight"][0] = -np.inf
+    changes["weight"][0] = 0
+    result = merged("none", start, whole, changes)
     assert (result["weight"][0] == -np.inf).all()
     assert (result["weight"][1:] == 13).all()

@@ -23,7 +23,6 @@ from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
 from p2pfl_torrent.core.transfer.messages import (
     Availability,
     Delivery,
-    GetManifest,
     Have,
     HeldChunks,
     ManifestData,
@@ -317,13 +316,3 @@ def test_duplicates_end_again_after_a_peer_had_to_request_a_manifest() -> None:
     assert manifests_sent(world, 2) > 8 * 7
     manifests_sent(world, 3)
     assert manifests_sent(world, 4) == 8 * 7
-
-
-@pytest.mark.thorough
-def test_a_query_about_a_known_manifest_causes_no_duplicates() -> None:
-    world = ring_of_eight()
-    manifests_sent(world, 1)
-    for peer in "bcgh":
-        question = GetManifest(world["e"].updates[1], is_known=True)
-        world.feed("a", ev.FromFetcher(PeerId(peer), question))
-    assert manifests_sent(world, 2) == 8 * 7

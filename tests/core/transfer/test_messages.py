@@ -29,7 +29,7 @@ control = st.one_of(
         ).map(tuple),
     ),
     st.builds(m.Have, hashes, st.lists(st.integers(0, 0xFFFF), max_size=9).map(tuple)),
-    st.builds(m.GetManifest, hashes, st.booleans()),
+    st.builds(m.GetManifest, hashes),
     st.builds(m.ManifestData, st.binary(max_size=200)),
     st.builds(m.NoManifest, hashes),
     st.builds(
@@ -37,6 +37,8 @@ control = st.one_of(
     ),
     st.builds(m.Received, rounds, rounds),
     st.builds(m.Complaints, st.lists(st.tuples(st.text(max_size=8), rounds)).map(tuple)),
+    st.builds(m.GetSeals, rounds, rounds),
+    st.builds(m.Seals, st.lists(st.binary(max_size=40), max_size=3).map(tuple), numbers),
     st.builds(m.Cancel, numbers),
     st.builds(m.StandingRequest, numbers),
     st.builds(m.UplinkReport, st.integers(1, m.MAX_UPLINK), st.integers(1, m.MAX_UPLINK), numbers),

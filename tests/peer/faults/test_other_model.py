@@ -110,7 +110,9 @@ async def test_slow_answers_do_not_hide_another_result(skipping_clock, monkeypat
 async def test_a_site_that_always_gets_another_result_stops(name, errors):
     members = await run(3, 6, SETTINGS[name], faulty={2}, rounds=range(7))
     assert list(errors) == [2]
-    assert "In rounds 1, 2, 3, this peer computed another model" in errors[2]
+    # With seals, it downloads the result of each round that it has begun from a wrong model.
+    rounds = "1, 3, 5" if name == "swarm" else "1, 2, 3"
+    assert f"In rounds {rounds}, this peer computed another model" in errors[2]
     assert have_one_model([members[0], members[2]])
 
 
@@ -147,7 +149,7 @@ async def test_a_whole_group_with_another_result_is_warned():
 
 @pytest.mark.parametrize("name", ["swarm", "layers"])
 async def test_of_two_sites_both_are_warned_and_neither_can_stop_the_other(name, errors):
-    members = await run(2, 5, SETTINGS[name], faulty={2}, rounds=range(6))
+    members = await run(2, 7, SETTINGS[name], faulty={2}, rounds=range(8))
     assert not errors
     assert all(topics(member) >= {"other result", "other results"} for member in members)
     assert have_one_model(members)

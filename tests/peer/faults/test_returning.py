@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.round import hand_in
 from p2pfl_torrent.core.routes.everybody import EverybodyRoute
 from tests.peer.swarms import TEST_TIMEOUT, Member, all_done, swarm, until
 
@@ -51,7 +52,8 @@ async def run_rounds(*, declared_dead: bool, expected: int) -> None:
 
 
 @pytest.mark.thorough
-async def test_a_slow_member_keeps_its_place(skipping_clock) -> None:
+async def test_a_slow_member_keeps_its_place(skipping_clock, monkeypatch) -> None:
+    monkeypatch.setattr(hand_in, "MAX_FIRST_ROUNDS", 0)  # so that it trains again in round 2
     await run_rounds(declared_dead=False, expected=1)
 
 

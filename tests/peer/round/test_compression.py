@@ -103,29 +103,3 @@ async def test_invalid_chunks_are_left_out_and_reported(
             statuses = {owner.owner: owner.status for owner in report.owners}
             assert statuses.pop(members[1].id) == "refused"
             assert set(statuses.values()) == {"complete"}
-
-
-@pytest.mark.thorough
-@pytest.mark.parametrize(
-    ("chunk", "fill"), [({"delta": True}, "last"), ({}, "recycle")], ids=["delta", "recycle"]
-)
-async def test_the_base_of_an_old_chunk_is_kept_while_it_may_replace_a_missing_one(
-    chunk: dict[str, Any], fill: str
-) -> None:
-    kept: list[set[int]] = []
-
-    async def record_checkpoints(member: Member, round: int) -> None:
-        if round == 7:
-            kept.append(set(member.swarm_member.checkpoints.rounds()))
-
-    async with swarm(
-        2,
-        before_exchange=record_checkpoints,
-        chunk=chunk,
-        federate={"total_round_num": 7},
-        bittorrent={"fill_max_age": 4, "fill": fill},
-    ) as members:
-        await all_done(members)
-    # A chunk of round 3 may replace one in round 7, and its base is the aggregate of round 2.
-    assert all(found >= {2, 3, 4, 5, 6} for found in kept)
-    assert len(kept) == 2

@@ -214,7 +214,9 @@ async def test_an_additional_manifest(name: str) -> None:
     assert honest[0].reports[0].model_hash == honest[1].reports[0].model_hash
     for member in honest:
         counted = {owner.owner for owner in member.reports[0].owners if owner.chunks}
-        assert (hostile.id in counted) != equivocates
+        # Its own seal can name one of its two updates, and all then count the same one.
+        has_decided = member.exchange_driver.machine.route.seals.head.decider == hostile.id
+        assert (hostile.id in counted) == (has_decided or not equivocates)
         dropped = [event.reason for event in member.events_of(PeerDropped)]
         assert len(dropped) == (1 if equivocates else 0)
         assert all(" two manifests for round 1" in reason for reason in dropped)

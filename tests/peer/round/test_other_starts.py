@@ -1,4 +1,4 @@
-"""Members that begin a round from different weights average all changes, and reunite safely."""
+"""A member that begins a round from other weights than the rest cannot change their model."""
 
 from __future__ import annotations
 
@@ -37,13 +37,6 @@ def shift_start(member: Member, shift: float, *, wins_ties: bool = False) -> Non
     inner.store.finish_round(1, "complete", start_hash, b"{}", ())
 
 
-def download_no_bases(member: Member) -> None:
-    """Make a member's link too slow for the brief download of other bases than the start."""
-    storage = member.swarm_member.round_runner.context.storage
-    bases = storage.bases
-    storage.bases = lambda manifests, *, fetch: bases(manifests, fetch=False)
-
-
 async def run(prepare, rounds, chunk, federate) -> tuple[list[Member], dict[int, float]]:
     """Prepare three members for round 2; return them, and the mean of each one's result of it."""
     means = {}
@@ -65,35 +58,21 @@ def count_models(members: list[Member], round: int) -> int:
 
 
 @pytest.mark.parametrize("name", SETTINGS)
-async def test_members_with_and_without_a_base_reunite_and_see_no_fault(name):
+async def test_a_member_with_other_weights_takes_the_common_model_in_the_same_round(name):
     def prepare(member: Member) -> None:
-        download_no_bases(member)
         if member.number == 1:
             shift_start(member, 1.0)
 
-    members, _ = await run(prepare, 4, *SETTINGS[name])
-    assert [count_models(members, round) for round in (2, 3)] == [2, 1]
+    members, means = await run(prepare, 4, *SETTINGS[name])
+    assert [count_models(members, round) for round in (2, 3, 4)] == [1, 1, 1]
+    assert max(map(abs, means.values())) < 0.2
     for member in members:
-        assert {o.status for report in member.reports for o in report.owners} == {"complete"}
-        assert "other result" not in {each.topic for each in member.events_of(WarningIssued)}
-    assert members[0].reports[1].download_seconds > 0
-
-
-@pytest.mark.parametrize("chunk", [LAYERS, DELTA], ids=["layers", "delta"])
-async def test_what_a_minority_has_learned_apart_counts_by_its_samples(chunk):
-    def prepare(member: Member) -> None:
-        if member.number == 1:
-            shift_start(member, 6.0)
-
-    members, means = await run(prepare, 3, chunk, {})
-    assert count_models(members, 2) == 1
-    assert means[2] == pytest.approx(1.0, abs=0.25)  # the others' layers have larger factors
+        assert {owner.status for owner in member.reports[-1].owners} == {"complete"}
 
 
 @pytest.mark.parametrize("defence", DEFENCES, ids=str)
 async def test_a_poisoned_start_does_not_win_a_tie(defence):
     def prepare(member: Member) -> None:
-        download_no_bases(member)
         is_poisoned = member.number == 1
         shift_start(member, 100.0 if is_poisoned else member.number / 100, wins_ties=is_poisoned)
 
@@ -117,7 +96,6 @@ async def test_a_false_base_does_not_get_past_a_defence(defence):
 async def test_a_poisoned_final_model_does_not_win_a_tie(defence):
     async def before_exchange(member: Member, round: int) -> None:
         if round == 2:
-            download_no_bases(member)
             shift_start(member, 100.0 if member.number == 1 else member.number / 100)
 
     async with swarm(3, before_exchange=before_exchange, chunk=DELTA, federate=defence) as members:

@@ -109,7 +109,7 @@ def has_begun(member: Member, round: int) -> bool:
 
 
 @pytest.mark.thorough
-async def test_an_update_after_the_deadline_is_merged_late(skipping_clock) -> None:
+async def test_a_site_that_misses_a_deadline_keeps_the_common_model(skipping_clock) -> None:
     async def before_exchange(member: Member, round: int) -> None:
         if (member.number, round) == (
             1,
@@ -127,15 +127,9 @@ async def test_an_update_after_the_deadline_is_merged_late(skipping_clock) -> No
     slow, *others = members
     late = [report for report in slow.reports if report.late]
     assert [report.round for report in late] == [2]
-    counted = [
-        owner
-        for event in others[0].events_of(RoundFinished)
-        for owner in event.report.owners
-        if owner.owner == slow.id and owner.status == "late"
-    ]
-    assert [owner.trained_round for owner in counted] == [2]
-    last = {member.events_of(RoundFinished)[-1].report.model_hash for member in members}
-    assert len(last) == 1
+    for round in range(5):
+        assert len({m.events_of(RoundFinished)[round].report.model_hash for m in members}) == 1
+    assert slow.id in others[0].events_of(RoundFinished)[-1].report.counted
     for member in others:
         assert torch.equal(weights(member), weights(slow))
 

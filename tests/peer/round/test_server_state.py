@@ -14,15 +14,20 @@ from trio.testing import MockClock
 from p2pfl_torrent import AsyncPeer, PeerConfig
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.tensors import model_hash
+from p2pfl_torrent.core.round import hand_in
+from p2pfl_torrent.core.routes.sealed import SealedRoute
 from p2pfl_torrent.learning.state import describe, to_arrays
 from p2pfl_torrent.peer.peer_runner import PeerRunner
-from tests.peer.swarms import Member, all_done, swarm
+from tests.peer.round.test_straggler import is_over
+from tests.peer.swarms import Member, all_done, swarm, until
 
 
 @pytest.mark.thorough
 async def test_a_downloaded_state_contains_the_optimizer_state(
-    skipping_clock, tmp_path: Path
+    skipping_clock, tmp_path: Path, monkeypatch
 ) -> None:
+    monkeypatch.setattr(hand_in, "MAX_FIRST_ROUNDS", 0)  # as after a hang, so it hands nothing in
+    monkeypatch.setattr(SealedRoute, "should_merge_late", lambda route: False)
     others_are_ahead = trio.Event()
     ahead = 0
 
@@ -30,6 +35,7 @@ async def test_a_downloaded_state_contains_the_optimizer_state(
         nonlocal ahead
         if member.number == 1 and round == 1:
             await others_are_ahead.wait()
+            await until(lambda: is_over(member))
         elif member.number > 1 and round == 2:
             ahead += 1
             if ahead == 2:
@@ -43,7 +49,7 @@ async def test_a_downloaded_state_contains_the_optimizer_state(
         bittorrent={"timeout": 1.0},
     ) as members:
         await all_done(members)
-    assert members[0].reports[0].late
+    assert members[0].reports[0].closed_by == "late"
     downloaded, computed = (tmp_path / k / "checkpoints" / "round-1.safetensors" for k in "12")
     assert downloaded.read_bytes() == computed.read_bytes()
 

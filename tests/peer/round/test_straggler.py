@@ -1,4 +1,4 @@
-"""A peer misses deadlines: rounds close without it, and its late updates get a lower weight."""
+"""A peer misses deadlines: rounds close without it, and it counts again when it is back."""
 
 from __future__ import annotations
 
@@ -11,18 +11,9 @@ from p2pfl_torrent import OwnerReport, RoundReport
 from p2pfl_torrent.core.model.aggregation import staleness_factor
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round import hand_in
-from p2pfl_torrent.core.routes.everybody import EverybodyRoute
-from tests.peer.swarms import NUM_CHUNKS, TEST_TIMEOUT, Member, all_done, swarm, until
+from tests.peer.swarms import NUM_CHUNKS, Member, all_done, swarm, until
 
-# The timeout in seconds is longer than anything else takes here. With fill_max_age 0, old updates
-# are stored only as long as they may still be merged.
-TORRENT = {"timeout": 3.0, "fill_max_age": 0}
-
-
-@pytest.fixture(autouse=True)
-def _downloads_the_average(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whether a late peer could merge the round itself depends on which message comes first."""
-    monkeypatch.setattr(EverybodyRoute, "should_merge_late", lambda self: False)
+TIMEOUT = 3.0  # seconds, which is longer than anything else takes here
 
 
 class Straggler:
@@ -38,32 +29,27 @@ class Straggler:
     def __init__(self, late: dict[int, int], max_staleness: int) -> None:
         self._late = late
         self._max_staleness = max_staleness
-        self._owner: PeerId | None = None
+        self._straggler: Member | None = None
         self._ahead = dict.fromkeys(late.values(), 0)
         self._others_are_ahead = {round: trio.Event() for round in late.values()}
-        self._caught_up = {round: trio.Event() for round in late.values()}
 
     async def before_exchange(self, member: Member, round: int) -> None:
         if member.number == 1:
-            self._owner = member.id
-            if round in self._caught_up:
-                self._caught_up[round].set()
+            self._straggler = member
             if round in self._late:
                 await self._others_are_ahead[self._late[round]].wait()
                 await until(partial(is_over, member))  # its clock may be behind the others'
-        elif round in self._caught_up:
+        elif round in self._ahead:
             self._ahead[round] += 1
             if self._ahead[round] == 2:
                 self._others_are_ahead[round].set()
-            with trio.fail_after(TEST_TIMEOUT):
-                await self._caught_up[round].wait()
+            await until(lambda: self._straggler.exchange_driver.machine.round >= round)
             for missed, back in self._late.items():
                 if back == round <= missed + self._max_staleness:
                     await until(partial(self._is_here, member, missed))
 
     def _is_here(self, member: Member, round: int) -> bool:
-        assert self._owner is not None
-        known = member.exchange_driver.machine.registry.find(self._owner, round)
+        known = member.exchange_driver.machine.registry.find(self._straggler.id, round)
         return known is not None and known.is_complete
 
 
@@ -80,14 +66,14 @@ def entry_of(report: RoundReport, owner: PeerId, trained_round: int) -> OwnerRep
     return found[0] if found else None
 
 
-async def run_rounds(late: dict[int, int], max_staleness: int) -> tuple[Member, list[Member]]:
+async def run_rounds(late: dict[int, int], **federate) -> tuple[Member, list[Member]]:
     """Run three peers. The first is late as ``late`` says, and in time in the last round."""
     last = max(late.values())
     async with swarm(
         3,
-        before_exchange=Straggler(late, max_staleness).before_exchange,
-        federate={"total_round_num": last, "max_staleness": max_staleness},
-        bittorrent=TORRENT,
+        before_exchange=Straggler(late, federate.get("max_staleness", 0)).before_exchange,
+        federate={"total_round_num": last, **federate},
+        bittorrent={"timeout": TIMEOUT},
         storage={"keep_rounds": 1},
     ) as members:
         await all_done(members)
@@ -95,19 +81,10 @@ async def run_rounds(late: dict[int, int], max_staleness: int) -> tuple[Member, 
     for member in members:
         report = member.reports[-1]
         assert (report.round, report.closed_by) == (last, "complete")
-        assert report.owners == others[0].reports[-1].owners
-        assert report.model_hash == others[0].reports[-1].model_hash
         for owner in members:
             fresh = entry_of(report, owner.id, last)
             assert fresh is not None
             assert fresh.status == "complete"
-    assert len(straggler.reports) == len(late) + 1
-    for report, (missed, back) in zip(straggler.reports, late.items(), strict=False):
-        assert report.late
-        assert report.closed_by == "late"
-        assert (report.round, report.next_round) == (missed, back)
-        assert report.model_hash == others[0].reports[back - 2].model_hash
-        assert report.attested
     for other in others:
         for report in other.reports[:-1]:
             assert report.closed_by == "deadline"
@@ -119,11 +96,27 @@ async def run_rounds(late: dict[int, int], max_staleness: int) -> tuple[Member, 
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("late", [{1: 2}, {1: 3}, {1: 2, 2: 3}], ids=str)
-async def test_a_late_update_is_merged_with_a_lower_weight(
+@pytest.mark.parametrize("late", [{1: 2}, {1: 3}, {1: 2, 2: 3}, {1: 4}], ids=str)
+async def test_a_late_peer_has_only_the_models_of_the_others(
+    skipping_clock, monkeypatch, late: dict[int, int]
+) -> None:
+    monkeypatch.setattr(hand_in, "MAX_FIRST_ROUNDS", 0)  # as after a hang, so it hands nothing in
+    straggler, others = await run_rounds(late)
+    assert straggler.reports[0].late
+    for report in straggler.reports:
+        for other in others:
+            assert report.model_hash == other.reports[report.next_round - 2].model_hash
+    merged = (owner for report in others[0].reports for owner in report.owners if owner.merged)
+    assert {owner.status for owner in merged} == {"complete"}
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("late", [{1: 2}, {1: 2, 2: 3}], ids=str)
+async def test_without_seals_a_late_update_is_merged_with_a_lower_weight(
     skipping_clock, late: dict[int, int]
 ) -> None:
-    straggler, others = await run_rounds(late, max_staleness=2)
+    straggler, others = await run_rounds(late, mode="independent", max_staleness=2)
+    assert straggler.reports[0].model_hash != others[0].reports[0].model_hash
     for other in others:
         for missed, back in late.items():
             counted = [
@@ -141,16 +134,3 @@ async def test_a_late_update_is_merged_with_a_lower_weight(
                 critical=1.0,
             )
             assert set(counted[1:]) <= {None}  # only once
-
-
-@pytest.mark.thorough
-@pytest.mark.parametrize(("late", "max_staleness"), [({1: 2}, 0), ({1: 4}, 1)], ids=str)
-async def test_an_update_that_is_too_late_is_reported_as_dropped(
-    skipping_clock, monkeypatch, late: dict[int, int], max_staleness: int
-) -> None:
-    monkeypatch.setattr(hand_in, "MAX_FIRST_ROUNDS", 0)  # as after a hang, so it hands nothing in
-    straggler, others = await run_rounds(late, max_staleness)
-    for member in (straggler, *others):
-        dropped = entry_of(member.reports[-1], straggler.id, 1)
-        assert dropped is not None
-        assert (dropped.status, dropped.weight, dropped.chunks) == ("dropped", 0.0, 0)

@@ -107,7 +107,7 @@ def test_a_calm_run_has_no_finding_but_its_results(page_of):
         "The members' shared start_loss was 1.000 in round 1 and 0.062 in round 3.",
         "The best model is that of round 2, by federate.best_metric.",
         "All 3 peers hold the same model after round 3.",
-        "Mode swarm: each peer fetched the others' updates and averaged them.",
+        "Mode swarm: each peer fetched the others' updates, and all averaged the same chunks.",
         "The average was exact in every round.",
     ]
 

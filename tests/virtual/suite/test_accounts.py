@@ -52,9 +52,11 @@ def test_a_late_and_a_killed_site(record, mode):
     assert run.seen[Outcome.AWAY]
 
 
-def test_sites_with_models_of_their_own(record):
-    run = record(late_and_killed({"federate.mode": "neighbour", "topology.type": "ring"}))
-    assert run.problems() == []
+@pytest.mark.parametrize("mode", ["neighbour", "independent"])
+def test_sites_with_models_of_their_own(record, mode):
+    run = record(late_and_killed({"federate.mode": mode, "topology.type": "ring"}))
+    fault = round_report, "_shortcomings", _without_late_updates
+    find({"the late updates are wrong": fault}, run)
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -85,7 +87,6 @@ FAULTS = {
     "has waited: s2 was not waited for": (findings, "LEAST_WAIT", 1000),
     "the page calls the average of round": (RoundAccount, "is_partial", False),
     "the gauge is 1.00": (RoundReport, "arrived", property(lambda report: report.completeness)),
-    "the late updates are wrong": (round_report, "_shortcomings", _without_late_updates),
     "the header has the score": (RoundHistory, "mean", _mean_with_a_stale_score),
     "s1 is blamed, but it was not full": (displays, "slow_links", _blame_a_healthy_link),
 }

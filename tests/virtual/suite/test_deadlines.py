@@ -10,6 +10,7 @@ import pytest
 from tests.virtual.cases import SlowLink, with_drawn_mode, with_holds, with_slow_machines
 from tests.virtual.deadline_cases import (
     DELTA,
+    FORKS,
     LAYERS,
     NOBODY_LOST,
     ONE_MODEL,
@@ -64,11 +65,9 @@ def test_a_tree_has_one_model_within_three_rounds_after_an_inner_site_was_slow(p
 def test_a_fast_site_that_is_a_round_behind_gets_in_step_at_once(provoke):
     settings = {"topology.type": "tree", "bittorrent.timeout": 4, "chunk.compression": "none"}
     case = with_holds(deadline_case(5, (SlowLink(0, 2000, 2, 2),), settings, seed=1))
-    outcome = provoke(case, lambda log: "s0 ROUND 4: late" in log)
+    outcome = provoke(case, lambda log: "s0 ROUND 2: late" in log)
     assert not outcome.problems
-    log = "\n".join(outcome.log)
-    assert re.search(r"s1 ROUND 4: .* s0:late", log), "its first late update must count as such"
-    assert re.search(r"s1 ROUND 5: .* s0:complete", log)
+    assert re.search(r"s1 ROUND 5: .* s0:complete", "\n".join(outcome.log))
 
 
 @pytest.mark.parametrize(("seed", "min_work"), [(7013, 0.1), (141005, 1), (141031, 1)])
@@ -102,7 +101,7 @@ def test_a_very_slow_site_that_is_declared_dead_at_times_gets_the_final_model(pa
     passes(with_holds(deadline_case(9, links, settings, seed=92089)))
 
 
-def test_sites_that_have_downloaded_the_start_add_a_late_update_to_it_too(passes):
+def test_two_slow_neighbours_in_a_ring_get_back_with_a_lossy_codec(passes):
     links = (SlowLink(5, 4000, 2, 2), SlowLink(6, 1000, 2, 2))
     settings = {"topology.type": "ring", "bittorrent.timeout": 6, "bittorrent.fill": "recycle"}
     passes(with_holds(deadline_case(7, links, settings | DELTA, seed=104038)))
@@ -130,11 +129,10 @@ def test_a_site_that_is_lost_for_good_is_counted(run):
 
 @pytest.mark.first_level
 @pytest.mark.parametrize("codec", [LAYERS, DELTA, TOPK], ids=["layers", "delta", "topk"])
-def test_a_ring_has_one_model_again_after_a_cut_round(codec, run):
+def test_a_ring_keeps_one_model_in_a_cut_round(codec, run):
     outcome = run(deadline_case(4, (SlowLink(3, 3000, 1, 1),), {"topology.type": "ring", **codec}))
     assert (outcome.problems, outcome.exemptions) == ([], {})
-    # With layers, the slow site never has another model, so nothing needs to be rebased.
-    assert any("(rebased)" in line for line in outcome.log) == (codec is not LAYERS)
+    assert outcome.figures[FORKS] == 0
 
 
 @pytest.mark.first_level
@@ -143,15 +141,15 @@ def test_a_site_that_has_fallen_behind_has_the_common_model_within_three_rounds(
 
 
 @pytest.mark.first_level
-def test_a_site_with_a_full_link_keeps_its_deadline(passes):
+def test_a_site_with_a_full_link_waits_only_for_that_link(passes):
     passes(FOUND_AT_DEADLINES[134])
 
 
 @pytest.mark.first_level
-def test_a_slow_site_that_just_misses_every_deadline_counts_in_every_next_round(passes):
+def test_a_slow_site_that_just_misses_every_deadline_hands_in_a_round_later(passes):
     case = deadline_case(4, (SlowLink(3, 8000, 1, None),), {**LAYERS, "bittorrent.timeout": 10})
     outcome = passes(replace(case, trainings=(2, 2, 2, 13), rounds=5))
-    assert sum("s0 ROUND" in line and "s3:late " in line for line in outcome.log) == 4
+    assert re.findall(r"s0 ROUND (\d): .*s3:complete", "\n".join(outcome.log)) == ["2", "4"]
 
 
 @pytest.mark.first_level
@@ -164,7 +162,7 @@ def test_a_slow_site_that_trains_beyond_the_deadline_keeps_the_common_model(pass
 
 
 @pytest.mark.first_level
-def test_a_site_that_has_lost_all_members_keeps_its_deadline(run):
+def test_a_site_whose_answers_take_a_minute_gets_back(run):
     assert not run(FOUND_AT_DEADLINES[7009]).problems
 
 

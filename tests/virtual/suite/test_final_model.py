@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from tests.virtual.cases import Case, SlowLink, with_holds
-from tests.virtual.deadline_cases import NOBODY_LOST, deadline_case
+from tests.virtual.deadline_cases import FORKS, NOBODY_LOST, deadline_case
 from tests.virtual.ledger import TENSORS
 
 pytestmark = pytest.mark.slow
@@ -48,11 +48,13 @@ def test_a_slow_site_leaves_with_the_common_model(settings, kilobytes, kbits, ru
     models = final_models(outcome)
     assert len(models) == 4
     assert len(set(models.values())) == 1
-    assert any("s3" in line and "has taken theirs" in line for line in outcome.log)
     [count] = (line for line in outcome.log if "s0 Participation" in line)
-    # In the mode reduce, it finishes downloading round 2, and begins round 3 from the common model.
-    rounds = 1 if settings == REDUCE else 2
-    assert f"from_other_model={{'s3': {rounds}}}" in count
+    if settings == REDUCE:  # it finishes downloading round 2, and begins round 3 from that model
+        assert any("s3" in line and "has taken theirs" in line for line in outcome.log)
+        assert "from_other_model={'s3': 1}" in count
+    else:
+        assert "from_other_model={}" in count
+        assert outcome.figures[FORKS] == 0
     assert not any(" path to " in line for line in outcome.log)
 
 

@@ -7,6 +7,7 @@ import re
 import pytest
 
 from tests.virtual.cases import Case, SlowLink
+from tests.virtual.deadline_cases import FORKS
 from tests.virtual.ledger import TENSORS
 
 pytestmark = pytest.mark.slow
@@ -14,8 +15,8 @@ pytestmark = pytest.mark.slow
 MODEL_BYTES = 200_000
 DEADLINE = 4
 RATE = 0.4 * MODEL_BYTES / DEADLINE
-ROUNDS = 7
-STEADY = range(5, ROUNDS + 1)
+ROUNDS = 8
+STEADY = range(6, ROUNDS + 1)
 
 
 @pytest.mark.parametrize(
@@ -49,5 +50,4 @@ def test_the_fast_sites_average_the_same_part_of_each_update(topology, sites, an
         assert len(ends) == fast
         assert len({model for model, _ in ends}) == 1
         assert all(f"s{fast}:partial" in owners for _, owners in ends)
-    assert f"s{fast} WarningIssued(topic='slow uplink'" in log
-    assert "because of its slow uplink, and has taken theirs" in log
+    assert outcome.figures[FORKS] == 0

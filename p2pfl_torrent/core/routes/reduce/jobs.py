@@ -103,7 +103,9 @@ def average_chunks(
     def carry_out(task: ev.ChunkTask) -> JobResult:
         if task.check is None:
             sources = {task.chunk: task.sources}
-            plan = AggregationPlan(layout, sources, rule, (), None, terms.clip_norm, has_averages)
+            plan = AggregationPlan(
+                layout, sources, rule, clip_norm=terms.clip_norm, has_averages=has_averages
+            )
             combiner = Combiner(plan, read, start, lambda _: start, job.round)
             average = _average(task, combiner, outputs, job.round, start)
             return JobResult({task.chunk: average}, combiner.refused())

@@ -1,0 +1,110 @@
+"""Chooses the chunks that this peer names if it decides a round."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
+
+from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
+from p2pfl_torrent.core.membership.activity import short_id
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.routes.named_files import chunks_of
+from p2pfl_torrent.core.routes.reduce.duties import is_mean
+from p2pfl_torrent.core.seals.seal import NamedUpdate, Seal
+from p2pfl_torrent.core.transfer.bitfield import Bitfield
+from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
+
+
+class Naming:
+    """Names the chunks that have left their owners, so that no slow link delays the others.
+
+    Such a chunk is here, or half of the neighbours have announced it. So a decider with a slow
+    downlink names what its neighbours have, and one with a slow uplink only what it has delivered.
+
+    Attributes:
+        awaits_delivery: whether ``is_own_delivered`` has last returned False.
+    """
+
+    def __init__(self, exchange: ExchangeState) -> None:
+        self.awaits_delivery = False
+        self._exchange = exchange
+        self._needs_majority = not is_mean(exchange.terms)
+
+    def name_updates(self, members: int) -> list[NamedUpdate]:
+        """Return the updates of a round in which so many members take part."""
+        exchange = self._exchange
+        found = (exchange.registry.find(owner, exchange.round) for owner in self._publishers())
+        updates = {
+            known.manifest.owner: known
+            for known in found
+            if known is not None and known.manifest.header.base_hash == exchange.start
+        }
+        spread = {owner: self._spread_chunks(known) for owner, known in updates.items()}
+        named = self._without_minorities(self._once_per_site(spread), members)
+        return [
+            NamedUpdate(
+                short_id(owner),
+                updates[owner].manifest.update,
+                b"" if chunks.complete else chunks.to_bytes(),
+            )
+            for owner, chunks in named.items()
+            if chunks.count
+        ]
+
+    def is_own_delivered(self) -> bool:
+        """Whether this peer could name all that it has of its own update."""
+        exchange = self._exchange
+        own = exchange.registry.find(exchange.local, exchange.round)
+        self.awaits_delivery = own is not None and (own.held - self._spread_chunks(own)).count > 0
+        return not self.awaits_delivery
+
+    def is_sound(self, seal: Seal, members: int) -> bool:
+        """Whether each chunk has a majority's updates or none, if the aggregator needs that."""
+        if not self._needs_majority:
+            return True
+        named = (chunks_of(each, self._exchange.num_chunks) for each in seal.updates)
+        return all(2 * count > members for count in _count(named).values())
+
+    def _publishers(self) -> list[PeerId]:
+        return sorted(self._exchange.registry.publishers(self._exchange.round))
+
+    def _spread_chunks(self, known: KnownUpdate) -> Bitfield:
+        exchange = self._exchange
+        owner = known.manifest.owner
+        witnesses = (exchange.downloader.holders & exchange.live.keys()) - {owner}
+        chunks = Bitfield(exchange.num_chunks)
+        # Without a deadline, the others wait for this peer's update however long it takes.
+        if owner != exchange.local or not (witnesses and exchange.round_terms.has_countdown):
+            chunks.update(known.held)
+        if not chunks.complete:
+            update = known.manifest.update
+            announced = (exchange.downloader.announced_by(peer, update) for peer in witnesses)
+            counts = _count(each for each in announced if each is not None)
+            chunks.update(chunk for chunk, count in counts.items() if 2 * count >= len(witnesses))
+        return chunks
+
+    def _once_per_site(self, named: Mapping[PeerId, Bitfield]) -> Mapping[PeerId, Bitfield]:
+        """Leave each chunk of a site that has published under several keys to its oldest key."""
+        exchange = self._exchange
+        former_keys = exchange.pace.former_keys
+        if not former_keys.successors(named, exchange.round):
+            return named
+        kept = {owner: Bitfield(exchange.num_chunks) for owner in named}
+        for chunk in range(exchange.num_chunks):
+            owners = (owner for owner, chunks in named.items() if chunk in chunks)
+            for owner in former_keys.one_per_site(owners, exchange.round):
+                kept[owner].add(chunk)
+        return kept
+
+    def _without_minorities(
+        self, named: Mapping[PeerId, Bitfield], members: int
+    ) -> Mapping[PeerId, Bitfield]:
+        if not self._needs_majority:
+            return named
+        rare = (chunk for chunk, count in _count(named.values()).items() if 2 * count <= members)
+        omitted = Bitfield.from_indices(self._exchange.num_chunks, rare)
+        return {owner: chunks - omitted for owner, chunks in named.items()}
+
+
+def _count(bitfields: Iterable[Bitfield]) -> Counter[int]:
+    return Counter(chunk for chunks in bitfields for chunk in chunks)

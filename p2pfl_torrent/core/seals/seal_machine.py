@@ -1,0 +1,391 @@
+"""Decides which seal a peer follows, when it signs one itself, and when it has to catch up."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Mapping, Set
+from dataclasses import dataclass
+from enum import Enum
+
+from p2pfl_torrent.core.membership.activity import short_id
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.poll import Poll
+from p2pfl_torrent.core.seals.forks import supporters
+from p2pfl_torrent.core.seals.known_seals import KEPT_ROUNDS, KnownSeals
+from p2pfl_torrent.core.seals.seal import NamedUpdate, Reason, Seal, SignedSeal, make_seal
+from p2pfl_torrent.core.seals.succession import deciders
+from p2pfl_torrent.core.transfer.messages import MAX_SEALS
+
+ANSWER_SECONDS = 60.0  # for a query, which may wait behind the pieces on a jammed link
+
+
+class Stage(Enum):
+    """Where a peer stands in a round."""
+
+    COLLECTING = "collecting"  # updates may still arrive in time
+    WAITING = "waiting"  # for a member that comes earlier in the succession
+    ASKING = "asking"  # its neighbours whether they have a seal
+    SIGNING = "signing"  # its own seal, which must be stored before it is sent
+    FOLLOWING = "following"  # a seal: it needs the named files, and then merges them
+    BEHIND = "behind"  # it needs the state of other members
+
+
+@dataclass(frozen=True, slots=True)
+class RoundFacts:
+    """What a peer knows of its round, apart from seals.
+
+    Attributes:
+        members: the live members that take part in the round, and this peer.
+        live: all live members.
+        ahead: the members that have themselves signed something of a later round.
+        neighbours: the live members that it can query.
+        starts: the hash of the state from which each live member's update was trained.
+        has_next_updates: whether two members have published an update of the next round.
+        reason: why it would stop collecting now; None if it would go on.
+        name_updates: returns what it would name in a seal.
+        is_sound: whether a seal meets the demands of the swarm's aggregator.
+    """
+
+    members: Set[PeerId]
+    live: Set[PeerId]
+    ahead: Set[PeerId]
+    neighbours: Set[PeerId]
+    starts: Mapping[PeerId, bytes]
+    has_next_updates: bool
+    reason: Reason | None
+    name_updates: Callable[[], Iterable[NamedUpdate]]
+    is_sound: Callable[[Seal], bool] = lambda seal: True
+
+
+@dataclass(frozen=True, slots=True)
+class Ask:
+    """Query all neighbours for their seals, and pass each answer to ``answered``."""
+
+    number: int
+
+
+@dataclass(frozen=True, slots=True)
+class Sign:
+    """Sign this seal, store it, and only then pass it to ``add``."""
+
+    seal: Seal
+
+
+class SealMachine:
+    """One peer's part in sealing rounds, as a state machine without I/O.
+
+    Call ``review`` whenever the facts or the seals have changed, and at ``next_wakeup``.
+
+    Args:
+        grace: the seconds for which a member waits for each one before it in the succession.
+
+    Attributes:
+        head: the seal whose result this peer started its round from, as far as it knows.
+        followed: the seal to merge, in the stage ``FOLLOWING``.
+        changes: the lines for the debug log that the caller has yet to take.
+    """
+
+    def __init__(self, local: PeerId, grace: float) -> None:
+        self.known = KnownSeals()
+        self.stage = Stage.COLLECTING
+        self.head: SignedSeal | None = None
+        self.followed: SignedSeal | None = None
+        self.changes: list[str] = []
+        self._local = local
+        self._grace = grace
+        self._round = 0
+        self._start = b""
+        self._signed_round = 0  # the last one that this peer has begun to seal
+        self._rejected: set[bytes] = set()  # the ids of known seals that led nowhere
+        self._collected_at = math.inf
+        self._steps = 0  # the waits and queries that this peer has finished since then
+        self._step_ends = math.inf
+        self._turn_begins = math.inf  # of a member whose seal has come early
+        self._query = 0
+        self._answered: set[PeerId] = set()
+
+    # --- rounds ------------------------------------------------------------------------------
+
+    def begin_round(self, round: int, start: bytes, *, is_caught_up: bool) -> None:
+        """Begin a round from a state; ``is_caught_up`` if that came from other members."""
+        if is_caught_up:
+            self.head = self._latest_before(round)
+        self._round = round
+        self._start = start
+        self.known.begin_round(round)
+        self._rejected.intersection_update(each.id for each in self.known)
+        self.followed = None
+        self._collect_again(f"round {round} begins")
+
+    def finish_round(self, merged: SignedSeal) -> None:
+        """Record that this peer has merged a seal, before it begins the next round."""
+        twins = (each for each in self.known.of_round(merged.round) if _are_twins(each, merged))
+        self.head = min([merged, *twins], key=lambda each: each.id)
+
+    def _latest_before(self, round: int) -> SignedSeal | None:
+        """Guess the seal of a downloaded state. A wrong guess only changes the succession."""
+        earlier = [each for each in self.known if each.round < round]
+        named = {each.seal.previous for each in self.known.of_round(round)}
+        return max(
+            earlier,
+            key=lambda each: (each.round, each.id in named, len(each.seal.updates), each.id),
+            default=None,
+        )
+
+    # --- seals and answers -------------------------------------------------------------------
+
+    def add(self, signed: SignedSeal) -> bool:
+        """Add a member's seal, also one from the disk. Returns whether to pass it on."""
+        if signed.decider == self._local:
+            self._signed_round = max(self._signed_round, signed.round)
+        if not self.known.add(signed):
+            return False
+        if self.head is not None and _are_twins(signed, self.head):
+            self.finish_round(self.head)  # all must derive the succession from the same one
+        # One member alone must not keep all others busy with seals of ever later rounds.
+        return signed.round <= max(self._round, self.known.confirmed_round()) + KEPT_ROUNDS
+
+    def swarm_round(self) -> int:
+        """Return the latest round that has a seal, as far as no single member can feign that."""
+        credible = max(self._round, self.known.confirmed_round() + 1)
+        return max((each.round for each in self.known if each.round <= credible), default=0)
+
+    def reject(self, signed: SignedSeal, why: str) -> None:
+        """Give up a seal whose files are invalid, or are nowhere to be had."""
+        self._rejected.add(signed.id)
+        self.followed = None
+        self._collect_again(why)
+
+    def reject_rivals(self) -> None:
+        """Give up all seals that are known, since no member has provided a later state."""
+        self._rejected.update(each.id for each in self.known)
+
+    def seals_to_send(self, first_round: int) -> list[SignedSeal]:
+        """Return the seals for a neighbour that is in a round: the next ones, and the latest."""
+        seals = sorted(self.known, key=lambda each: (each.round, each.id))
+        later = [each for each in seals if each.round >= first_round] or seals[-1:]
+        if len(later) <= MAX_SEALS:
+            return later
+        return later[: MAX_SEALS // 2] + later[-MAX_SEALS // 2 :]
+
+    def answered(self, neighbour: PeerId, number: int) -> None:
+        """Record a neighbour's answer to a query, after adding the seals in it."""
+        if number == self._query:
+            self._answered.add(neighbour)
+
+    # --- deciding ----------------------------------------------------------------------------
+
+    def review(self, facts: RoundFacts, now: float) -> Ask | Sign | None:
+        """Bring ``stage`` and ``followed`` up to date, and return what else to do."""
+        if facts.reason is not None:
+            self._collected_at = min(self._collected_at, now)
+        self.followed = self._choose(facts, now)
+        if self.followed is not None:
+            self._become(Stage.FOLLOWING, f"it has the seal of {self.followed.decider}")
+        elif (winner := self._winning_rival(facts)) is not None:
+            self._become(Stage.BEHIND, f"the chain with the seal of {winner.decider} has won")
+        elif self._is_signing:
+            self._become(Stage.SIGNING, "its seal is not stored yet")
+        elif facts.reason is None:
+            self._collect_again("updates may still arrive")
+        else:
+            return self._await_turn(facts, facts.reason, now)
+        return None
+
+    def next_wakeup(self) -> float:
+        """Return when to call ``review`` at the latest."""
+        is_timed = self.stage in (Stage.WAITING, Stage.ASKING)
+        return min(self._turn_begins, self._step_ends if is_timed else math.inf)
+
+    @property
+    def _is_signing(self) -> bool:
+        has_own = any(each.decider == self._local for each in self.known.of_round(self._round))
+        return self._signed_round == self._round and not has_own
+
+    def _become(self, stage: Stage, why: str) -> None:
+        if stage is not self.stage:
+            self.stage = stage
+            self.changes.append(f"round {self._round}: {stage.value}, because {why}")
+
+    def _collect_again(self, why: str) -> None:
+        self._collected_at = math.inf
+        self._turn_begins = math.inf
+        self._steps = 0
+        self._become(Stage.COLLECTING, why)
+
+    def _succession(self, facts: RoundFacts) -> list[PeerId]:
+        """Return the members that may seal the round from this peer's start, in order."""
+        has_signed = {e.decider for e in self.known.of_round(self._round) if e.id in self._rejected}
+        elsewhere = {member for member, start in facts.starts.items() if start != self._start}
+        members = facts.members - has_signed - elsewhere
+        return deciders(members, self._round, None if self.head is None else self.head.seal)
+
+    # --- following a seal --------------------------------------------------------------------
+
+    def _choose(self, facts: RoundFacts, now: float) -> SignedSeal | None:
+        """Return the seal to merge; None if there is none yet."""
+        seals = [
+            each
+            for each in self.known.of_round(self._round)
+            if each.seal.start == self._start and each.id not in self._rejected
+        ]
+        self._turn_begins = math.inf
+        if not seals:
+            return None
+        order = self._succession(facts)
+        continued = {each.seal.previous for each in self.known.of_round(self._round + 1)}
+
+        def turn(signed: SignedSeal) -> int:
+            return order.index(signed.decider) if signed.decider in order else len(order)
+
+        def is_in_force(signed: SignedSeal) -> bool:
+            if signed is self.followed or signed.decider == self._local:
+                return True
+            if not facts.is_sound(signed.seal):
+                return False
+            if facts.has_next_updates:  # so the others have merged a seal, and this peer is late
+                return True
+            return self._is_timely(signed, turn(signed), facts, now)
+
+        return max(
+            filter(is_in_force, seals),
+            key=lambda each: (each.id in continued, len(each.seal.updates), -turn(each), each.id),
+            default=None,
+        )
+
+    def _is_timely(self, signed: SignedSeal, turn: int, facts: RoundFacts, now: float) -> bool:
+        """Whether a member may decide now. Otherwise any member could cut every round short."""
+        if _is_lone(signed, facts):
+            return False
+        if not turn or all(map(signed.seal.counts_in_full, facts.members)):
+            return True
+        begins = self._collected_at + (turn - 1) * self._grace
+        if now < begins:
+            self._turn_begins = min(self._turn_begins, begins)
+        return now >= begins
+
+    # --- forks -------------------------------------------------------------------------------
+
+    def _winning_rival(self, facts: RoundFacts) -> SignedSeal | None:
+        """Return a seal that this peer cannot merge, and whose chain wins against its own."""
+        is_collected = facts.reason is not None
+        rivals = [each for each in self.known if self._is_rival(each, is_collected=is_collected)]
+        if not rivals:
+            return None
+        # Each update of this round supports the chain that it was trained from.
+        ours = {} if self.head is None else self.head.seal.last_rounds()
+        here = _short_ids(member for member, start in facts.starts.items() if start == self._start)
+        ours |= dict.fromkeys(here, self._round)
+        silent = set() if is_collected else _short_ids(facts.members - facts.starts.keys())
+        live = _short_ids(facts.live)
+        departed = _short_ids(
+            facts.ahead,
+            (member for member, start in facts.starts.items() if start != self._start),
+            (rival.decider for rival in rivals if rival.round >= self._round),
+        )
+
+        def wins(rival: SignedSeal) -> bool:
+            theirs = rival.seal.last_rounds()
+            claimed, own = supporters(theirs, ours), supporters(ours, theirs)
+            # A seal may lie, so members that it names in this round or later must confirm that.
+            backing = {m for m in claimed & live if m in departed or theirs[m] < self._round}
+            opposing = ((own | claimed | here | silent) & live) - backing
+            score = len(backing), len(claimed), rival.round >= self._round
+            return bool(backing) and score > (len(opposing), len(own), False)
+
+        return next(filter(wins, rivals), None)
+
+    def has_other_result(self) -> bool:
+        """Whether a seal continues this peer's last one, but from another state."""
+        head = self.head
+        if head is None:
+            return False
+        twins = {each.id for each in self.known.of_round(head.round) if _are_twins(each, head)}
+        seals = (each.seal for each in self.known.of_round(self._round))
+        return any(seal.previous in twins and seal.start != self._start for seal in seals)
+
+    def _is_rival(self, signed: SignedSeal, *, is_collected: bool) -> bool:
+        if signed.id in self._rejected:
+            return False
+        if signed.round == self._round:
+            return signed.seal.start != self._start
+        # Members that have counted in an earlier rival may have gone on in this peer's chain. And
+        # without a head, it cannot tell a rival from the history of its own state.
+        return signed.round > self._round or (is_collected and self.head is not None)
+
+    # --- signing a seal ----------------------------------------------------------------------
+
+    def _await_turn(self, facts: RoundFacts, reason: Reason, now: float) -> Ask | Sign | None:
+        """Take the next steps towards this peer's own seal."""
+        steps = self._steps_before_signing(facts, reason)
+        if self.stage in (Stage.WAITING, Stage.ASKING):
+            if not self._is_step_over(facts, now):
+                return None
+            self._steps += 1
+        while self._steps < len(steps):
+            if steps[self._steps] is Stage.WAITING:
+                self._step_ends = now + self._grace
+                self._become(Stage.WAITING, "another member comes first")
+                return None
+            if facts.neighbours:
+                return self._ask(now)
+            self._steps += 1
+        if self._signed_round >= self._round:
+            self._become(Stage.BEHIND, "no member has replaced its own seal, which has failed")
+            return None
+        return self._sign(facts, reason)
+
+    def _steps_before_signing(self, facts: RoundFacts, reason: Reason) -> list[Stage]:
+        """Return the waits and queries that come before this peer's seal.
+
+        An answer comes after every seal that the neighbour has sent. So the slower a peer's link
+        is, the longer it waits, and it does not sign while a seal is queued for it. A complete
+        round needs no query, because any other member would name the same files.
+        """
+        order = self._succession(facts)
+        turn = order.index(self._local) if self._local in order else len(order)
+        if facts.starts and Poll(facts.starts.items()).winner != self._start:
+            turn += sum(start != self._start for start in facts.starts.values())
+        if reason == "complete" and len(set(facts.starts.values())) <= 1:
+            return turn * [Stage.WAITING]
+        return [*turn * [Stage.WAITING, Stage.ASKING], Stage.ASKING]
+
+    def _is_step_over(self, facts: RoundFacts, now: float) -> bool:
+        has_answers = 2 * len(self._answered & facts.neighbours) >= len(facts.neighbours)
+        return now >= self._step_ends or (self.stage is Stage.ASKING and has_answers)
+
+    def _ask(self, now: float) -> Ask:
+        self._query += 1
+        self._answered.clear()
+        self._step_ends = now + ANSWER_SECONDS
+        self._become(Stage.ASKING, "a seal may be on its way")
+        return Ask(self._query)
+
+    def _sign(self, facts: RoundFacts, reason: Reason) -> Sign:
+        self._signed_round = self._round
+        self._become(Stage.SIGNING, "it is its turn")
+        seal = make_seal(
+            round=self._round,
+            previous=self.head,
+            start=self._start,
+            decider=self._local,
+            reason=reason,
+            updates=facts.name_updates(),
+        )
+        return Sign(seal)
+
+
+def _short_ids(*groups: Iterable[PeerId]) -> set[str]:
+    return {short_id(member) for members in groups for member in members}
+
+
+def _are_twins(one: SignedSeal, other: SignedSeal) -> bool:
+    return one.seal.has_result_of(other.seal)
+
+
+def _is_lone(signed: SignedSeal, facts: RoundFacts) -> bool:
+    """Whether a seal names no update but its decider's, while this peer has two others."""
+    decider = short_id(signed.decider)
+    if any(each.owner != decider for each in signed.seal.updates):
+        return False
+    return sum(each.owner != decider for each in facts.name_updates()) > 1
