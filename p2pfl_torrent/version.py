@@ -1,6 +1,6 @@
 """Derives the version from the commit, so that every commit has its own and pip upgrades.
 
-A version is the series, the commit's time in UTC and its hash: ``0.4.20270104120000+g010c4df``.
+A version is the series, the commit's time in UTC and its hash: ``0.5.20270106120000+g010c4df``.
 Unlike a tag or a count of commits, time and hash are also known in a shallow clone and in an
 archive. Builds run this file by itself, so it imports only the standard library.
 """
@@ -14,7 +14,7 @@ import time
 from functools import cache
 from pathlib import Path
 
-SERIES = "0.4"
+SERIES = "0.5"
 PACKAGE = Path(__file__).resolve().parent
 COMMIT_FILE = "commit.txt"  # filled in by builds, and by `git archive` (see .gitattributes)
 HASH_DIGITS = 7
