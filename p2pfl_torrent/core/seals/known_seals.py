@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.seals.seal import SignedSeal
 
-KEPT_ROUNDS = 3  # before and after a peer's round; members keep the files of fewer rounds
+NEAR_ROUNDS = 3  # before and after a peer's round; members keep the files of fewer rounds
 
 
 class KnownSeals:
@@ -54,5 +54,5 @@ class KnownSeals:
     def _prune(self, by_round: dict[int, SignedSeal]) -> None:
         latest = max(by_round)
         for round in list(by_round):
-            if abs(round - self._round) > KEPT_ROUNDS and round < latest - KEPT_ROUNDS:
+            if abs(round - self._round) > NEAR_ROUNDS and round < latest - NEAR_ROUNDS:
                 self._wires.remove(by_round.pop(round).wire)

@@ -11,7 +11,7 @@ from p2pfl_torrent.core.membership.activity import short_id
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.poll import Poll
 from p2pfl_torrent.core.seals.forks import supporters
-from p2pfl_torrent.core.seals.known_seals import KEPT_ROUNDS, KnownSeals
+from p2pfl_torrent.core.seals.known_seals import NEAR_ROUNDS, KnownSeals
 from p2pfl_torrent.core.seals.seal import NamedUpdate, Reason, Seal, SignedSeal, make_seal
 from p2pfl_torrent.core.seals.succession import deciders
 from p2pfl_torrent.core.transfer.messages import MAX_SEALS
@@ -143,7 +143,7 @@ class SealMachine:
         if self.head is not None and _are_twins(signed, self.head):
             self.finish_round(self.head)  # all must derive the succession from the same one
         # One member alone must not keep all others busy with seals of ever later rounds.
-        return signed.round <= max(self._round, self.known.confirmed_round()) + KEPT_ROUNDS
+        return signed.round <= max(self._round, self.known.confirmed_round()) + NEAR_ROUNDS
 
     def swarm_round(self) -> int:
         """Return the latest round that has a seal, as far as no single member can feign that."""

@@ -11,7 +11,7 @@ import pytest
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.seals.forks import supporters
-from p2pfl_torrent.core.seals.known_seals import KEPT_ROUNDS, KnownSeals
+from p2pfl_torrent.core.seals.known_seals import NEAR_ROUNDS, KnownSeals
 from p2pfl_torrent.core.seals.seal import NamedUpdate, decode_seal, make_seal, sign_seal
 from p2pfl_torrent.core.seals.succession import deciders
 from p2pfl_torrent.overlay import identity
@@ -98,5 +98,5 @@ def test_one_member_can_neither_fill_a_peer_nor_displace_other_seals():
     for round in range(1, 1000):
         known.add(seal_of(round, "a", "a"))
         assert not known.add(seal_of(round, "a", "ab"))
-    assert len(list(known)) <= 3 * KEPT_ROUNDS + 3
+    assert len(list(known)) <= 3 * NEAR_ROUNDS + 3
     assert honest.wire in known
