@@ -196,7 +196,9 @@ def test_the_wait_for_a_site_that_misses_the_deadline_is_not_an_exchange(page_of
     assert published - called > 5
     assert closed - published < 1
     assert (closed > published) == bool(keys)  # the averages of reduce come after the wait
-    assert "100% of the waiting was for s3." in Findings(late.run).usual_round
+    # With seals, s3 hands in its weights at the start of round 2, and then waits for the others.
+    [share] = re.findall(r"(\d+)% of the waiting was for s3", Findings(late.run).usual_round)
+    assert int(share) >= (100 if keys else 95)
 
 
 def test_no_site_is_blamed_for_the_delay_of_messages(page_of):
@@ -306,7 +308,8 @@ def test_rounds_that_a_slow_link_has_cut_short(page_of):
 
 
 def test_a_site_that_has_merged_nothing_was_alone(page_of):
-    assert page_of("cut short", bittorrent__timeout=1).says("s2 was alone in round")
+    page = page_of("cut short", bittorrent__timeout=1, federate__mode="independent")
+    assert page.says("s2 was alone in round")
 
 
 def test_the_advised_deadline_lets_every_update_arrive(page_of):
