@@ -1,5 +1,6 @@
 """A next run begins with all of the previous run's model, also with what it freezes."""
 
+import secrets
 import socket
 
 import pytest
@@ -51,7 +52,7 @@ def test_a_newcomer_may_be_the_first_to_start(tmp_path):
     with socket.socket() as unused:  # the other site does not listen there
         unused.bind(("127.0.0.1", 0))
         address = f"/ip4/127.0.0.1/tcp/{unused.getsockname()[1]}/p2p/{NOBODY}"
-        keys = {"address": address, "security__secret": "s3" * 16}
+        keys = {"address": address, "security__secret": secrets.token_urlsafe()}
         second = run(tmp_path, "second", "first", frozen=[0], newcomer=0, **keys)
     assert second == [([{5}, {9}, {-1}], "01")] * 2
 

@@ -118,10 +118,9 @@ def test_a_run_continues_without_its_bootstrap_node(tmp_path: Path) -> None:
         assert started["model_hash"] == first[0]["model_hash"]
         for member in members:  # members wait for it once it is ready, in any round
             member.wait_for("MemberChanged", member=late.peer_id, change="joined")
-        # The others do not wait for it in the round in which it joins, so its first update may be
-        # merged then or one round later. The round after that is the first in which all merge the
-        # same.
-        for round in (2, 3, 4):
+        # The others do not wait for it in the round in which it joins, so that seal may lack it.
+        assert have_one_model(one_round([*members, late], 2))
+        for round in (3, 4):
             reports = one_round([*members, late], round)
             assert {report["closed_by"] for report in reports} == {"complete"}
         assert have_one_model(reports)

@@ -253,7 +253,8 @@ async def test_only_invited_peers_receive_data(tmp_path: Path) -> None:
             assert senders == [invited.host.peer_id]
             assert stranger.topics_received == []
             assert not stranger.gossip.neighbours("/any")
-    assert all(report.closed_by == "complete" for report in victim.reports)
+    # The invited spy has become a member, and has no update.
+    assert all(set(report.counted) == {each.id for each in members} for report in victim.reports)
 
 
 @pytest.mark.thorough
