@@ -6,7 +6,8 @@ A wrong prediction only changes the length of a round.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 from enum import Enum, auto
 
 from p2pfl_torrent.core.step_plan import StepPlan
@@ -32,10 +33,33 @@ def epoch_ends(total: int, epochs: int) -> list[int]:
     return [-(-epoch * total // epochs) for epoch in range(1, epochs)]
 
 
-def guess_epoch(lengths: Iterable[int], plan: StepPlan) -> int:
-    """Return the first of these lengths of which the steps are whole epochs; 0 if there is none."""
-    fitting = (each for each in lengths if plan.can_follow(each) and plan.total % each == 0)
-    return next(fitting, 0)
+@dataclass(frozen=True, slots=True)
+class EpochLengths:
+    """The steps that an epoch may have.
+
+    Attributes:
+        likely: the likeliest first.
+        of_tokens: those that hold if the model's input has tokens, and each counts as a sample.
+    """
+
+    likely: Sequence[int] = ()
+    of_tokens: Sequence[int] = ()
+
+
+def guess_epoch(lengths: EpochLengths, plan: StepPlan) -> int:
+    """Return the likeliest length of which the steps are whole epochs; 0 if there is none.
+
+    Tokens that are mistaken for rows give a multiple of the true length, which may fit too. So a
+    length for tokens wins if it divides the likeliest: its ends include those of that one.
+    """
+
+    def first_divisor(candidates: Iterable[int], steps: int) -> int:
+        return next((each for each in candidates if plan.can_follow(each) and steps % each == 0), 0)
+
+    guess = first_divisor(lengths.likely, plan.total)
+    if not guess:
+        return 0
+    return first_divisor(lengths.of_tokens, guess) or guess
 
 
 class Forecast:

@@ -20,7 +20,7 @@ import torch
 from torch import nn
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
-from p2pfl_torrent.core.pauses import Pause
+from p2pfl_torrent.core.pauses import EpochLengths, Pause
 from p2pfl_torrent.learning.forward_passes import ForwardHook, tensors_in
 from p2pfl_torrent.learning.program_watch import WeakObjects, instances_of
 
@@ -76,16 +76,18 @@ class PauseWatch:
         self._end_passes()
         return pauses
 
-    def epoch_lengths(self, samples: int | None, ranks: int) -> list[int]:
-        """Return the steps that an epoch may have, the likeliest first; none without samples.
+    def epoch_lengths(self, samples: int | None, ranks: int) -> EpochLengths:
+        """Return the steps that an epoch may have; none without samples.
 
         Call this at the first step.
         """
         batches = self._batches
         self._batches = None
         if not samples or batches is None:
-            return []
-        return [*_loader_lengths(samples), *batches.lengths(samples, ranks)]
+            return EpochLengths()
+        of_loaders = _loader_lengths(samples)
+        of_tokens = [] if of_loaders else list(batches.token_lengths(samples, ranks))
+        return EpochLengths([*of_loaders, *batches.lengths(samples, ranks)], of_tokens)
 
     def close(self) -> None:
         """Leave the model and torch as they were."""
@@ -210,11 +212,13 @@ class _Batches:
         self.passes = 0
         self._entry = 0  # the module's id
         self._shape: tuple[int, ...] = ()
+        self._has_tokens = False
 
     def add(self, module: nn.Module, arguments: object) -> None:
         if not self._entry and (batch := next(tensors_in(arguments), None)) is not None:
             self._entry = id(module)
             self._shape = () if batch.is_nested else tuple(batch.shape[:2])
+            self._has_tokens = batch.dim() == 2 and not batch.is_floating_point()
         self.passes += id(module) == self._entry
 
     def lengths(self, samples: int, ranks: int) -> Iterator[int]:
@@ -223,10 +227,18 @@ class _Batches:
         The samples may be in the first dimension, in the second, or in both, as tokens are. Further
         passes may have further samples, or the same ones again.
         """
-        for size in filter(None, (*self._shape, math.prod(self._shape)) if self._shape else ()):
-            for passes in (self.passes, 1):
-                steps = samples / (size * passes * ranks)
-                yield from (math.ceil(steps), math.floor(steps))
+        for size in (*self._shape, math.prod(self._shape)) if self._shape else ():
+            yield from self._steps_for(samples, size * ranks)
+
+    def token_lengths(self, samples: int, ranks: int) -> Iterator[int]:
+        """Yield those of ``lengths`` in which each token is a sample, if the input has tokens."""
+        if self._has_tokens and self._shape:
+            yield from self._steps_for(samples, math.prod(self._shape) * ranks)
+
+    def _steps_for(self, samples: int, in_pass: int) -> Iterator[int]:
+        for passes in (self.passes, 1) if in_pass else ():
+            steps = samples / (in_pass * passes)
+            yield from (math.ceil(steps), math.floor(steps))
 
 
 def _loader_lengths(samples: int) -> list[int]:

@@ -95,6 +95,27 @@ def test_each_epoch_ends_with_the_same_round_at_all_sites(samples, batches, opti
 
 
 @pytest.mark.thorough
+def test_an_epoch_of_tokens_is_found_if_the_epochs_are_a_multiple_of_the_batch_size():
+    def program(number, options):
+        model = nn.Sequential(nn.Embedding(1, 2), nn.Linear(2, 1))
+        text = torch.zeros([15, 21][number], 2, dtype=torch.long)
+        batches = text.split(3)
+        site = attach(model, num_samples=text.numel(), total_steps=4 * len(batches), **options)
+        seen = []
+        for _ in range(4):
+            for batch in batches:
+                learn(model, number, batch)
+                site.step()
+            seen.append(save(model))
+        return seen
+
+    with recorded_warnings() as messages:
+        first, second = at_two_sites(program)
+    assert first == second
+    assert messages == []
+
+
+@pytest.mark.thorough
 def test_a_loop_may_state_more_epochs_than_it_would_get_rounds():
     with pytest.warns(P2PFLWarning, match="pass epochs="):
         first, second = at_two_sites(over_epochs((4, 4), pause=save, epochs=4))
