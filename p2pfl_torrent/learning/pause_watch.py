@@ -28,6 +28,7 @@ HOOKS = "_state_dict_pre_hooks"
 MAX_PASSES = 256  # of the first step; with more, it is no batch with accumulated gradients
 CALLERS = 3  # frames outside torch, in which a call that saves is looked for
 SAVING_CALL = re.compile(r"save\w*\(")
+COPYING_CALL = re.compile(r"(copy|clone|cpu)\(")
 FIRST_OF_TAGGERS = 7  # torch's own have priorities from 10 on, and no two may have the same
 
 
@@ -56,6 +57,7 @@ class PauseWatch:
         layers = [each for each in trained if _is_trained(each, recurse=False)]
         layers = [each for each in layers if not vars(each).get(HOOKS, True)]
         self._layers = layers[:1] + layers[1:][-1:]  # a program may save either half
+        self._seen_training: set[int] = set()  # the ids of those that a step has had in that mode
         for layer in self._layers:
             vars(layer)[HOOKS] = _NoHooks(self, layer)
         _install_tagger()
@@ -73,6 +75,7 @@ class PauseWatch:
         """Stop watching, and return what the program has done."""
         pauses = self._pauses or set()
         self._pauses = None
+        self._seen_training.update(id(each) for each in self._layers if each.training)
         self._end_passes()
         return pauses
 
@@ -136,10 +139,14 @@ class PauseWatch:
         self.record_copy()
         if self._pauses is not None and not self.has_saved_own and self._is_own():
             lines = list(_calling_lines())
-            is_kept = self._is_resting(layer) and not any(
-                "load_state_dict" in each for each in lines
-            )
-            self.has_saved_own = is_kept or any(map(SAVING_CALL.search, lines))
+            self.has_saved_own = self._is_kept(layer, lines) or any(map(SAVING_CALL.search, lines))
+
+    def _is_kept(self, layer: nn.Module, lines: list[str]) -> bool:
+        """Whether these lines take a ``state_dict`` to keep a model that has been validated."""
+        if not self._is_resting(layer) or any("load_state_dict" in each for each in lines):
+            return False
+        # A moving average is always in evaluation mode, and its update may read its state_dict.
+        return id(layer) in self._seen_training or any(map(COPYING_CALL.search, lines))
 
     def record_storage(self, storage: Any) -> None:
         """Record that ``torch.save`` writes a storage."""

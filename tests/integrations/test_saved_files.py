@@ -175,6 +175,39 @@ def test_only_a_model_that_is_kept_within_a_round_is_pointed_out(pause, is_warne
     assert len(messages) == 2 * is_warned
 
 
+def follow(model, average):
+    """Update a moving average as timm does."""
+    for old, new in zip(average.state_dict().values(), model.state_dict().values(), strict=True):
+        old.lerp_(new, 0.1)
+
+
+def keep_average(model, average):
+    return copy.deepcopy(average.state_dict())
+
+
+def save_average(model, average):
+    return save(average)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    ("use", "is_warned"), [(follow, False), (keep_average, True), (save_average, True)]
+)
+def test_updating_an_average_in_evaluation_mode_does_not_count_as_saving_it(use, is_warned):
+    def program(number, options):
+        model = network()
+        average = copy.deepcopy(model).eval()
+        site = attach(nn.ModuleList([model, average]), num_samples=1, total_steps=4, **options)
+        for _ in range(4):
+            learn(model, number, torch.ones(1, 2))
+            use(model, average)
+            site.step()
+
+    with recorded_warnings() as messages:
+        at_two_sites(program)
+    assert len(messages) == 2 * is_warned
+
+
 @pytest.mark.thorough
 def test_the_watch_is_in_no_saved_model_and_leaves_nothing_behind():
     def program(number, options):
