@@ -4,6 +4,7 @@ import sys
 
 import pytest
 
+from p2pfl_torrent import UpdateError
 from p2pfl_torrent.runlog.sources import error_output
 from tests.forked import Program
 
@@ -102,3 +103,19 @@ def test_the_last_line_has_an_error_and_says_that_the_others_wait(monkeypatch, c
     error_output.note_farewell("The others wait.")
     handlers[0]()
     assert capsys.readouterr().err == "p2pfl-torrent: OSError: no data. The others wait.\n"
+
+
+def test_the_last_line_does_not_repeat_an_error_that_was_printed_as_a_line(monkeypatch, capsys):
+    handlers = []
+    error = UpdateError("The loss is a list.")
+    monkeypatch.setattr(error_output.atexit, "register", handlers.append)
+    monkeypatch.setattr(sys, "last_value", error, raising=False)
+    monkeypatch.setattr(sys, "last_traceback", None, raising=False)
+    error_output.repeat_at_exit([WARNING])
+    error_output._BriefErrors(sys.__excepthook__)(UpdateError, error, None)
+    error_output.note_farewell("The others wait.")
+    handlers[0]()
+    assert capsys.readouterr().err.splitlines() == [
+        "p2pfl-torrent: The loss is a list.",
+        "p2pfl-torrent: The UpdateError above has ended the program. The others wait.",
+    ]

@@ -15,6 +15,7 @@ from p2pfl_torrent.core.errors import LocalProtocolError, P2PFLError
 from p2pfl_torrent.wording import printable
 
 _farewell: list[str] = []
+_PRINTED = "_p2pfl_is_printed"  # an attribute of an error that has got its line
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,6 +29,7 @@ class _BriefErrors:
     ) -> None:
         if isinstance(error, P2PFLError) and not isinstance(error, LocalProtocolError):
             _print_line(str(error).split())
+            setattr(error, _PRINTED, True)
         elif isinstance(error, KeyboardInterrupt) and _is_in_this_package(trace):
             print("p2pfl-torrent: Stopped by Ctrl-C.", file=sys.stderr)
         else:
@@ -63,7 +65,7 @@ def repeat_at_exit(warnings: Sequence[str]) -> None:
 
 
 def _last_sentences(warnings: Sequence[str]) -> list[str]:
-    """Return the last line. It repeats an error, since launchers show it as a failure's cause."""
+    """Return the last line. It names an error, since launchers show it as a failure's cause."""
     error = uncaught_error()
     if error is None:
         return [*warnings, *_farewell]
@@ -72,6 +74,8 @@ def _last_sentences(warnings: Sequence[str]) -> list[str]:
     # Only Python sets this. After an error, `run` and the testnet decide what the others do.
     if not (_farewell and hasattr(sys, "last_traceback")):
         return []
+    if hasattr(error, _PRINTED):
+        return [f"The {type(error).__name__} above has ended the program.", *_farewell]
     text = str(error).strip().partition("\n")[0]
     return [f"{type(error).__name__}: {text}".rstrip(":. ") + ".", *_farewell]
 
