@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader
 
 import p2pfl_torrent
 from p2pfl_torrent import PeerConfig, attach, join
+from p2pfl_torrent.learning import program_watch
 from p2pfl_torrent.peer.model.program_sensor import ProgramSensor
 from tests.integrations.test_site import QUIET
 from tests.learning.test_input_checksum import saves_our_code
@@ -27,6 +28,12 @@ STEPS = 4
 DATA = torch.arange(STEPS * 8.0).reshape(-1, 4).sin()
 KEYS = {"federate.client_num": 2, "federate.total_round_num": 1}
 KINDS = ["plain", "teacher", "part", "whole", "in place", "scripted"]
+
+
+@pytest.fixture(autouse=True)
+def _lasting_hook():
+    """A process's first peer adds this hook of optimizers for good, so all counts include it."""
+    program_watch._install_hook()
 
 
 def hooks(*owners):
