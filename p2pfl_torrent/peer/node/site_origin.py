@@ -41,7 +41,7 @@ _OF_MACHINE = re.compile(
 _OF_ATTEMPT = re.compile(r"RESUM|RESTART|CHECKPOINT|CKPT|JOB_?ID$", re.IGNORECASE)
 """Variables that change if a job is submitted again to resume."""
 
-_QUOTED_NAME = re.compile(r"""(?<=["'$])\{?([A-Za-z]\w+)""")
+_QUOTED_NAME = re.compile(r"""(?<=["'$])\{?([A-Za-z]\w*|_\w+)""")  # shells set ``_``
 
 
 class Closeness(IntEnum):
@@ -111,7 +111,7 @@ def changed_variables(earlier: Origin, start: Origin, *, is_resuming: bool) -> l
 
 
 def digest(value: object) -> str:
-    """Return a hash that tells two values apart, and is too short to confirm a guessed password."""
+    """Return a short hash that tells two values apart. It can confirm a guess: keep it private."""
     return hashlib.sha256(ascii(value).encode()).hexdigest()[:8]
 
 
