@@ -28,3 +28,9 @@ def is_hidden(addrs: Iterable[str]) -> bool:
 def lacks_relay(addrs: Iterable[str]) -> bool:
     """Whether a member with these addresses is hidden, and has no relay."""
     return any(address.startswith(CIRCUIT) for address in addrs)
+
+
+def relays_in(addrs: Iterable[str]) -> set[PeerId]:
+    """Return the relays through which a member with these addresses can be reached."""
+    paths = (address.partition(CIRCUIT)[0] for address in addrs if CIRCUIT in address)
+    return {PeerId(path.rpartition("/")[2]) for path in paths if path}

@@ -14,7 +14,7 @@ from pathlib import Path
 import trio
 
 from p2pfl_torrent.core.genesis import Genesis
-from p2pfl_torrent.core.peers import CIRCUIT, is_hidden
+from p2pfl_torrent.core.peers import CIRCUIT, is_hidden, relays_in
 from p2pfl_torrent.overlay.addresses import ip_of, is_loopback, local_interfaces
 from p2pfl_torrent.overlay.connection.dialing import MAX_ADDRESSES, OTHER_KEY, DialError
 from p2pfl_torrent.overlay.host import Host, open_host
@@ -97,10 +97,7 @@ class Leftover:
         if is_dialable or status is Status.RUNS:
             return status
         # The site has waited in vain for this member to dial it, or the member's relays are gone.
-        relays = {
-            each.partition(CIRCUIT)[0].rpartition("/")[2] for each in addrs if CIRCUIT in each
-        }
-        has_lost_relays = {self.statuses.get(relay) for relay in relays} == {Status.ENDED}
+        has_lost_relays = {self.statuses.get(relay) for relay in relays_in(addrs)} == {Status.ENDED}
         return Status.ENDED if self.origin.was_alone or has_lost_relays else Status.UNKNOWN
 
     def has_step(self, step: int) -> bool:

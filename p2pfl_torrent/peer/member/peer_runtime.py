@@ -110,9 +110,8 @@ class PeerRuntime:
 
     def _are_edges_open(self) -> bool:
         edges = self._exchange.edges
-        return all(
-            peer in edges and edges[peer].download is not None for peer in self._exchange.neighbours
-        )
+        neighbours = self._connection.connectivity.paths.usable_neighbours()
+        return all(peer in edges and edges[peer].download is not None for peer in neighbours)
 
     async def ask_claims(
         self, members: Sequence[PeerId], patience: float

@@ -127,7 +127,9 @@ class Connectivity:
         lost = self._describe_lost_relays()
         event = ReachabilityChanged(traversal.status, traversal.verdict.address, relays, lost)
         has_news = event.status in ("open", "hidden") or relays or lost
-        if traversal.has_result and has_news and event != self._reported:
+        # A member that relays leaves with the final model, when nobody needs it any more.
+        is_over = not self._used_relays.isdisjoint(self._membership.machine.finished())
+        if traversal.has_result and has_news and event != self._reported and not is_over:
             self._reported = event
             self._report(event)
         if traversal.has_result:

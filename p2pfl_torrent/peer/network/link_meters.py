@@ -126,6 +126,7 @@ class SpreadMeter:
 
     Args:
         open_stream: opens a stream of a protocol to a member.
+        neighbours: returns the neighbours that will carry updates.
     """
 
     def __init__(
@@ -133,9 +134,11 @@ class SpreadMeter:
         exchange: ExchangeDriver,
         membership: MembershipDriver,
         open_stream: Callable[[PeerId, str], Awaitable[ByteStream]],
+        neighbours: Callable[[], Sequence[PeerId]],
     ) -> None:
         self._exchange = exchange
         self._membership = membership
+        self._neighbours = neighbours
         self._open_stream = open_stream
         self._reports_due_at: float | None = None
         self._round_trips: dict[PeerId, float] = {}  # the quickest opening of a stream
@@ -191,7 +194,7 @@ class SpreadMeter:
 
     async def _own_seconds(self) -> float:
         """Return how long this peer would need to pass on everybody's exact update."""
-        neighbours = list(self._exchange.neighbours)
+        neighbours = self._neighbours()
         if not neighbours:
             return math.inf
         volume = self._volume(len(neighbours))

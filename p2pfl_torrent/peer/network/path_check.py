@@ -80,6 +80,18 @@ class PathCheck:
                 return
             await trio.sleep(CHECK_INTERVAL)
 
+    def usable_neighbours(self) -> list[PeerId]:
+        """Return the neighbours, without those that have no path if others pass their data on."""
+        neighbours = list(self._exchange.neighbours)
+        if self._needs_all_edges():
+            return neighbours
+        usable = [
+            peer
+            for peer in neighbours
+            if self._host.path_to(peer) is not None or not self._are_both_hidden(peer)
+        ]
+        return usable or neighbours
+
     def _is_in_doubt(self) -> bool:
         if not self._needs_all_edges() or self._exchange.machine.round > 1:
             return False
