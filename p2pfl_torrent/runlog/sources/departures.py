@@ -13,16 +13,20 @@ from p2pfl_torrent.core.errors import ConfigError, UpdateError
 from p2pfl_torrent.core.lifecycle.ending import Ending
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.membership.statements import Farewell, read_farewell
-from p2pfl_torrent.core.peers import PeerId, is_hidden
+from p2pfl_torrent.core.peers import PeerId, is_hidden, lacks_relay
 from p2pfl_torrent.core.user_events import MemberChanged, WarningIssued
 from p2pfl_torrent.wording import duration
 
 STOP_TOGETHER = "To stop early at all sites together, set federate.patience."
+LOST_RELAY = (
+    " It may still run, but no relay connects the two sites: if the site or node that relayed has "
+    "stopped, start that one again. Otherwise check this site's link."
+)
 
 _FAILURES = {
-    Farewell.UPDATE: "has left, because it could not share its update",
-    Farewell.SETTINGS: "has left, because its model does not fit the settings",
-    Farewell.ERROR: "has left, because its program raised an error",
+    Farewell.UPDATE: "is away, because it could not share its update",
+    Farewell.SETTINGS: "is away, because its model does not fit the settings",
+    Farewell.ERROR: "is away, because its program raised an error",
 }
 _OTHERS = {
     Farewell.STOPPED: "was stopped",
@@ -152,14 +156,24 @@ class Departures:
                 continue
             what = "does not answer" if farewell is None else (_FAILURES | _OTHERS)[farewell]
             effect = f" Nothing is averaged until {needed} members run." if waits else ""
-            advice = f" {STOP_TOGETHER}" if farewell is Farewell.ENDED else ""
-            if farewell is None and self._has_lost_all():
-                advice = " No other site answers either, so this site's link may carry nothing."
-            message = (
-                f"In round {life.round}, {member} {what}.{effect}{advice} That site's output has "
-                f"the details; start it again.{self._how_to_return()}"
-            )
+            message = f"In round {life.round}, {member} {what}.{effect}{self._advice(member)}"
             yield WarningIssued(f"{member} {what}", message)
+
+    def _advice(self, member: PeerId) -> str:
+        farewell = self._gone[member]
+        if farewell is None and self._is_behind_lost_relay(member):
+            return LOST_RELAY
+        hint = f" {STOP_TOGETHER}" if farewell is Farewell.ENDED else ""
+        if farewell is None and self._has_lost_all():
+            hint = " No other site answers either, so this site's link may carry nothing."
+        return f"{hint} That site's output has the details; start it again.{self._how_to_return()}"
+
+    def _is_behind_lost_relay(self, member: PeerId) -> bool:
+        """Whether a member was reached through a relay, and this peer has none any more."""
+        membership = self._life.membership
+        addrs = membership.addrs(member)
+        had_relay = is_hidden(addrs) and not lacks_relay(addrs)
+        return had_relay and lacks_relay(membership.addrs(membership.local))
 
     def _has_lost_all(self) -> bool:
         """Whether several members have fallen silent, and none is left."""

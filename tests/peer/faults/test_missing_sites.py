@@ -67,8 +67,8 @@ async def test_a_site_that_is_stopped_and_returns_costs_one_secure_sum(tmp_path)
 @pytest.mark.parametrize(
     ("error", "cause"),
     [
-        (UpdateError, "could not share its update"),
-        (ZeroDivisionError, "its program raised an error"),
+        (UpdateError, "is away, because it could not share its update"),
+        (ZeroDivisionError, "is away, because its program raised an error"),
         (SystemExit, "was stopped. Nothing is averaged until 2 members run"),
     ],
 )

@@ -16,6 +16,7 @@ from libp2p.tools.anyio_service import background_trio_service
 
 from p2pfl_torrent import JoinError
 from p2pfl_torrent.config.swarm_secret import SECRET_VARIABLE, without_secret
+from p2pfl_torrent.core.lifecycle.final_handover import FINAL_MODEL
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import (
     ChunkReceived,
@@ -34,6 +35,7 @@ from p2pfl_torrent.overlay.reach.hole_punching import HolePuncher
 from p2pfl_torrent.overlay.reach.reachability_check import ReachabilityCheck, Verdict
 from p2pfl_torrent.peer.bootstrap_node import serve_bootstrap
 from p2pfl_torrent.peer.network import connectivity
+from p2pfl_torrent.peer.network.link_meters import SpreadMeter
 from p2pfl_torrent.peer.network.path_check import NO_PATH, PathCheck
 from tests.overlay.connection.test_interop import a_stock_host
 from tests.peer.swarms import (
@@ -211,6 +213,72 @@ async def test_a_member_relays_for_no_stranger(admission: str) -> None:
             with pytest.raises(DialError, match="does not speak"):
                 await request_from_relay(stranger, public.id, request)
         nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("count", [3, 5])
+@pytest.mark.parametrize("relay", [False, True], ids=["no relay", "the relay leaves first"])
+async def test_hidden_members_leave_soon_after_the_open_one(relay: bool, count: int) -> None:
+    async def train(member: Member, round: int) -> None:
+        await trio.sleep(8 + member.number)  # long enough for members to suspect each other
+
+    sections = {"topology": {"type": "mesh"}}
+    public = Member(config(count, [], "", {"network": {"relay": relay}, **sections}), 1)
+    async with running(public, before_exchange=train):
+        await until(lambda: bool(public.peer.addrs))
+        numbers = range(2, count + 1)
+        hidden = [hidden_member(n, public.peer.addrs, count=count, **sections) for n in numbers]
+        async with running(*hidden, before_exchange=train):
+            await public.done.wait()
+            with trio.fail_after(5):
+                await all_done(hidden)
+    for member in hidden:
+        assert member.reports[-1].model_hash == public.reports[-1].model_hash
+        assert FINAL_MODEL not in [event.topic for event in member.events_of(WarningIssued)]
+        assert not any(event.reason for event in member.events_of(ReachabilityChanged))
+
+
+async def test_a_mesh_without_a_relay_begins_at_once_and_probes_only_paths(monkeypatch) -> None:
+    probed = set()
+    probe = SpreadMeter._probe_one
+
+    async def note_probe(meter: SpreadMeter, neighbour: PeerId, size: int) -> float:
+        probed.add((meter._exchange.machine.local, neighbour))
+        return await probe(meter, neighbour, size)
+
+    monkeypatch.setattr(SpreadMeter, "_probe_one", note_probe)
+    sections = {"topology": {"type": "mesh"}, "federate": {"mode": "auto"}}
+    public = Member(config(3, [], "", {"network": {"relay": False}, **sections}), 1)
+    async with running(public):
+        await until(lambda: bool(public.peer.addrs))
+        hidden = [hidden_member(n, public.peer.addrs, count=3, **sections) for n in (2, 3)]
+        async with running(*hidden):
+            with trio.fail_after(10):
+                await until(lambda: bool(public.reports))
+    assert probed  # a probe without an answer would make the first update lossy
+    assert all(public.id in pair for pair in probed)
+
+
+@pytest.mark.filterwarnings("ignore::p2pfl_torrent.P2PFLWarning")
+async def test_a_member_behind_a_lost_relay_is_not_reported_as_failed() -> None:
+    async def hold_round_2(member: Member, round: int) -> None:
+        if round == 2 and member.number != 1:
+            await trio.sleep_forever()
+
+    def warnings() -> list[str]:
+        messages = [event.message for event in first.events_of(WarningIssued)]
+        return [each for each in messages if "does not answer" in each]
+
+    async with bootstrap_nodes(1, 1e7) as nodes, trio.open_nursery() as nursery:
+        [node] = nodes
+        first, second = (hidden_member(number, [node]) for number in (1, 2))
+        for member in (first, second):
+            nursery.start_soon(member.take_part, hold_round_2)
+        await until(lambda: bool(first.reports and second.reports))
+        nodes[node].cancel()
+        await until(lambda: bool(warnings()))
+        nursery.cancel_scope.cancel()
+    assert "It may still run, but no relay connects the two sites" in warnings()[0]
+    assert "That site's output" not in warnings()[0]
 
 
 async def test_all_sites_stop_before_round_1_if_two_have_no_path() -> None:
