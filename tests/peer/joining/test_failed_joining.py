@@ -3,7 +3,8 @@
 import inspect
 import sys
 import threading
-from contextlib import AsyncExitStack, contextmanager, suppress
+import time
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -11,7 +12,7 @@ import torch
 import trio
 
 import p2pfl_torrent
-from p2pfl_torrent import AsyncPeer, Peer
+from p2pfl_torrent import AsyncPeer, P2PFLWarning, Peer
 from p2pfl_torrent.peer import peer_runner
 from p2pfl_torrent.peer.member.swarm_member import SwarmMember
 from tests.example_counts import scaled
@@ -32,6 +33,7 @@ class Awaits:
         self.places = {}
         self.task = None
         self.failed_at = None
+        self.on_failure = lambda: None
         self._failing = failing
 
     def _on_call(self, frame, event, argument):
@@ -46,6 +48,7 @@ class Awaits:
             self.places[place] = None
             if place == self._failing:
                 self.failed_at = trio.current_time()
+                self.on_failure()
                 raise InjectedError  # which also ends the tracing
 
     @contextmanager
@@ -59,8 +62,9 @@ class Awaits:
             sys.settrace(before)
 
 
-async def join_with(awaits):
-    """Let a peer join one that waits. Returns the seconds from any error to the peer's end."""
+@asynccontextmanager
+async def waiting_peer():
+    """Yield a peer that waits for a second one."""
 
     async def wait_for_newcomer():
         async with first:
@@ -70,12 +74,20 @@ async def join_with(awaits):
         first = AsyncPeer({"peers": 2}, torch.nn.Linear(2, 2))
         nursery.start_soon(wait_for_newcomer)
         await until(lambda: bool(first.addrs))
+        yield first
+        nursery.cancel_scope.cancel()
+
+
+async def join_with(awaits):
+    """Let a peer join one that waits. Returns the seconds from any error to the peer's end."""
+    async with waiting_peer() as first:
         newcomer = AsyncPeer({"peers": 2, "address": first.addrs}, torch.nn.Linear(2, 2))
-        async with AsyncExitStack() as stack:
-            with suppress(InjectedError), awaits.watched():
-                await stack.enter_async_context(newcomer)
-            ended_at = trio.current_time()
-            nursery.cancel_scope.cancel()
+        with trio.CancelScope() as scope:
+            async with AsyncExitStack() as stack:
+                with suppress(InjectedError), awaits.watched():
+                    await stack.enter_async_context(newcomer)
+                ended_at = trio.current_time()
+                scope.cancel()
     return None if awaits.failed_at is None else ended_at - awaits.failed_at
 
 
@@ -92,6 +104,72 @@ async def test_an_error_at_any_await_ends_the_joining_within_seconds():
     assert len(sound.places) > 50
     assert len(fired) > len(places) / 2  # the others depend on the order of the tasks
     assert {place: each for place, each in fired.items() if each > LIMIT} == {}
+
+
+def join_blocking(awaits, address):
+    """As ``join_with``, for a ``Peer``."""
+    newcomer = Peer({"peers": 2, "address": address}, torch.nn.Linear(2, 2))
+    run = newcomer._thread._run_peer
+    failed_at = []
+
+    @asynccontextmanager
+    async def run_watched(*arguments):
+        async with AsyncExitStack() as stack:
+            with awaits.watched():
+                await stack.enter_async_context(run(*arguments))
+            yield
+
+    awaits.on_failure = lambda: failed_at.append(time.monotonic())
+    newcomer._thread._run_peer = run_watched
+    with suppress(InjectedError), newcomer:
+        assert not failed_at, "the error was lost"
+        newcomer.stop()
+    assert not newcomer._thread.is_abandoned
+    return time.monotonic() - failed_at[0] if failed_at else None
+
+
+@pytest.mark.slow
+@pytest.mark.real_time
+@pytest.mark.filterwarnings("ignore::p2pfl_torrent.P2PFLWarning")
+async def test_an_error_at_any_await_ends_a_blocking_peer_with_all_its_tasks():
+    async def join(awaits):
+        async with waiting_peer() as first:
+            return await trio.to_thread.run_sync(join_blocking, awaits, first.addrs)
+
+    await join(sound := Awaits())
+    places = list(sound.places)[:: -max(1, len(sound.places) // scaled(6))]
+
+    seconds = {place: await join(Awaits(place)) for place in places}
+
+    fired = {place: each for place, each in seconds.items() if each is not None}
+    assert len(fired) > len(places) / 2
+    assert {place: each for place, each in fired.items() if each > LIMIT} == {}
+
+
+async def test_an_async_peer_names_the_error_and_the_task_that_holds_it_back(monkeypatch):
+    may_end = trio.Event()
+
+    async def hanging_disk():
+        with trio.CancelScope(shield=True):
+            await may_end.wait()
+
+    async def fail_while_the_disk_hangs(member):
+        member._nursery.start_soon(hanging_disk)
+        raise InjectedError("its cause")
+
+    async def join():
+        with pytest.raises(InjectedError):
+            async with AsyncPeer({"peers": 2}, torch.nn.Linear(2, 2)):
+                pass
+
+    monkeypatch.setattr(SwarmMember, "join", fail_while_the_disk_hangs)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(join)
+        try:
+            with pytest.warns(P2PFLWarning, match="its cause.*hanging_disk") as issued:
+                await until(lambda: bool(issued))
+        finally:
+            may_end.set()
 
 
 def test_a_task_that_cannot_be_cancelled_does_not_hold_the_error_back(monkeypatch):
