@@ -7,7 +7,6 @@ read with its own decoder, and the result is compared with what the peer has tra
 from __future__ import annotations
 
 import math
-from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
@@ -101,7 +100,6 @@ class Arithmetic:
         self._layout = plan.layout
         self._chunks = range(len(plan.layout.chunks))
         self._step = step
-        self._last_level = Level.TOTAL if plan.terms.topology.groups > 1 else Level.GROUP
         self._sent: dict[UpdateId, Sent] = {}
         self._own: dict[tuple[PeerId, int], UpdateId] = {}
         self._wiped: set[UpdateId] = set()  # updates that their owners have lost with the disk
@@ -110,8 +108,6 @@ class Arithmetic:
         self._models: dict[PeerId, _Model] = {}
         self._states: dict[bytes, Arrays] = {}
         self._counted: dict[tuple[int, bytes], dict[int, Counted]] = {}  # by result's hash
-        self._holders: defaultdict[tuple[int, bytes], set[PeerId]] = defaultdict(set)  # likewise
-        self._undecided: dict[PeerId, frozenset[int]] = {}  # of each peer's last round
         self._carried: dict[tuple[PeerId, int], set[int]] = {}  # chunks, by owner and round
 
     def _values(self, arrays: Arrays, chunk: int, suffix: str = "") -> Vector:
@@ -205,16 +201,6 @@ class Arithmetic:
         return (
             self._values(base, chunk) * self._values(is_omitted, chunk) * manifest.header.is_change
         )
-
-    def _confirmed_depth(self, update: UpdateId, chunk: int) -> int:
-        """Return the least depth of an update in a chunk's confirmed averages; 0 without any."""
-        round, level = self._sent[update].round, self._last_level
-        signed: defaultdict[bytes, list[Manifest]] = defaultdict(list)
-        for each in self._averages.values():
-            if (each.round, each.level) == (round, level) and chunk in each.sources:
-                signed[each.entries[chunk].blocks].append(each)
-        confirmed = (each[0].update for each in signed.values() if len(each) > 1)
-        return min((self._updates_in(each, chunk).get(update, 0) for each in confirmed), default=0)
 
     def _check_sent(self, error: Vector, meant: Vector, weights: StoredWeights, round: int) -> None:
         compression, privacy = self._layout.compression, self._plan.terms.privacy
@@ -354,9 +340,7 @@ class Arithmetic:
                 if _differ(self._values(state, chunk, suffix), expected, EXACT):
                     what = "moments" if suffix else "weights"
                     raise WrongValues(f"the new {what} of chunk {chunk} are wrong")
-        self._undecided[disk.name] = close.undecided
         self._counted.setdefault((close.round, merged.model_hash), counted)
-        self._holders[close.round, merged.model_hash].add(disk.name)
         self._counts_nothing_twice(close.round, merged.start_hash, counted)
 
     def _counts_nothing_twice(
@@ -391,7 +375,7 @@ class Arithmetic:
                 return None, updates
         rows, weights, boosts = [], [], []
         updates = {}
-        is_sealed = MODES[self._plan.terms.mode].has_seals
+        is_sealed = MODES[self._plan.terms.mode].has_common_model
         for each in close.contributions:
             if chunk not in each.chunks:
                 if chunk in each.wanted and not is_sealed:
@@ -454,43 +438,25 @@ class Arithmetic:
         counted = self._counted.get((report.round, state_hash))
         is_common = report.next_round > self._plan.terms.rounds.total
         may_lose = is_common or (report.late and not report.owners) or update in self._wiped
-        needs_base = self._layout.compression.needs_base
-        holders = self._holders[report.round, state_hash]
-        holders.add(peer)
-        will_win = 2 * len(holders) > max(1, report.members)
         carried = self._carried[peer, report.round] = set()
         for chunk in self._chunks:
             added = weights[chunk] - common[chunk]
-            has_counted = is_here = counted is not None and update in counted[chunk]
-            # Other members may have an average that has not arrived, and add changes to it.
-            is_unsure = needs_base and not is_common and not (counted and counted[chunk])
-            if is_unsure and update is not None:
-                has_counted = self._confirmed_depth(update, chunk) > 0
-            if update is not None and counted and counted[chunk] and report.owners:
-                has_counted |= not is_common and self._is_in_known_result(update, chunk, known)
-                has_counted |= chunk in self._undecided[peer]
+            has_counted = counted is not None and update in counted[chunk]
             if added.any():
                 carried.add(chunk)
-                if will_win:  # so the averages that only others have are given up
-                    has_counted = is_here or chunk in self._undecided.get(peer, ())
             if update is None or has_counted or not self._may_carry(chunk):
                 if added.any():
                     raise WrongValues(f"a peer kept a change of chunk {chunk} that it must not")
-            elif added.any() or not (may_lose or is_unsure):
+            elif added.any() or not (may_lose or self._lacks_copy(report.round, chunk, known)):
                 sent = self._sent[update]
                 if _differ(added, sent.values[chunk] - sent.base[chunk], EXACT):
                     raise WrongValues(f"a peer lost its change of chunk {chunk}")
 
-    def _is_in_known_result(self, update: UpdateId, chunk: int, known: UpdateRegistry) -> bool:
-        """Whether known manifests show that an average which members could take has an update."""
-
-        def has_update(manifest: Manifest) -> bool:
-            sources = manifest.sources.get(chunk, ())
-            copies = (self._averages[s] for s in sources if s in self._averages and s in known)
-            return update in sources or any(map(has_update, copies))
-
-        results = (each for each in self._averages.values() if each.level is self._last_level)
-        return any(has_update(each) for each in results if each.update in known)
+    def _lacks_copy(self, round: int, chunk: int, known: UpdateRegistry) -> bool:
+        """Whether a peer lacks the manifest of a copy in a total, which may have its update."""
+        manifests = (each.manifest for each in known if each.manifest.round == round)
+        totals = (each for each in manifests if each.level is Level.TOTAL)
+        return any(copy not in known for each in totals for copy in each.sources.get(chunk, ()))
 
     def _may_carry(self, chunk: int) -> bool:
         terms, first = self._plan.terms, self._layout.chunks[chunk].slices[0]

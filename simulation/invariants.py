@@ -141,10 +141,10 @@ class Invariants:
         if limit is None or process.now <= limit:
             return
         idle = min(process.now - limit, self.network.now - process.receives_until)
-        if process.machine.route.has_seals:  # a decider and its successor may both have failed
+        has_seals = process.machine.route.has_common_model
+        if has_seals:  # a decider and its successor may both have failed
             idle -= 2 * grace_seconds(self.terms.exchange_timeout)
-        has_overtime = self.network.layout.compression.is_layered or process.machine.route.has_seals
-        if not has_overtime or idle > IDLE_OVERTIME:
+        if not has_seals or idle > IDLE_OVERTIME:
             raise self._violation(process, "a peer waits past its deadline and the extension")
 
     def opens_by_quorum(self, process: SimulatedProcess, event: DeadlineSet) -> None:

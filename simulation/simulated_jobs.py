@@ -42,7 +42,8 @@ async def do_job(job: ev.Job, node: SimulatedNode, merger: RoundMerger) -> list[
         tasks = (task._replace(sources=task.sources[1:], check=None) for task in job.tasks)
         job = replace(job, tasks=tuple(tasks))
     start = node.start
-    averages, start_hash = await merger.average(job, node.start_hash)
+    start_hash = node.start_hash
+    averages = await merger.average(job)
     versions = [averages] if node.cheat != "shift" or not averages else []
     if node.cheat in ("shift", "double") and averages:
         versions.insert(0, shifted(averages, layout_at(node.machine.layout, job.level), start))

@@ -92,10 +92,6 @@ class SimulatedStream:
     )
 
 
-async def _fetch_nothing(*_: object) -> None:
-    return None
-
-
 class SimulatedNetwork:
     """Peers, the links between them, and the virtual time.
 
@@ -336,7 +332,7 @@ class SimulatedNetwork:
     def _plain_merger(self, node: SimulatedNode) -> RoundMerger:
         """Return a merger for a node that runs no rounds of its own, and has only its start."""
         weights = StoredWeights({node.machine.round - 1: (node.start_hash, node.start or {})})
-        storage = SimulatedStorage(self.plan, node, weights, _fetch_nothing, random.Random(0))
+        storage = SimulatedStorage(self.plan, node, weights, random.Random(0))
         return RoundMerger(self.context(node, storage, FunctionRanker(lambda *_: [])))
 
     @cached_property

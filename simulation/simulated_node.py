@@ -124,8 +124,8 @@ class SimulatedNode:
         """Take over the disk of the peer's previous process, and yield the machine's events."""
         self.disk = disk = old.disk
         if disk.finished:
-            yield ev.Restarted(max(disk.finished) + 1, disk.merged_in)
-        if self.machine.route.has_seals:
+            yield ev.Restarted(max(disk.finished) + 1)
+        if self.machine.route.has_common_model:
             yield ev.SealsRestored(disk.weights.last_seal, disk.weights.own_seal)
         self.manifests, self.blocks, self.complete = old.manifests, old.blocks, old.complete
         size = self.machine.layout.num_files

@@ -13,7 +13,6 @@ import numpy as np
 from p2pfl_torrent.core.model.chunking import TensorSlice, slice_of
 from p2pfl_torrent.core.model.server_optimizers import SliceWriter
 from p2pfl_torrent.core.model.tensors import NUMPY_DTYPES, Array, Arrays, ModelSpec, model_hash
-from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.context import FileParts, MeasureChanges
 from p2pfl_torrent.core.round.plan import Plan
 from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk
@@ -21,9 +20,6 @@ from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
 
 _T = TypeVar("_T")
 _Item = TypeVar("_Item")
-
-Fetch = Callable[[bytes, Collection[PeerId], bool], Awaitable[Arrays | None]]
-"""Does what ``Storage.fetch_start`` does."""
 
 
 class Updates(Protocol):
@@ -99,14 +95,12 @@ class SimulatedStorage:
         plan: Plan,
         updates: Updates,
         weights: StoredWeights,
-        fetch: Fetch,
         rng: Random,
         pause: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         self.weights = weights
         self._plan = plan
         self._updates = updates
-        self._fetch = fetch
         self._rng = rng
         self._pause = pause
 
@@ -153,11 +147,6 @@ class SimulatedStorage:
 
     async def base(self, manifest: Manifest) -> Arrays | None:
         return self.weights.find(manifest.header.base_hash)
-
-    async def fetch_start(
-        self, base_hash: bytes, owners: Collection[PeerId], *, is_patient: bool
-    ) -> Arrays | None:
-        return await self._fetch(base_hash, owners, is_patient)
 
     def read(self, update: UpdateId, chunk: int) -> bytes:
         return self._updates.read(update, chunk)

@@ -7,15 +7,15 @@ up are the code of real peers. Subclasses decide what it learns, and how it know
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from random import Random
 
 from msgspec.structs import replace
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
-from p2pfl_torrent.core.exchange.state_votes import FINAL_PATIENCE, Derivation
-from p2pfl_torrent.core.exchange.waiting import Patience, transfer_seconds
+from p2pfl_torrent.core.exchange.state_votes import FINAL_PATIENCE
+from p2pfl_torrent.core.exchange.waiting import Patience
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.lifecycle.runtime import OwnState, TakenState
 from p2pfl_torrent.core.membership.activity import Activity
@@ -23,13 +23,12 @@ from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.model_votes import MAX_ASKED, Claim
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.round.context import FETCH_SHARE, Context, MeasureChanges
+from p2pfl_torrent.core.round.context import Context, MeasureChanges
 from p2pfl_torrent.core.round.overlapped_rounds import choose_rounds
 from p2pfl_torrent.core.round.round_merger import MergedRound
 from p2pfl_torrent.core.round.round_runner import RoundRunner
 from p2pfl_torrent.core.round_report import TAKEN, RoundReport
 from p2pfl_torrent.core.secure_sums.secure_rounds import SecureRounds
-from p2pfl_torrent.core.transfer.manifest import UpdateId
 from p2pfl_torrent.core.user_events import PeerEvent
 from p2pfl_torrent.core.value_sums.places import Stage
 from simulation.coroutines import run_task, start_task, suspend
@@ -68,7 +67,6 @@ class TrainingPeer(ABC):
         self._plan = network.plan
         self._start = start
         self._rng = rng
-        self._contained: dict[PeerId, tuple[bytes, ...]] = {}
         self.life = node.life = Lifecycle(
             self,
             node.machine,
@@ -79,9 +77,7 @@ class TrainingPeer(ABC):
             recent_members=self.disk.recent_members,
             sums=sums,
         )
-        self._storage = SimulatedStorage(
-            self._plan, node, self.disk.weights, self._fetch_start, rng, self._averaging
-        )
+        self._storage = SimulatedStorage(self._plan, node, self.disk.weights, rng, self._averaging)
         context = network.context(node, self._storage, FunctionRanker(self._ranks), sums)
         self._rounds = self._make_rounds(context)
         node.rounds = self._rounds
@@ -196,25 +192,13 @@ class TrainingPeer(ABC):
         for peer, life in (await self._ask(asked, patience)).items():
             if not life.is_waiting:
                 claims[peer] = life.round, life.base_hash
-                self._contained[peer] = life.machine.contained_updates()
         return claims
-
-    async def ask_derivations(
-        self, members: Sequence[PeerId], round: int, patience: float
-    ) -> Mapping[PeerId, Derivation]:
-        """See ``Runtime.ask_derivations``."""
-        lives = (await self._ask(members, patience)).items()
-        return {peer: life.derivations[round] for peer, life in lives if round in life.derivations}
 
     async def _ask(self, asked: Sequence[PeerId], patience: float) -> dict[PeerId, Lifecycle]:
         """Return the members that answer a request."""
         network, local = self._network, self.node.name
         await self._answers(asked, patience)
         return {p: network.nodes[p].life for p in asked if network.is_answering(local, p)}
-
-    def contained_at(self, member: PeerId) -> tuple[bytes, ...]:
-        """See ``Runtime.contained_at``."""
-        return self._contained.get(member, ())
 
     # --- weights from other members ----------------------------------------------------------
 
@@ -241,22 +225,12 @@ class TrainingPeer(ABC):
         holders: Callable[[], Sequence[PeerId]],
         base_hash: bytes,
         patience: float,
-        *,
-        is_hurried: bool = False,
     ) -> dict[str, Array] | None:
         """See ``Runtime.fetch_by_patches``. They are assumed to have ``PATCH_SHARE`` of a model."""
         if not (self._plan.shares_averages and self._plan.layout.compression.is_layered):
             return None
         state = await self._fetch_from(holders()[0], base_hash, self.now() + patience, PATCH_SHARE)
         return None if state is None else dict(state)
-
-    async def _fetch_start(
-        self, base_hash: bytes, owners: Collection[PeerId], is_patient: bool
-    ) -> Arrays | None:
-        share = 1 if is_patient else FETCH_SHARE
-        seconds = transfer_seconds(self.life.round_terms, self._plan.state.nbytes, share)
-        others = [owner for owner in owners if owner != self.node.name]
-        return await self.fetch_state(lambda: others, base_hash, self.now() + seconds)
 
     async def _fetch_from(
         self, peer: PeerId, base_hash: bytes, until: float, share: float = 1.0
@@ -313,7 +287,6 @@ class TrainingPeer(ABC):
         last = taken.round - 1
         self.disk.weights.last_seal = b""
         self.disk.finished[last] = TAKEN, self._storage.save(last, taken.arrays)
-        self.disk.merged_in.update(dict.fromkeys(map(UpdateId, taken.contained), last))
 
     async def record_merged(self) -> None:
         """See ``Runtime.record_merged``."""

@@ -19,7 +19,6 @@ from p2pfl_torrent.core.exchange.state_votes import MAX_EXTENSIONS
 from p2pfl_torrent.core.exchange.waiting import Patience
 from p2pfl_torrent.core.lifecycle.join_procedure import JoinProcedure
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
-from p2pfl_torrent.core.lifecycle.model_check import OTHER_RESULT
 from p2pfl_torrent.core.lifecycle.own_activity import STUCK
 from p2pfl_torrent.core.lifecycle.stranding import until_stranded
 from p2pfl_torrent.core.membership.activity import Activity, Task
@@ -29,6 +28,7 @@ from p2pfl_torrent.core.model.drift_correction import next_controls
 from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.model_votes import Claim
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.round.arithmetic_faults import OTHER_RESULT
 from p2pfl_torrent.core.round.context import Context, MeasureChanges
 from p2pfl_torrent.core.round.round_merger import MergedRound
 from p2pfl_torrent.core.round.round_runner import ExchangeResult, RecordRound, RoundRunner

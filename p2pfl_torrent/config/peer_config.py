@@ -13,7 +13,6 @@ import msgspec
 import yaml
 
 from p2pfl_torrent.config.auto_mode import choose
-from p2pfl_torrent.config.chunk_plan import compression_of
 from p2pfl_torrent.config.combination_checks import check_config
 from p2pfl_torrent.config.key_validation import check_keys, flatten, merge_keys, readable_error
 from p2pfl_torrent.config.metric_settings import metric_warnings, with_usual_direction
@@ -395,7 +394,6 @@ def config_warnings(config: PeerConfig) -> Iterator[str]:
     yield from learning_warnings(config)
     yield from metric_warnings(config)
     yield from privacy_warnings(config)
-    yield from _robustness_warnings(config)
     yield from _graph_warnings(config)
     if problem := missing_members(config):  # round 1 still begins after federate.join_timeout
         yield problem
@@ -418,21 +416,6 @@ def _graph_warnings(config: PeerConfig) -> Iterator[str]:
             f"The nodes of topology {config.topology.type!r} are text, so {nodes[0]!r} comes "
             f"before {nodes[1]!r} among the members. To order them by number in a new swarm, make "
             "them integers, for example with nodetype=int in networkx.read_edgelist."
-        )
-
-
-def _robustness_warnings(config: PeerConfig) -> Iterator[str]:
-    federate = config.federate
-    is_robust = make_aggregator(federate.aggregator).combine is not None
-    has_lossy_averages = federate.mode == "reduce" and not compression_of(config).is_exact
-    if has_lossy_averages and (is_robust or federate.clip_norm):
-        defence = federate.aggregator if is_robust else "federate.clip_norm"
-        is_one_enough = federate.client_num == 2 or config.topology.type == "groups"
-        members = "one dishonest member" if is_one_enough else "two dishonest members"
-        yield (
-            f"With chunk.compression: {config.chunk.compression} in the mode reduce, {members} "
-            f"can replace the model despite {defence}. "
-            "Set chunk.compression: none, or federate.mode: swarm."
         )
 
 

@@ -1,4 +1,4 @@
-"""The votes by which a peer decides whose model it takes, or whose merge it follows.
+"""The votes by which a peer decides whose model it takes.
 
 Each rule gets the number of members that may vote, and the claims of those that have. Any claim may
 be a lie. A vote is pending while the claims that are missing could still change its result. No rule
@@ -7,11 +7,8 @@ waits: its caller says when a pending vote ends, and what the peer does then.
 =======================  ====================================  ===================================
 Rule                     Decides                               A pending vote ends
 =======================  ====================================  ===================================
-``vote_on_start``        the start weights of leads' averages  with the round
-``vote_on_merge``        whether to follow a cut merge         at the round's deadline
-``vote_on_repair``       the start after a wrong computation   when the members have been asked
 ``vote_on_state``        the weights with which to catch up    when the members have been asked
-``vote_on_majority``     any model, if influence is limited    with the round, or with ``linger``
+``vote_on_majority``     any model, if influence is limited    with ``linger``
 ``vote_on_final``        the model with which a peer leaves    after half of ``linger``
 =======================  ====================================  ===================================
 """
@@ -22,13 +19,11 @@ import math
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from enum import Enum, auto
-from typing import NamedTuple
 
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.poll import Poll
 
 MAX_ASKED = 8  # members asked at once, a sufficient sample of a swarm of any size
-SECONDED = 2  # members; fewer could be one that lies
 
 Models = Mapping[PeerId, bytes]
 """For each member that has voted, the hash of the weights that it claims to have."""
@@ -60,43 +55,14 @@ def vote_on_majority(model: bytes, members: int, claims: Models) -> Verdict:
     return _verdict(votes, members // 2 + 1, members - len(claims))
 
 
-def vote_on_start(start: bytes, members: int, claims: Models) -> Verdict:
-    """Decide whether averages may be read with the start weights that their leads have named.
-
-    One member may lead most chunks, and its checkers do not sign what it names. So these weights
-    need two members that have trained from them, unless no other weights have two either.
-    """
-    counts = Counter(claims.values())
-    missing = members - len(claims)
-    verdict = _verdict(counts.pop(start, 0), SECONDED, missing)
-    rival = _verdict(max(counts.values(), default=0), SECONDED, missing)
-    if verdict is Verdict.WON or rival is Verdict.LOST:
-        return Verdict.WON
-    return Verdict.LOST if (verdict, rival) == (Verdict.LOST, Verdict.WON) else Verdict.PENDING
-
-
-def vote_on_repair(model: bytes, members: int, claims: Models) -> Verdict:
-    """Decide whether a peer replaces its model by another that came from the same updates.
-
-    Half of the members must have that model. It loses if the other half is known to have one with a
-    lower hash, so that two halves do not swap their models.
-    """
-    counts = Counter(claims.values())
-    if any(other < model and 2 * count >= members for other, count in counts.items()):
-        return Verdict.LOST
-    return _verdict(counts[model], math.ceil(members / 2), members - len(claims))
-
-
-def vote_on_final(
-    model: bytes, members: int, claims: Models, num_updates: Mapping[bytes, int]
-) -> Verdict:
+def vote_on_final(model: bytes, members: int, claims: Models) -> Verdict:
     """Decide whether a model is the ``leading_model`` of all members.
 
-    A tie stays pending until all have voted, since each claim can change ``num_updates``.
+    A possible tie stays pending until all have voted.
     """
     missing = members - len(claims)
     if not missing:
-        return Verdict.WON if model == leading_model(claims, num_updates) else Verdict.LOST
+        return Verdict.WON if model == leading_model(claims) else Verdict.LOST
     counts = Counter(claims.values())
     lead = counts.pop(model, 0) - max(counts.values(), default=0)
     if abs(lead) <= missing:
@@ -104,45 +70,9 @@ def vote_on_final(
     return Verdict.WON if lead > 0 else Verdict.LOST
 
 
-def leading_model(claims: Models, num_updates: Mapping[bytes, int]) -> bytes:
-    """Return the most common model; of equals, the one with the most updates, then the lowest.
-
-    Args:
-        num_updates: how many updates each model contains; 0 if it is not listed.
-    """
-    leaders = Poll(claims.items()).leaders
-    return min(leaders, key=lambda model: (-num_updates.get(model, 0), model))
-
-
-# --- a neighbour's merge -------------------------------------------------------------------------
-
-
-class CutMerge(NamedTuple):
-    """What a peer knows of a neighbour's merge that lacks a part of the round.
-
-    Attributes:
-        arrived: the number of chunks that are here, of updates of neither of the two.
-        merged: the number of those chunks that the merge has.
-        is_over: whether the deadline has ended the round here, too.
-    """
-
-    arrived: int
-    merged: int
-    is_over: bool
-
-
-def vote_on_merge(merge: CutMerge, neighbours: int, claims: Mapping[PeerId, bool]) -> Verdict:
-    """Decide whether a peer may follow such a merge. One member must not choose what others merge.
-
-    Args:
-        neighbours: the number of the peer's other neighbours. Without any, all updates come through
-            the only one, which could withhold them in any case.
-        claims: for each other member that has closed the round, whether it confirms the cut.
-    """
-    if 2 * merge.merged < merge.arrived:
-        return Verdict.LOST
-    is_won = merge.is_over or not neighbours or any(claims.values())
-    return Verdict.WON if is_won else Verdict.PENDING
+def leading_model(claims: Models) -> bytes:
+    """Return the most common model; of equals, the one with the lowest hash."""
+    return min(Poll(claims.items()).leaders)
 
 
 # --- rounds, and the weights with which to catch up ----------------------------------------------

@@ -381,7 +381,7 @@ class AverageRejected:
         round: the round of the averages.
         chunks: the number of chunks.
         reason: what was wrong with them.
-        used: whether they went into the model nevertheless, as a delegate's wrong copies do.
+        used: whether they went into the model nevertheless, as in a swarm of two.
     """
 
     member: PeerId

@@ -10,7 +10,6 @@ import pytest
 
 from p2pfl_torrent.core.model_votes import (
     Claim,
-    CutMerge,
     Verdict,
     leading_model,
     quorum_round,
@@ -18,9 +17,6 @@ from p2pfl_torrent.core.model_votes import (
     rank_states,
     vote_on_final,
     vote_on_majority,
-    vote_on_merge,
-    vote_on_repair,
-    vote_on_start,
     vote_on_state,
 )
 from p2pfl_torrent.core.peers import PeerId
@@ -69,27 +65,10 @@ def test_of_equal_claims_the_first_member_decides() -> None:
     assert [base_hash for _, base_hash, _ in found] == [told[peer][1] for peer in near_first]
 
 
-def test_a_tie_between_final_models_goes_to_the_most_updates_and_then_the_lowest_hash() -> None:
-    votes = {"a": b"x", "b": b"y", "c": b"z"}
-    assert leading_model(votes, {}) == b"x"
-    assert leading_model(votes, {b"x": 1, b"y": 2, b"z": 1}) == b"y"
-    assert leading_model(votes | {"d": b"z"}, {b"x": 1, b"y": 9, b"z": 1}) == b"z"
-
-
-MERGES = {
-    "one member cuts the round early": ({}, 1, {}, Verdict.PENDING),
-    "the deadline has passed": ({"is_over": True}, 1, {}, Verdict.WON),
-    "another member has cut it too": ({}, 1, {"other": True}, Verdict.WON),
-    "another member has merged what it omits": ({}, 1, {"other": False}, Verdict.PENDING),
-    "it is the only neighbour": ({}, 0, {}, Verdict.WON),
-    "most chunks are omitted": ({"merged": 4, "is_over": True}, 1, {"other": True}, Verdict.LOST),
-}
-
-
-@pytest.mark.parametrize(("facts", "neighbours", "votes", "expected"), MERGES.values(), ids=MERGES)
-def test_which_cut_merge_a_peer_may_follow(facts, neighbours, votes, expected) -> None:
-    merge = CutMerge(arrived=10, merged=5, is_over=False)._replace(**facts)
-    assert vote_on_merge(merge, neighbours, votes) is expected
+def test_a_tie_between_final_models_goes_to_the_lowest_hash() -> None:
+    votes = {"a": b"y", "b": b"x", "c": b"z"}
+    assert leading_model(votes) == b"x"
+    assert leading_model(votes | {"d": b"z"}) == b"z"
 
 
 # --- every order of arrival, against naive twins that see all claims ------------------------------
@@ -102,31 +81,19 @@ def has_majority(model, models):
     return models.count(model) > len(models) / 2
 
 
-def is_seconded_or_unrivalled(model, models):
-    return models.count(model) > 1 or len(set(models)) == len(models)
-
-
-def is_the_lowest_half(model, models):
-    halves = sorted(each for each in models if models.count(each) >= len(models) / 2)
-    return halves[:1] == [model]
-
-
 def has_quorum(model, models):
     return models.count(model) >= len(models) / 2
 
 
-def is_most_common(model, models, fullest=HONEST[1]):
-    """Whether a model has the most votes. ``fullest`` has more updates than all others."""
+def is_most_common(model, models, winner_of_ties=None):
     most = max(map(models.count, models))
     tied = sorted(each for each in models if models.count(each) == most)
-    return model == (fullest if fullest in tied else tied[0])
+    return model == (winner_of_ties if winner_of_ties in tied else tied[0])
 
 
 TWINS = {
-    "final": (partial(vote_on_final, num_updates={HONEST[1]: 1}), is_most_common),
+    "final": (vote_on_final, is_most_common),
     "majority": (vote_on_majority, has_majority),
-    "start": (vote_on_start, is_seconded_or_unrivalled),
-    "repair": (vote_on_repair, is_the_lowest_half),
     "state": (partial(vote_on_state, quorum=0.5), has_quorum),
 }
 
@@ -145,8 +112,8 @@ def possible_results(twin, model, arrived, members):
     missing = members - len(arrived)
     models = {model, *arrived, b"0", *(b"new %d" % number for number in range(missing))}
     twins = [twin]
-    if twin is is_most_common and missing:  # their claims also list the updates
-        twins = [partial(twin, fullest=each) for each in models]
+    if twin is is_most_common and missing:  # no tie is decided before all have voted
+        twins = [partial(twin, winner_of_ties=each) for each in models]
     rests = product(models, repeat=missing)
     return {each(model, [*arrived, *rest]) for rest in rests for each in twins}
 
@@ -161,8 +128,6 @@ def test_a_vote_is_decided_exactly_when_no_missing_claim_can_change_it(name) -> 
             expected = {(True,): Verdict.WON, (False,): Verdict.LOST}.get(
                 tuple(results), Verdict.PENDING
             )
-            if name == "repair" and 2 * arrived.count(model) == len(order) > count:
-                expected = Verdict.WON  # only a known other half wins the tie
             assert rule(model, len(order), dict(enumerate(arrived))) is expected, (
                 model,
                 order,

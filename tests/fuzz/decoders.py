@@ -45,7 +45,6 @@ from p2pfl_torrent.core.model.compression import Compression
 from p2pfl_torrent.core.model.tensors import NUMPY_DTYPES, Array, ModelSpec, TensorSpec
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.patches import decode_patch
-from p2pfl_torrent.core.routes.named_files import chunks_of
 from p2pfl_torrent.core.seals.seal import decode_seal
 from p2pfl_torrent.core.transfer import messages as m
 from p2pfl_torrent.core.transfer.average_manifest import (
@@ -151,8 +150,9 @@ def availability(data: bytes) -> None:
 
 
 def seal(data: bytes) -> None:
-    for named in decode_seal(data, SWARM, accept_any_signature).seal.updates:
-        chunks_of(named, 9)
+    seal = decode_seal(data, SWARM, accept_any_signature).seal
+    seal.check_layout(len(seal.averages) or 9)
+    seal.named_averages()
 
 
 def manifest(data: bytes) -> None:

@@ -11,14 +11,12 @@ import trio
 import trio.testing
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
-from p2pfl_torrent.core.exchange.state_votes import Derivation
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.drivers.interfaces import EdgeClosedError
 from p2pfl_torrent.protocols.state_protocol import (
     GetState,
     NoState,
     State,
-    request_derivation,
     request_state,
     serve_state,
 )
@@ -28,7 +26,6 @@ VECTORS: dict[str, Any] = json.loads(
 )
 SWARM, HASH, OTHER = bytes(range(32)), bytes(range(32, 64)), bytes(32)
 KEPT = b"\x01" * 32  # hash of an earlier round's weights
-DERIVATION = Derivation(HASH, bytes(range(64, 96)), bytes(range(96, 128)))
 
 
 class MemoryStream:
@@ -83,9 +80,6 @@ class Member:
     def current_state(self) -> tuple[int, bytes, int] | None:
         return self._state
 
-    def derivation(self, round: int) -> Derivation | None:
-        return DERIVATION if round == 7 else None
-
 
 async def claim_of(member: Member, swarm: bytes = SWARM) -> State | None:
     client, server = pair()
@@ -101,8 +95,6 @@ def frame(message: dict[str, Any]) -> bytes:
 
 def described(message: GetState | State | NoState) -> dict[str, Any]:
     fields = {name: getattr(message, name) for name in message.__struct_fields__}
-    if isinstance(message, State):
-        fields["contained"] = [short_id.hex() for short_id in message.contained]
     return {n: value.hex() if isinstance(value, bytes) else value for n, value in fields.items()}
 
 
@@ -123,21 +115,9 @@ async def test_the_vectors_of_the_specification(vector: dict[str, Any]) -> None:
     assert (claim and described(claim)) == (fields if is_state else None)
 
     member = Member((fields["round"], HASH, fields["size"]) if is_state else None)
-    contained = tuple(map(bytes.fromhex, fields.get("contained", ())))
     await client.write(request)
-    await serve_state(other, SWARM, member, lambda: contained)
+    await serve_state(other, SWARM, member)
     assert await client.read_exactly(len(frame(vector))) == frame(vector)
-
-
-async def test_a_member_says_how_it_got_the_model_of_a_round() -> None:
-    request, response = map(frame, VECTORS["derivation"])
-    client, other = pair()
-    await other.write(response)
-    assert await request_derivation(client, SWARM, 7) == DERIVATION
-    assert await other.read_exactly(len(request)) == request
-    await client.write(request)
-    await serve_state(other, SWARM, Member((8, HASH, 10)))
-    assert await client.read_exactly(len(response)) == response
 
 
 @pytest.mark.parametrize("vector", VECTORS["refused"], ids=lambda v: v["why"])

@@ -20,7 +20,6 @@ from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
 from p2pfl_torrent.core.exchange.inbox import Inbox
 from p2pfl_torrent.core.exchange.round_clock import RoundClock
 from p2pfl_torrent.core.exchange.round_closing import DeadlineWindow
-from p2pfl_torrent.core.exchange.route import Receipt
 from p2pfl_torrent.core.lifecycle.final_handover import FinalHandover
 from p2pfl_torrent.core.lifecycle.gathering import Gatherer
 from p2pfl_torrent.core.lifecycle.join_procedure import JoinProcedure
@@ -37,6 +36,7 @@ from p2pfl_torrent.core.round import carry_over, overlapped_rounds
 from p2pfl_torrent.core.round.encoders import Unsent
 from p2pfl_torrent.core.routes.reduce import jobs
 from p2pfl_torrent.core.routes.reduce.committee_route import CommitteeRoute
+from p2pfl_torrent.core.seals.receipts import Receipt
 from p2pfl_torrent.core.transfer.downloader import Downloader
 from p2pfl_torrent.core.transfer.messages import Cancel
 from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry

@@ -14,7 +14,6 @@ from p2pfl_torrent.core.transfer import messages as m
 from tests.simulation.test_reduce_rounds import (
     MEAN,
     NAMES,
-    allow_stand_ins,
     reducing,
     rejections,
     values_of,
@@ -53,9 +52,7 @@ def test_no_chunk_is_requested_and_each_goes_only_where_it_is_needed():
 
 @pytest.mark.parametrize("aggregator", ["fedavg", "fedmedian"])
 @pytest.mark.parametrize("cheat", ["shift", "omit", "double"])
-def test_a_false_average_that_was_delivered_to_all_is_outvoted(cheat, aggregator, monkeypatch):
-    if cheat == "omit":
-        allow_stand_ins(monkeypatch)
+def test_a_false_average_that_was_delivered_to_all_is_outvoted(cheat, aggregator):
 
     def begin_cheating(run):
         run.world.nodes[LEAD].cheat = cheat

@@ -5,13 +5,11 @@ from itertools import count
 import numpy as np
 import pytest
 
-from p2pfl_torrent.config import config_warnings
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec, model_hash
 from p2pfl_torrent.core.round.round_merger import RoundMerger
 from p2pfl_torrent.core.round.update_maker import UpdateMaker
 from simulation import Link
-from simulation.run_settings import configure
-from simulation.simulated_storage import StoredWeights
+from simulation.simulated_storage import SimulatedStorage, StoredWeights
 from tests.simulation.test_progressive_rounds import FAST, REDUCE, Learner, unstarted
 
 
@@ -40,10 +38,7 @@ def test_one_lead_cannot_choose_the_model(monkeypatch, defence, codec):
     run = unstarted([Link(FAST, FAST)] * 5, settings, 1, learner=Small, uplinks=uplinks)
     run.run()
     is_chosen = [run.models[peer]["w"].mean() > 500 for peer in "1234"]
-    warnings = " ".join(config_warnings(configure(settings)))
     assert not any(is_chosen)
-    # Two members together still could.
-    assert ("replace the model" in warnings) == (codec != "none")
 
 
 def chosen_start(*, is_lower):
@@ -98,15 +93,15 @@ def test_a_lead_that_publishes_early_cannot_outvote_members_that_still_train(mon
     "late_sites", [(), (1, 3)], ids=["all on time", "one of each half is late"]
 )
 def test_two_halves_with_one_lead_regain_one_model(monkeypatch, late_sites):
-    other, other_hash = chosen_start(is_lower=True)
-    start_of_averages = RoundMerger._start_of_averages
+    other, _ = chosen_start(is_lower=True)
+    write_checkpoint = SimulatedStorage.write_checkpoint
 
-    async def split(self, close, *rest):
-        bases = await start_of_averages(self, close, *rest)
-        is_apart = close.round == 1 and self._context.local in "23"
-        return (other_hash, other) if is_apart else bases
+    async def split(self, round, fill):
+        result, model = await write_checkpoint(self, round, fill)
+        is_apart = round == 1 and self._updates.name in "23"
+        return result, self.save(round, other) if is_apart else model
 
-    monkeypatch.setattr(RoundMerger, "_start_of_averages", split)
+    monkeypatch.setattr(SimulatedStorage, "write_checkpoint", split)
     run = one_lead_of_four(lambda site, round: 6 if round == 2 and site in late_sites else 1, 4)
     run.run()
     models = [{each.model_hash for each in run.outcomes if each.round == r} for r in (1, 3)]

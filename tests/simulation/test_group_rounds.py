@@ -97,8 +97,8 @@ def test_groups_with_different_models_have_one_again_after_a_round(
     groups = {"federate.mode": "reduce", "topology.type": "groups", "topology.group_size": 4}
     run = unstarted([Link(FAST, FAST)] * 12, groups | settings, rounds=2, learner=SmallLearner)
     run.run()
-    lives = [node.life for node in run.world.nodes.values()]
-    first, second = ({life.derivations[k].model_hash for life in lives} for k in (1, 2))
+    disks = [node.disk for node in run.world.nodes.values()]
+    first, second = ({disk.finished[k][1] for disk in disks} for k in (1, 2))
     assert len(first) > len(second) == 1
 
 
@@ -156,7 +156,7 @@ def test_a_slow_trainer_does_not_cost_its_group_the_round():
 @pytest.mark.thorough
 @pytest.mark.parametrize("late_group", [0, 1])
 @pytest.mark.parametrize("seconds", [0.9 * WINDOW, 1.5 * WINDOW])
-def test_a_late_group_takes_the_total_that_exists_and_keeps_its_change(late_group, seconds):
+def test_a_late_group_takes_the_total_that_exists_and_hands_in_its_weights(late_group, seconds):
     groups = Groups(NAMES, TopologyTerms("groups", 3, 2, (), (), groups=2, sections=2), 0)
     late = groups.members[late_group]
 
@@ -165,10 +165,10 @@ def test_a_late_group_takes_the_total_that_exists_and_keeps_its_change(late_grou
 
     run = reducing(NAMES, 2, topology="groups", groups=2, make_learner=make_learner)
     run.run()
-    for number, peer in enumerate(NAMES):
-        kept = number if peer in late else 0
-        assert run.learners[peer].starts[1] == pytest.approx(mean_without(*late) + kept)
-    assert rounded_values(run)
+    total = mean_without(*late)
+    assert all(run.learners[peer].starts[1:] == [] for peer in late)
+    handed_in = [number + total * (peer not in late) for number, peer in enumerate(NAMES)]
+    assert list(rounded_values(run)) == pytest.approx([np.mean(handed_in)], abs=1e-3)
 
 
 @pytest.mark.thorough

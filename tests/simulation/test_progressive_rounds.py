@@ -423,14 +423,14 @@ def test_checkers_fetch_layers_from_leads_so_that_a_slow_owner_sends_them_once()
 
 @pytest.mark.first_level
 @pytest.mark.thorough
-def test_an_owner_that_lacks_averages_at_the_deadline_does_not_send_its_change_again():
+def test_an_owner_that_gets_the_averages_late_does_not_send_its_change_again():
     settings = REDUCE | PROGRESSIVE | {"chunk.progressive_share": 0.1, "bittorrent.timeout": 30.0}
-    links = [Link(FAST, FAST)] * 3 + [Link(FAST, 600)]  # too slow even for the overtime
+    links = [Link(FAST, FAST)] * 3 + [Link(FAST, 600)]
     run = unstarted(links, settings, 2, learning_rounds=1)
 
     run.run()
 
-    assert run.world.nodes["3"].closed[1].closed_by == "deadline"
+    assert run.world.nodes["3"].closed_at[1] > 2 * 30.0
     change = run.learners["3"].change
     assert 4 * np.vdot(run.models["0"]["w"], change) / np.vdot(change, change) < 1.1
 

@@ -15,9 +15,8 @@ SHARE_OF_TWO = 0.25  # of the seeds, which draw two sites
 ONE_MODEL = "one model again"
 NOBODY_LOST = "no site is lost"
 TIMELY_COUNT = "timely chunks count"
-ONE_AUTHOR = "a chunk has one average"
 # The checks that a run can switch off.
-DEADLINE_INVARIANTS = (ONE_MODEL, NOBODY_LOST, TIMELY_COUNT, ONE_AUTHOR)
+DEADLINE_INVARIANTS = (ONE_MODEL, NOBODY_LOST, TIMELY_COUNT)
 SPLIT_ROUNDS = "split rounds among healthy sites"
 ROUNDS = "rounds with an average"
 FORKS = "rounds with several averages"

@@ -13,7 +13,6 @@ from p2pfl_torrent import RoundReport, WarningIssued
 from p2pfl_torrent.config import combine_sources
 from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
-from p2pfl_torrent.core.routes.reduce.round_state import RoundState
 from p2pfl_torrent.core.user_events import ChunkReceived, DeadlineSet, RoundClosed
 from p2pfl_torrent.peer.peer_identity import identity_of
 from p2pfl_torrent.peer.peer_runner import PeerRunner
@@ -54,12 +53,11 @@ class DeadlineSite:
     Attributes:
         history: the peer's events, with their times.
         led: in the mode reduce, the chunks that it has led in each round.
-        decided: in the mode swarm, the rounds whose seals it has signed and merged.
-        averages: in the mode reduce, the averages that it knew of each round and chunk, each with
-            the start weights that it names.
+        replaced: of those chunks, the ones whose sealed average another member has made.
+        decided: the rounds whose seals it has signed and merged.
         slow_since: when its link has become slow; infinite if it has not.
         fast_since: when its link has stopped being slow; infinite while it is.
-        rounded: in that mode, the rounds and chunks of which it knew an average of layers.
+        rounded: in the mode reduce, the rounds and chunks of which it knew an average of layers.
         is_lost: whether it has ended a round alone, and then left the run.
         final: the model with which it has left.
     """
@@ -74,7 +72,7 @@ class DeadlineSite:
         self.exchanges: list[Exchange] = []
         self.decided: set[int] = set()
         self.led: dict[int, set[int]] = {}
-        self.averages: dict[tuple[int, int], dict[bytes, bytes]] = {}
+        self.replaced: dict[int, set[int]] = {}
         self.slow_since = math.inf
         self.fast_since = 0.0
         self.rounded: set[tuple[int, int]] = set()
@@ -106,7 +104,6 @@ class DeadlineSite:
         task_status.started(f"/ip4/{self._machine.ip}/tcp/{PORT}/p2p/{self.id}")
         async with self.peer.run():
             self.layout = self.peer.member.layout
-            self.has_seals = self.peer.member.life.machine.route.has_seals
             await self._train()
         self.final = self.peer.member.final_weights.weights
 
@@ -142,12 +139,13 @@ class DeadlineSite:
         self.history.append((timeline.now, event))
         if isinstance(event, RoundClosed):
             route = self.peer.member.life.machine.route
-            if route.has_seals and (merged := route.seals.followed) and merged.decider == self.id:
+            if (merged := route.sealing.followed) and merged.decider == self.id:
                 self.decided.add(event.round)
             if route.has_committees:
                 self.led[event.round] = set(route.state.committees.led_by(self.id))
+                sealed = route._result._chosen.items()
+                self.replaced[event.round] = {k for k, a in sealed if self.id not in a.signatures}
                 for chunk in range(len(self.layout.chunks)):
-                    self.averages[event.round, chunk] = _starts_of_averages(route.state, chunk)
                     if any(each.file_depth != EXACT for each in route.state.tally.averages(chunk)):
                         self.rounded.add((event.round, chunk))
 
@@ -155,8 +153,8 @@ class DeadlineSite:
         weights = self.peer.member.start_weights()
         for round in self.peer.member.rounds():
             self._set_rate(round)
-            # With seals, a slow site stays in its round. Its link must not stay slow for that.
-            for other in self.others if self.has_seals else ():
+            # A slow site stays in its round. Its link must not stay slow for that.
+            for other in self.others:
                 other._set_rate(round - 1)
             weights = self._ledger.train(weights, self.number, round)
             await take_steps(self.peer, self._case.trainings[self.number], STEPS)
@@ -188,12 +186,3 @@ class DeadlineSite:
         # Queued bytes keep the old rate.
         drained_at = max(timeline.now, machine.host.up.free_at, machine.host.down.free_at)
         self.fast_since = min(self.fast_since, drained_at)
-
-
-def _starts_of_averages(state: RoundState, chunk: int) -> dict[bytes, bytes]:
-    """Return the start weights that each known average of a chunk names, by its content."""
-    starts = {}
-    for average in state.tally.averages(chunk):
-        manifest = state.registry[next(iter(average.signatures.values()))].manifest
-        starts[b"".join([average.blocks, *average.sources])] = manifest.header.base_hash
-    return starts

@@ -12,15 +12,14 @@ import trio
 
 from p2pfl_torrent import RoundFinished
 from p2pfl_torrent.core.lifecycle.final_handover import FINAL_MODEL
-from p2pfl_torrent.core.lifecycle.model_check import OTHER_RESULT
+from p2pfl_torrent.core.round.arithmetic_faults import OTHER_RESULT
 from p2pfl_torrent.core.seals.succession import grace_seconds
-from p2pfl_torrent.core.user_events import ChunkReceived, MemberChanged
+from p2pfl_torrent.core.user_events import ChunkReceived
 from tests.virtual.cases import Case, Outcome
 from tests.virtual.deadline_cases import (
     FINAL_MODELS_DIFFER,
     FORKS,
     NOBODY_LOST,
-    ONE_AUTHOR,
     ONE_MODEL,
     ROUNDS,
     ROUNDS_TO_REUNITE,
@@ -111,7 +110,6 @@ class DeadlineSwarm:
 
     def _problems(self) -> Iterator[str]:
         yield from self._check_one_model()
-        yield from self._check_one_author()
         yield from self._check_lost_sites()
         yield from self._check_final_model()
         for site in self._sites:
@@ -136,35 +134,6 @@ class DeadlineSwarm:
             models = {_to_bytes(call.average) for call in calls[round]}
             if len(models) > 1:
                 yield f"round {round} has ended with {len(models)} models"
-
-    def _check_one_author(self) -> Iterator[str]:
-        """In the mode reduce, no chunk has rival averages, since all leads are honest."""
-        if not any(site.led for site in self._sites):
-            return
-        if len(self._sites) == 2:
-            self._exemptions[ONE_AUTHOR] = "two sites act in place of each other"
-            return
-        events = (event for site in self._sites for _, event in site.history)
-        if any(isinstance(event, MemberChanged) and event.change == "dead" for event in events):
-            self._exemptions[ONE_AUTHOR] = "a site was taken for dead"
-            return
-        known = defaultdict(dict)
-        for site in self._sites:
-            for place, averages in site.averages.items():
-                known[place] |= averages
-        for (round, chunk), averages in sorted(known.items()):
-            if len(averages) < 2:
-                continue
-            leads = [site for site in self._sites if chunk in site.led.get(round, ())]
-            if len(leads) > 1 and any(site.fast_since for site in leads):
-                self._exemptions[ONE_AUTHOR] = "a slow site and another both took the lead"
-            elif self._has_codec() and len(set(averages.values())) == len(averages):
-                self._exemptions[ONE_AUTHOR] = "a signer lacked the round's start weights"
-            else:
-                yield f"chunk {chunk} of round {round} has {len(averages)} averages"
-
-    def _has_codec(self) -> bool:
-        return self._sites[0].layout.compression.needs_base
 
     def _check_lost_sites(self) -> Iterator[str]:
         """Only a site with a slow link may be lost. It gets the final model, or a warning."""
@@ -191,12 +160,11 @@ class DeadlineSwarm:
         """After its deadline, a call goes on only while weights move."""
         due = max(call.began_at, site.deadline_of(call.report.round))
         allowed = GRACE_WITH_LAYERS if site.layout.compression.is_layered else GRACE
-        if site.has_seals:  # the decider may be slow, and its successor then waits for it
-            allowed += grace_seconds(self._case.settings["bittorrent.timeout"])
+        # The decider may be slow, and its successor then waits for it.
+        allowed += grace_seconds(self._case.settings["bittorrent.timeout"])
         lanes = ()
         if any(link.site == site.number for link in self._case.slow_links):
-            # With seals, it must wait for the common model, whatever else fills its link.
-            lanes = site.lanes if site.has_seals else ()
+            lanes = site.lanes  # it must wait for the common model, whatever else fills its link
             # On a full link, even the requests for the others' model take long.
             allowed += min(self._case.settings["bittorrent.timeout"], call.report.download_seconds)
         if (idle := sum(self._transfers.pauses(due, call.ended_at, lanes))) > allowed:
@@ -291,8 +259,9 @@ def _timely_chunks(site: DeadlineSite, call: Exchange, owner: str, round: int) -
         return _received(site, owner, round, until)
     until = min(closed_at, site.collecting_end(round))
     led = site.led.get(round, set())
-    if owner == site.id:
-        return led if call.trained_round == round and call.began_at < until else set()
+    if owner == site.id:  # a stand-in does without the lead's update if that does not arrive
+        is_timely = call.trained_round == round and call.began_at < until
+        return led - site.replaced.get(round, set()) if is_timely else set()
     return led & _received(site, owner, round, until)
 
 

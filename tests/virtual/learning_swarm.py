@@ -13,8 +13,8 @@ import trio
 
 from p2pfl_torrent import RoundFinished, RoundReport, WarningIssued
 from p2pfl_torrent.config import combine_sources
-from p2pfl_torrent.core.lifecycle.model_check import OTHER_RESULT
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec, model_hash
+from p2pfl_torrent.core.round.arithmetic_faults import OTHER_RESULT
 from p2pfl_torrent.core.user_events import ChoiceMade, MemberChanged
 from p2pfl_torrent.peer.peer_identity import identity_of
 from p2pfl_torrent.peer.peer_runner import PeerRunner

@@ -12,7 +12,7 @@ from statistics import fmean
 import numpy as np
 import trio
 
-from p2pfl_torrent import RoundReport, WarningIssued
+from p2pfl_torrent import RoundReport
 from p2pfl_torrent.config import combine_sources
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from p2pfl_torrent.core.round.round_merger import RoundMerger
@@ -222,10 +222,6 @@ class SceneSwarm:
                 yield f"{site.name} has not left"
             elif not _are_equal(site.final, first.final):
                 yield f"{site.name} has left with another model"
-            topics = {event.topic for _, event in site.history if isinstance(event, WarningIssued)}
-            for healthy in self._healthy:
-                if f"{healthy.id} is suspended" in topics:
-                    yield f"{site.name} has suspended {healthy.name}, which is healthy"
 
     def _repeats(self) -> Iterator[str]:
         """Describe the trainings that have counted twice."""

@@ -224,7 +224,7 @@ PUNCTUAL_DEPTH = 4  # layers; a member that delivers fewer has too slow a link t
 LEAST_SPREAD = 1 / 3  # of the configured time after collecting
 SPREAD_MARGIN = 5.0  # times the leads' sending; the averages then take one grace period
 
-REGULAR, SLOW, BEHIND, SUSPENDED, NOT_STARTED = range(5)
+REGULAR, SLOW, BEHIND, NOT_STARTED = range(4)
 """Tiers of candidates. Those of a later tier only fill up a committee that is not full."""
 
 
@@ -246,7 +246,6 @@ def rate_candidates(
     uplinks: Mapping[PeerId, float],
     punctual: Collection[PeerId],
     delegates: Collection[PeerId] = (),
-    suspended: Collection[PeerId] = (),
 ) -> tuple[Candidate, ...]:
     """Decide how much work each member should get.
 
@@ -256,7 +255,6 @@ def rate_candidates(
         punctual: members whose updates arrived in time in the round before. The others may still
             be training for that round, or have too slow a link.
         delegates: members that also connect their group with other groups.
-        suspended: members that keep failing as leads.
     """
     announced = [uplinks[peer] for peer in live if peer in uplinks]
     usual = median(announced) if announced else 1.0
@@ -266,8 +264,6 @@ def rate_candidates(
     def tier(peer: PeerId) -> int:
         if live[peer] > round:
             return NOT_STARTED
-        if peer in suspended:
-            return SUSPENDED
         if punctual and peer not in punctual:
             return BEHIND
         return SLOW if weights[peer] < slow_below else REGULAR
@@ -286,8 +282,6 @@ def explain_leads(
     rates = [rate for member, rate in seen.uplinks.items() if member in candidates]
     if own.tier == NOT_STARTED:
         reason = "it does not train in this round"
-    elif own.tier == SUSPENDED:
-        reason = "members have complained that its averages were late, or lacked their updates"
     elif own.tier == BEHIND:
         reason = "little of its last update arrived in time"
     elif peer not in seen.uplinks:

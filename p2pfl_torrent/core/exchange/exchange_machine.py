@@ -16,7 +16,6 @@ from p2pfl_torrent.core.exchange.attendance import Absentees
 from p2pfl_torrent.core.exchange.exchange_events import ExchangeEffect, ExchangeEvent
 from p2pfl_torrent.core.exchange.exchange_state import ExchangePolicy, ExchangeState
 from p2pfl_torrent.core.exchange.inbox import Inbox
-from p2pfl_torrent.core.exchange.overtime import Overtime
 from p2pfl_torrent.core.exchange.round_clock import DeadlineChange, RoundClock
 from p2pfl_torrent.core.exchange.round_closing import expired_updates, predicted_miss
 from p2pfl_torrent.core.exchange.route import Handlers, Route
@@ -48,11 +47,13 @@ class ExchangeMachine:
         ----------  ------------------------------------------------------  ----------
         any         RoundOpened                                             training
         training    UpdateReady or NoUpdate                                 exchanging
-                    the same, after the deadline or when left behind        missed
-        exchanging  all updates are complete, nothing that is missing can   closed
-                    be downloaded any more, or the deadline passes
+                    the same, when left behind                              missed
+        exchanging  the files that the round's seal names are here          closed
+                    without seals: all updates are complete, nothing that   closed
+                    is missing can arrive any more, or the deadline passes
                     a quorum is more than one round ahead (left behind),    missed
-                    or only members in the next round have a lost average
+                    another chain of seals has won, or only members in
+                    the next round have a lost average
         missed      CloseMissedRound                                        closed
 
     On the way to ``closed`` the machine returns the effect ``CloseRound``: the caller averages the
@@ -86,7 +87,7 @@ class ExchangeMachine:
     ) -> None:
         terms = genesis.terms
         terms = replace(terms, topology=topology or terms.topology, rounds=rounds or terms.rounds)
-        if route.has_seals:  # what has missed its round stays with its owner
+        if route.has_common_model:  # what has missed its round stays with its owner
             terms = replace(terms, rounds=replace(terms.rounds, max_staleness=0))
         deadline = terms.rounds.exchange_timeout if terms.rounds.is_set("exchange_timeout") else 0.0
         picker = dataclasses.replace(
@@ -122,6 +123,10 @@ class ExchangeMachine:
             ev.Tick: self._tick,
             **self.route.handlers,
         }
+        self._sealing = self.route.sealing
+        if self._sealing is not None:
+            self._handlers[ev.SealSigned] = self._sealing.seal_signed
+            self._handlers[ev.SealsRestored] = self._sealing.seals_restored
 
     @property
     def round(self) -> int:
@@ -147,6 +152,8 @@ class ExchangeMachine:
         effects.extend(self._follow_other_draws(now))
         effects.extend(self._advance_clock(now))
         effects.extend(self.route.advance(now))
+        if self._sealing is not None:
+            effects.extend(self._sealing.advance(now))
         effects.extend(self.announcer.announce(now))
         effects.extend(self._check_close(now))
         return effects
@@ -167,6 +174,8 @@ class ExchangeMachine:
         drawn = None if state.draw is None else state.draw.drawn
         state.pace.set_members(self._roster, state.live, drawn, now)
         effects = self.route.members_changed(event)
+        if self._sealing is not None:
+            self._sealing.members_changed(now)
         state.may_close, state.settling_since = True, now
         return effects + self.inbox.retry_parked(now)
 
@@ -208,12 +217,9 @@ class ExchangeMachine:
         state.opened_at = now
         self.merges_missed_round = False
         state.clock = RoundClock(self.round_terms, state.round, now, state.terms.least_updates())
-        state.overtime = Overtime()
-        state.pong_overdue_at.clear()
         state.pace.begin_round(state.round, now, is_caught_up=event.caught_up)
         self.announcer.start_round(now)
         self.picker.start_round(state.round)
-        self.registry.add_contained(dict.fromkeys(event.contained, state.round - 1))
         effects: list[TransferEffect] = []
         for update in event.removed:
             known = self.registry.get(update)
@@ -226,6 +232,8 @@ class ExchangeMachine:
         state.draw = draw_members(state.terms, state.round, members)
         if state.draw is not None:
             effects.extend(self._members_now(self._roster, now))
+        if self._sealing is not None:
+            self._sealing.begin_round(event)
         effects.extend(self.route.round_opened(event, now))
         self.registry.remove_headers_before(state.oldest_round())
         # After the last round, chunks are of use only if this peer's loop goes on.
@@ -236,12 +244,6 @@ class ExchangeMachine:
             state.clock.add_publisher(owner)
         return effects + state.request_all(now)
 
-    def contained_updates(self) -> tuple[bytes, ...]:
-        """The short ids of the recent updates in the round's start weights."""
-        return self.registry.contained(
-            range(self.round - self.round_terms.max_staleness, self.round)
-        )
-
     def _files_deleted(self, event: ev.FilesDeleted, now: float) -> list[TransferEffect]:
         self.announcer.remove_chunks(event.updates)
         for update in event.updates:
@@ -250,7 +252,6 @@ class ExchangeMachine:
 
     def _restarted(self, event: ev.Restarted, now: float) -> list[TransferEffect]:
         self.state.restart_round = event.next_round
-        self.registry.add_contained(event.merged)
         return []
 
     def _restored(self, event: ev.Restored, now: float) -> list[TransferEffect]:
@@ -300,13 +301,11 @@ class ExchangeMachine:
         """Whether an update that this peer publishes now would miss the current round."""
         assert self.state.clock is not None
         is_over = self.state.clock.is_over(now) or self.inbox.is_left_behind()
-        return is_over or self.route.has_collected(now) or self._have_others_closed()
+        return is_over or self._is_decided or self.route.has_collected(now)
 
-    def _have_others_closed(self) -> bool:
-        """Whether most neighbours already have the round's common model."""
-        return self.route.has_common_model and self.downloader.have_most_closed(
-            self.state.round, self.state.live
-        )
+    @property
+    def _is_decided(self) -> bool:
+        return self._sealing is not None and self._sealing.is_decided
 
     def _no_update(self, event: ev.NoUpdate, now: float) -> list[ExchangeEffect]:
         state = self.state
@@ -317,11 +316,10 @@ class ExchangeMachine:
         return self._begin_exchange(now, missed=missed)
 
     def _begin_exchange(self, now: float, *, missed: bool) -> list[ExchangeEffect]:
-        has_result = self.route.begin_exchange(now) and not self.inbox.is_left_behind()
-        if missed and not has_result:
-            if self.inbox.is_left_behind() or not self.route.should_merge_late():
-                return self._miss_round(now)
-            self.merges_missed_round = True
+        self.route.begin_exchange(now)
+        if self.inbox.is_left_behind() or (missed and not self.route.should_merge_late()):
+            return self._miss_round(now)
+        self.merges_missed_round = missed
         self.state.phase = "exchanging"
         self.downloader.set_awaiting_state(False)
         return [*self.state.request_all(now)]
@@ -331,13 +329,13 @@ class ExchangeMachine:
         state.phase = "missed"
         self.route.exchange_ended(now)
         missed = ev.MissedRound(state.round)
-        if not self.route.has_seals:
+        if not self.route.has_common_model:
             return [missed]
         self.downloader.set_awaiting_state(True)  # a slow link is needed for the state
         return [*state.request_all(now), missed]
 
     def _fetching_state(self, event: ev.FetchingState, now: float) -> list[TransferEffect]:
-        is_missed = self.route.has_seals and self.state.phase == "missed"
+        is_missed = self.route.has_common_model and self.state.phase == "missed"
         is_expected = event.is_fetching or is_missed or self.inbox.is_left_behind()
         self.downloader.set_awaiting_state(is_expected)
         return self.state.request_all(now)
@@ -432,12 +430,14 @@ class ExchangeMachine:
             self.route.next_wakeup(now),
             state.pace.next_wakeup(now),
         )
+        if self._sealing is not None:
+            soonest = min(soonest, self._sealing.next_wakeup(now))
         # A deadline that passed during training needs no timer: the round is missed in any case.
         if state.clock is not None and not state.clock.is_over(now):
             soonest = min(soonest, state.clock.next_wakeup())
         if state.phase == "exchanging":
             settled_at = state.settling_since + state.settling_time(now)
-            for time in (settled_at, state.give_up_at(now), state.overtime.until):
+            for time in (settled_at, state.give_up_at(now)):
                 if now < time < soonest:
                     soonest = time
         return soonest
@@ -454,7 +454,7 @@ class ExchangeMachine:
         clock = state.clock
         if clock is None or state.phase != "exchanging":
             return []
-        if not self.route.is_decided and (state.is_held(now) or not state.is_review_due(now)):
+        if not self._is_decided and (state.is_held(now) or not state.is_review_due(now)):
             return []
         state.may_close = False
         if self.inbox.is_left_behind():
@@ -475,9 +475,7 @@ class ExchangeMachine:
     def _close_round(self, closed_by: ClosedBy, now: float) -> list[ExchangeEffect]:
         state = self.state
         assert state.clock is not None
-        overtime = 0.0
         if state.phase == "exchanging":
-            overtime = state.overtime.seconds(now)
             self.route.exchange_ended(now)
         state.phase = "closed"
         progress = self.route.progress()
@@ -514,7 +512,6 @@ class ExchangeMachine:
             below_min_completion=completeness < self.round_terms.min_completion_ratio,
             viable=progress.viable,
             absentees=self._find_absentees(counted, missing),
-            overtime=overtime,
         )
         reports, close = self.route.complete_close(close)
         closed = ev.ReportEvent(RoundClosed(state.round, closed_by, completeness))

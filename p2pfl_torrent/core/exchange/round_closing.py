@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Iterable, Mapping, Set
+from collections.abc import Callable, Collection, Mapping, Set
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -12,8 +12,7 @@ from p2pfl_torrent.core.exchange.round_clock import quorum
 from p2pfl_torrent.core.genesis import RoundTerms
 from p2pfl_torrent.core.model.aggregation import staleness_factor
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.poll import Poll
-from p2pfl_torrent.core.transfer.manifest import ManifestHeader, UpdateId
+from p2pfl_torrent.core.transfer.manifest import UpdateId
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate, UpdateRegistry
 
 MIN_FILL_FACTOR = 2.0**-40  # negligible beside fresh values, yet above zero, so that substitutes
@@ -243,16 +242,6 @@ def select_contributions(
             )
         )
     return tuple(result)
-
-
-def common_start(headers: Iterable[ManifestHeader]) -> bytes | None:
-    """Hash of the weights from which most of a round's updates were trained.
-
-    Of two that are equally common, the lower one. After a partition, each half has its own. Where
-    the start weights go into the aggregate, all peers must use the same ones to get equal models.
-    """
-    poll = Poll((header.owner, header.base_hash) for header in headers)
-    return poll.winner if poll.voters else None
 
 
 def _is_merged_now(

@@ -4,18 +4,19 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, ClassVar, NamedTuple
 
-from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.attendance import Attendance
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
 from p2pfl_torrent.core.exchange.round_closing import RoundProgress
+from p2pfl_torrent.core.exchange.sealing import Sealing
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.seals.receipts import Receipt
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import NO_NEEDS, Manifest, OwnerNeeds, decode_manifest
-from p2pfl_torrent.core.transfer.messages import Availability, Have, Message, Seals
+from p2pfl_torrent.core.transfer.messages import Availability, Have, Message
 from p2pfl_torrent.core.transfer.transfer_effects import TransferEffect
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
 
@@ -36,38 +37,23 @@ class OfferedFiles(NamedTuple):
     needs: OwnerNeeds = NO_NEEDS
 
 
-class Receipt(NamedTuple):
-    """What has become of this peer's update in a round.
-
-    Attributes:
-        counted: the chunks that are in this peer's result, or that may be, or will count later.
-        elsewhere: further chunks that the results of other members may have.
-        is_outvoted: whether other members are known to have agreed on another result.
-        keeps_weights: whether the update's chain has lost a fork. The peer then goes on from the
-            update's weights, which have all that the chain has learned.
-    """
-
-    counted: Set[int]
-    elsewhere: Set[int] = frozenset()
-    is_outvoted: bool = False
-    keeps_weights: bool = False
-
-
 class Route(ABC):
     """Decides which chunks a peer fetches and announces, and what a round's result is made of.
 
     Attributes:
-        has_common_model: whether all members have the same model after a round.
+        has_common_model: whether a seal decides each round, so that all members have one model.
+            Late updates then never count.
         fetches_whole_updates: whether a peer fetches all chunks of an update or none.
         uses_num_samples: whether an update counts by its number of samples.
-        has_committees: whether members average chunks for each other; late updates never count.
-        has_seals: whether a seal names what counts in a round; late updates never count.
+        has_committees: whether members average chunks for each other.
         needs_direct_links: whether a peer fetches from members that no neighbour fetches from.
         passes_updates_on: whether an update counts beyond its owner's neighbours.
+        relays_later_rounds: whether neighbours depend on a peer also when it is left behind.
         can_use_pubsub: whether all neighbours want to learn of all of a peer's new chunks.
         picker_settings: the fields of ``PickerPolicy`` that this route sets.
         handlers: of the events that only this route has.
         fetches_in_step: whether all peers request the same chunks first in this round.
+        sealing: None without a common model.
         group_number: of this peer's group; None if the swarm has no groups.
     """
 
@@ -75,12 +61,13 @@ class Route(ABC):
     fetches_whole_updates = True
     uses_num_samples = True
     has_committees = False
-    has_seals = False
     needs_direct_links = False
     passes_updates_on = True
+    relays_later_rounds = False
     can_use_pubsub = False
     picker_settings: ClassVar[Mapping[str, Any]] = {}
     decode_manifest: ClassVar[Callable[..., Manifest]] = staticmethod(decode_manifest)
+    sealing: Sealing | None = None
     group_number: int | None = None
     fetches_in_step = False
 
@@ -224,10 +211,6 @@ class Route(ABC):
         """Handle a holder's message; False to let the machine handle it."""
         return False
 
-    def take_seals(self, holder: PeerId, message: Seals, now: float) -> list[ev.ExchangeEffect]:
-        """Handle a holder's seals; RemoteProtocolError if one is invalid."""
-        raise RemoteProtocolError("sent seals in a mode without them", holder)
-
     def take_request(
         self, fetcher: PeerId, message: Message, now: float
     ) -> Sequence[ev.ExchangeEffect] | None:
@@ -245,22 +228,12 @@ class Route(ABC):
         """Whether this peer is computing averages for other members."""
         return False
 
-    @property
-    def is_decided(self) -> bool:
-        """Whether another member has ended the round, so that this peer waits for no member."""
-        return False
-
-    def has_other_result(self) -> bool:
-        """Whether a member has got another state than this peer from the same seal."""
-        return False
-
     def has_collected(self, now: float) -> bool:
         """Whether the members that average for others have stopped waiting for updates."""
         return False
 
-    def begin_exchange(self, now: float) -> bool:
-        """Note that training is over. Returns whether the round's result is here already."""
-        return False
+    def begin_exchange(self, now: float) -> None:  # noqa: B027
+        """Note that training is over."""
 
     def review_downlink(self, now: float) -> int:
         """Estimate the downlink again, and return the rate for this peer's record; 0 for none."""
@@ -272,7 +245,7 @@ class Route(ABC):
 
     def should_merge_late(self) -> bool:
         """Whether a peer that missed the deadline merges the round, instead of downloading it."""
-        return False
+        return True
 
     @abstractmethod
     def progress(self) -> RoundProgress:

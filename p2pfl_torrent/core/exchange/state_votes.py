@@ -2,21 +2,6 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
 MAX_EXTENSIONS = 100  # how many times its time-out a download of weights may take, if it progresses
 FINAL_PATIENCE = 120.0  # seconds for which the final model may pause: two pieces at 9 kbit/s
 ASK_PATIENCE = 10.0  # seconds to wait for a claim
-
-
-class Derivation(NamedTuple):
-    """How a member got the model of a round. The same sources and start must give the same model.
-
-    Attributes:
-        sources: hash of what was merged into each chunk, with the weights.
-        start_hash: of the weights that the merge began with.
-    """
-
-    sources: bytes
-    start_hash: bytes
-    model_hash: bytes

@@ -436,10 +436,10 @@ def stops_clock(terms: RoundTerms, reasons: Collection[Reason], *, has_quorum: b
     return not (has_quorum and terms.has_countdown) or set(reasons) != {Reason.TRAINING}
 
 
-def transfer_seconds(terms: RoundTerms, nbytes: int, share: float = 1.0) -> float:
-    """Return the time for a single transfer that gets a share of the exchange's time-out."""
+def transfer_seconds(terms: RoundTerms, nbytes: int) -> float:
+    """Return the time for a single transfer of so many bytes."""
     needed = 0.0 if terms.is_set("exchange_timeout") else min(MAX_WAIT, nbytes / LEAST_RATE)
-    return max(share * terms.exchange_timeout, needed)
+    return max(terms.exchange_timeout, needed)
 
 
 def planning_seconds(terms: RoundTerms, training_seconds: float) -> float:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence, Set
+from collections.abc import Awaitable, Callable, Mapping, Sequence, Set
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Protocol
@@ -13,7 +13,6 @@ from p2pfl_torrent.core.exchange.exchange_events import (
     MissedRound,
     RoundOpened,
 )
-from p2pfl_torrent.core.exchange.state_votes import Derivation
 from p2pfl_torrent.core.membership.activity import Activity
 from p2pfl_torrent.core.model.tensors import Array
 from p2pfl_torrent.core.model_votes import Claim
@@ -41,7 +40,6 @@ class TakenState:
 
     Attributes:
         attested: whether a quorum of the members that were asked has these weights.
-        contained: the short ids of recent updates that they contain.
         behind: rounds that the others had gone on from there when the download ended.
     """
 
@@ -49,7 +47,6 @@ class TakenState:
     base_hash: bytes
     arrays: dict[str, Array]
     attested: bool
-    contained: tuple[bytes, ...] = ()
     behind: int = 0
 
 
@@ -111,16 +108,6 @@ class Runtime(Protocol):
         """Ask some of the members for their round; returns the answers that arrive in time."""
         ...
 
-    async def ask_derivations(
-        self, members: Sequence[PeerId], round: int, patience: float
-    ) -> Mapping[PeerId, Derivation]:
-        """Ask members how they got a round's model; returns the answers that arrive in time."""
-        ...
-
-    def contained_at(self, member: PeerId) -> tuple[bytes, ...]:
-        """The short ids of recent updates in the weights that a member has last claimed."""
-        ...
-
     async def fetch_state(
         self,
         holders: Callable[[], Sequence[PeerId]],
@@ -137,18 +124,9 @@ class Runtime(Protocol):
         ...
 
     async def fetch_by_patches(
-        self,
-        holders: Callable[[], Sequence[PeerId]],
-        base_hash: bytes,
-        patience: float,
-        *,
-        is_hurried: bool = False,
+        self, holders: Callable[[], Sequence[PeerId]], base_hash: bytes, patience: float
     ) -> dict[str, Array] | None:
-        """As ``fetch_state``, but only if patches lead there from the weights that it last got.
-
-        Args:
-            is_hurried: progress earns no more time, and a slow download may end early.
-        """
+        """As ``fetch_state``, but only if patches lead there from the weights that it last got."""
         ...
 
     def bytes_sent(self) -> int:
@@ -184,11 +162,3 @@ class Runtime(Protocol):
     async def record_merged(self) -> None:
         """Store which updates earlier aggregates contain, so that none is merged again."""
         ...
-
-
-def contained_at(runtime: Runtime, holders: Iterable[PeerId]) -> tuple[bytes, ...]:
-    """Return the short ids of the recent updates in the weights that these members have claimed.
-
-    A holder may list more than those, or none.
-    """
-    return min(filter(None, map(runtime.contained_at, holders)), key=len, default=())

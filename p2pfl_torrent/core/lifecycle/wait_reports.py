@@ -163,7 +163,7 @@ class WaitReports:
             until = max(wait.until for wait in waits if wait.member in members)
             seconds = min(until - now, state.pace.longest_wait(Reason.TRAINING))
             if goal is Goal.CLOSE and state.clock is not None and state.round_terms.has_deadline:
-                seconds = max(0.0, state.latest_close(now + seconds) - now)
+                seconds = max(0.0, state.clock.latest_end(now + seconds) - now)
             file = "" if are_needed else file
             event = WaitingForWork(
                 self._round, usual, key, round(seconds), file, are_needed, self._advises_min_work

@@ -9,10 +9,8 @@
     update_maker       protect: clips and adds noise; then has the update encoded, and signs it
     encoders           encode: makes the files of an update, with the codec or with masks
     round_merger       combine and step: averages what the route has delivered
-    merge_bases        chooses the weights to which the changes in updates are added
-    late_updates       finds the late updates that those weights contain already
-    model_downloads    decides when a merge may wait for other members' weights
     carry_over         carries changes that missed the average into the next round
+    arithmetic_faults  reports another result than the other members have got from a seal
     reports            the report of a round
     plan               what the swarm's settings mean for these stages
     context            what the stages need from a real or simulated peer

@@ -1,8 +1,8 @@
 """The stage "carry over": keeps what a peer has learned and the round has not delivered.
 
-What a codec leaves out is added to the owner's next update (`Unsent`). In the mode ``reduce``, a
-chunk that missed its average is added to the owner's model (`carry_over`), because nobody merges it
-late. The two never hold the same change: the second is only what the update's files contain.
+What a codec leaves out is added to the owner's next update (`Unsent`). A chunk that its round's
+seal does not count is added to the owner's model (`carry_over`), because nobody merges it late. The
+two never hold the same change: the second is only what the update's files contain.
 """
 
 from __future__ import annotations
@@ -12,12 +12,12 @@ from functools import partial
 
 import numpy as np
 
-from p2pfl_torrent.core.exchange.route import Receipt
 from p2pfl_torrent.core.model.chunk_files import decode_chunk_file, restore_frozen
 from p2pfl_torrent.core.model.chunking import slice_of
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, TensorSpec
 from p2pfl_torrent.core.model.tiles import map_tiles
 from p2pfl_torrent.core.round.context import Context, join_layers
+from p2pfl_torrent.core.seals.receipts import Receipt
 from p2pfl_torrent.core.transfer.manifest import Manifest
 
 
@@ -26,9 +26,7 @@ async def carry_over(
 ) -> dict[str, Array] | None:
     """Return the aggregate plus this peer's change of the chunks in which it has not counted.
 
-    The model of another member may win in the next round, so chunks that may have counted there are
-    not carried over: it is better to lose a change than to count it twice. Nor is a hidden change,
-    which would add mostly noise, or go into two sums.
+    A hidden change is not carried over, since it would add mostly noise, or go into two sums.
 
     The call cannot be cancelled, because the round is over.
 
@@ -38,7 +36,7 @@ async def carry_over(
     Returns:
         None if there is no such change.
     """
-    missed = set(range(len(context.plan.layout.chunks))) - receipt.counted - receipt.elsewhere
+    missed = set(range(len(context.plan.layout.chunks))) - receipt.counted
     if not missed or context.plan.hides_updates:
         return None
     add = partial(_add_missed, context, update, missed, start, aggregate, receipt.keeps_weights)

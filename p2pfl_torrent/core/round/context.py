@@ -21,7 +21,6 @@ from p2pfl_torrent.core.user_events import PeerEvent
 _T = TypeVar("_T")
 _Item = TypeVar("_Item")
 
-FETCH_SHARE = 0.05  # of the exchange window, for bases that are not here: 30 s by default
 
 File = bytes | memoryview
 FileParts = list[File]
@@ -93,16 +92,6 @@ class Storage(Protocol):
 
     async def base(self, manifest: Manifest) -> Arrays | None:
         """Return the state that an update was trained from; None if it is not stored here."""
-        ...
-
-    async def fetch_start(
-        self, base_hash: bytes, owners: Collection[PeerId], *, is_patient: bool
-    ) -> Arrays | None:
-        """Download a state from members that began a round with it; None if that fails.
-
-        Args:
-            is_patient: whether it may take as long as an exchange, not only a small part of that.
-        """
         ...
 
     def read(self, update: UpdateId, chunk: int) -> File:

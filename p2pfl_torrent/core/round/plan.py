@@ -74,11 +74,6 @@ class Plan:
         return self.state.tensors != self.layout.spec.tensors
 
     @property
-    def totals_choose_start(self) -> bool:
-        """Whether groups must agree on a start. A peer knows only its own group's updates."""
-        return self.steps_from_start and self.terms.topology.groups > 1
-
-    @property
     def reads_start(self) -> bool:
         """Whether even a complete round depends on the stored start weights."""
         return (

@@ -69,7 +69,7 @@ class RoundReporter:
         owners = owner_reports(used, self._plan.layout, refused)
         now = self._life.runtime.now()
         closed_at = self._life.closed_at - close.overtime
-        download_seconds = close.overtime + merged.download_seconds + self._life.catch_up_seconds
+        download_seconds = close.overtime + self._life.catch_up_seconds
         received = machine.downloader.bytes_received
         return RoundReport(
             round=close.round,
@@ -115,7 +115,7 @@ class RoundReporter:
         own = self._machine.registry.find(self._context.local, close.round)
         if own is None:
             return False
-        if close.averages or self._machine.route.has_seals:
+        if self._plan.has_common_model:
             return not self._machine.route.receipt(own.manifest, close).counted
         return own.arrived_late and own.merged_in is None
 

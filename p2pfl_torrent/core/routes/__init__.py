@@ -11,11 +11,11 @@ from p2pfl_torrent.core.routes.everybody import EverybodyRoute
 from p2pfl_torrent.core.routes.neighbours import FragmentRoute, NeighbourRoute
 from p2pfl_torrent.core.routes.reduce.committee_route import CommitteeRoute
 from p2pfl_torrent.core.routes.reduce.group_route import GroupRoute
-from p2pfl_torrent.core.routes.sealed import SealedRoute
+from p2pfl_torrent.core.routes.swarm import SwarmRoute
 
 MODES: dict[str, type[Route]] = {
-    "swarm": SealedRoute,
-    "distributed": SealedRoute,  # another name for it in configurations
+    "swarm": SwarmRoute,
+    "distributed": SwarmRoute,  # another name for it in configurations
     "independent": EverybodyRoute,
     "neighbour": NeighbourRoute,
     "fragment": FragmentRoute,

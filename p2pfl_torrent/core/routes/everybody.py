@@ -197,9 +197,6 @@ class EverybodyRoute(Route):
 
     # --- closing a round ---------------------------------------------------------------------
 
-    def should_merge_late(self) -> bool:
-        return True
-
     def close_decision(self, now: float) -> str | None:
         exchange, clock = self.exchange, self.exchange.clock
         assert clock is not None

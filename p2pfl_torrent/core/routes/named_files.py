@@ -2,41 +2,24 @@
 
 from __future__ import annotations
 
-import math
 from functools import partial
 
 from p2pfl_torrent.core.exchange.exchange_events import Contribution
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
-from p2pfl_torrent.core.exchange.waiting import MAX_BLOCK_SECONDS
 from p2pfl_torrent.core.membership.activity import short_id
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.seals.seal import NamedUpdate, SignedSeal
+from p2pfl_torrent.core.seals.seal import SignedSeal
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import UpdateId
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
 
-STALL_SECONDS = 10.0  # without a piece or an open request, after which the files count as lost
-
-
-def chunks_of(named: NamedUpdate, num_chunks: int) -> Bitfield:
-    """Return the chunks that count; RemoteProtocolError if they do not fit the layout."""
-    if not named.chunks:
-        return Bitfield.full(num_chunks)
-    return Bitfield.from_bytes(named.chunks, num_chunks)
-
 
 class NamedFiles:
-    """The files of the seal that this peer follows.
+    """The files of the seal that this peer follows."""
 
-    Attributes:
-        overtime: the seconds after the deadline in which they were still downloaded.
-    """
-
-    def __init__(self, exchange: ExchangeState, signed: SignedSeal, now: float) -> None:
+    def __init__(self, exchange: ExchangeState, signed: SignedSeal) -> None:
         self.signed = signed
-        self.overtime = 0.0
         self._exchange = exchange
-        self._began_at = now
         self._named = {UpdateId(each.update): each for each in signed.seal.updates}
         self._by_owner = {each.owner: each for each in signed.seal.updates}
         self._incomplete = set(self._named)
@@ -54,7 +37,7 @@ class NamedFiles:
         """Return the chunks of an owner's update that count."""
         named = self._by_owner.get(short_id(owner))
         num_chunks = self._exchange.num_chunks
-        return Bitfield(num_chunks) if named is None else chunks_of(named, num_chunks)
+        return Bitfield(num_chunks) if named is None else named.counted(num_chunks)
 
     def seek_manifests(self) -> None:
         """Request the missing manifests from the neighbours."""
@@ -91,7 +74,7 @@ class NamedFiles:
 
         return 2 * sum(map(has_all, neighbours)) > len(neighbours)
 
-    def find_fault(self, now: float) -> str:
+    def find_fault(self) -> str:
         """Review what has arrived, and return why to give the seal up; empty if it is sound."""
         registry = self._exchange.registry
         for known in list(filter(None, map(registry.get, self._unchecked))):
@@ -103,29 +86,13 @@ class NamedFiles:
             for update in self._incomplete
             if update in self._unchecked or not registry[update].is_complete
         }
-        return "no member sends the named files" if now >= self.gives_up_at() else ""
+        return ""
 
     def _fits(self, known: KnownUpdate) -> bool:
         manifest = known.manifest
         seal = self.signed.seal
         is_owners = short_id(manifest.owner) == self._named[manifest.update].owner
         return is_owners and (manifest.round, manifest.header.base_hash) == (seal.round, seal.start)
-
-    def gives_up_at(self) -> float:
-        """Return when the files count as lost, unless a further piece arrives."""
-        exchange = self._exchange
-        if self.is_complete or exchange.downloader.is_idle or exchange.pace.awaits_absent:
-            return math.inf
-        is_requested = not exchange.picker.owing_holders().isdisjoint(exchange.live)
-        patience = MAX_BLOCK_SECONDS if is_requested else STALL_SECONDS
-        return max(self._began_at, exchange.piece_arrived_at) + patience
-
-    def finish(self, now: float) -> None:
-        """Record that the exchange has ended."""
-        clock = self._exchange.clock
-        if clock is not None and clock.deadline is not None:
-            arrived_at = min(now, self._exchange.piece_arrived_at)
-            self.overtime = max(0.0, arrived_at - max(self._began_at, clock.deadline))
 
     def complete_owners(self) -> set[PeerId]:
         """Return the owners of which all chunks count. It needs ``is_complete``."""

@@ -6,11 +6,9 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
-from p2pfl_torrent.core.membership.activity import short_id
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.routes.named_files import chunks_of
 from p2pfl_torrent.core.routes.reduce.duties import is_mean
-from p2pfl_torrent.core.seals.seal import NamedUpdate, Seal
+from p2pfl_torrent.core.seals.seal import NamedUpdate, Seal, name_update
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
 
@@ -42,11 +40,7 @@ class Naming:
         spread = {owner: self._spread_chunks(known) for owner, known in updates.items()}
         named = self._without_minorities(self._once_per_site(spread), members)
         return [
-            NamedUpdate(
-                short_id(owner),
-                updates[owner].manifest.update,
-                b"" if chunks.complete else chunks.to_bytes(),
-            )
+            name_update(owner, updates[owner].manifest.update, chunks)
             for owner, chunks in named.items()
             if chunks.count
         ]
@@ -62,7 +56,7 @@ class Naming:
         """Whether each chunk has a majority's updates or none, if the aggregator needs that."""
         if not self._needs_majority:
             return True
-        named = (chunks_of(each, self._exchange.num_chunks) for each in seal.updates)
+        named = (each.counted(self._exchange.num_chunks) for each in seal.updates)
         return all(2 * count > members for count in _count(named).values())
 
     def _publishers(self) -> list[PeerId]:

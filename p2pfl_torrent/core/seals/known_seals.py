@@ -11,9 +11,14 @@ NEAR_ROUNDS = 3  # before and after a peer's round; members keep the files of fe
 
 
 class KnownSeals:
-    """Has each member's seals of the rounds near this peer's, and a few of its latest ones."""
+    """Has each member's seals of the rounds near this peer's, and a few of its latest ones.
+
+    Attributes:
+        latest_round: of any seal so far.
+    """
 
     def __init__(self) -> None:
+        self.latest_round = 0
         self._round = 0
         self._by_decider: dict[PeerId, dict[int, SignedSeal]] = {}
         self._wires: set[bytes] = set()
@@ -41,6 +46,7 @@ class KnownSeals:
         if signed.round in by_round:
             return False
         by_round[signed.round] = signed
+        self.latest_round = max(self.latest_round, signed.round)
         self._wires.add(signed.wire)
         self._prune(by_round)
         return signed.round in by_round

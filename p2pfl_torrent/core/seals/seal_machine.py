@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping, Set
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass
 from enum import Enum
+
+from msgspec.structs import replace
 
 from p2pfl_torrent.core.membership.activity import short_id
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.poll import Poll
 from p2pfl_torrent.core.seals.forks import supporters
 from p2pfl_torrent.core.seals.known_seals import NEAR_ROUNDS, KnownSeals
-from p2pfl_torrent.core.seals.seal import NamedUpdate, Reason, Seal, SignedSeal, make_seal
+from p2pfl_torrent.core.seals.seal import NO_SEAL, NamedUpdate, Reason, Seal, SignedSeal, make_seal
 from p2pfl_torrent.core.seals.succession import deciders
-from p2pfl_torrent.core.transfer.messages import MAX_SEALS
 
 ANSWER_SECONDS = 60.0  # for a query, which may wait behind the pieces on a jammed link
+MAX_SEALS = 8  # for a neighbour that connects or asks
 
 
 class Stage(Enum):
@@ -37,23 +39,24 @@ class RoundFacts:
     Attributes:
         members: the live members that take part in the round, and this peer.
         live: all live members.
-        ahead: the members that have themselves signed something of a later round.
+        departed: the members that are known to be in a later round, or to have another start.
         neighbours: the live members that it can query.
         starts: the hash of the state from which each live member's update was trained.
         has_next_updates: whether two members have published an update of the next round.
         reason: why it would stop collecting now; None if it would go on.
-        name_updates: returns what it would name in a seal.
+        name_updates, name_averages: return what it would name in a seal.
         is_sound: whether a seal meets the demands of the swarm's aggregator.
     """
 
     members: Set[PeerId]
     live: Set[PeerId]
-    ahead: Set[PeerId]
+    departed: Set[PeerId]
     neighbours: Set[PeerId]
     starts: Mapping[PeerId, bytes]
     has_next_updates: bool
     reason: Reason | None
     name_updates: Callable[[], Iterable[NamedUpdate]]
+    name_averages: Callable[[], Sequence[bytes]] = tuple
     is_sound: Callable[[Seal], bool] = lambda seal: True
 
 
@@ -81,6 +84,7 @@ class SealMachine:
 
     Attributes:
         head: the seal whose result this peer started its round from, as far as it knows.
+        lost_head: the head before this peer has downloaded its start; None if it has not.
         followed: the seal to merge, in the stage ``FOLLOWING``.
         changes: the lines for the debug log that the caller has yet to take.
     """
@@ -89,10 +93,12 @@ class SealMachine:
         self.known = KnownSeals()
         self.stage = Stage.COLLECTING
         self.head: SignedSeal | None = None
+        self.lost_head: SignedSeal | None = None
         self.followed: SignedSeal | None = None
         self.changes: list[str] = []
         self._local = local
         self._grace = grace
+        self._is_head_guessed = False
         self._round = 0
         self._start = b""
         self._signed_round = 0  # the last one that this peer has begun to seal
@@ -108,8 +114,10 @@ class SealMachine:
 
     def begin_round(self, round: int, start: bytes, *, is_caught_up: bool) -> None:
         """Begin a round from a state; ``is_caught_up`` if that came from other members."""
+        self.lost_head = self.head if is_caught_up else None
         if is_caught_up:
             self.head = self._latest_before(round)
+            self._is_head_guessed = True
         self._round = round
         self._start = start
         self.known.begin_round(round)
@@ -119,8 +127,13 @@ class SealMachine:
 
     def finish_round(self, merged: SignedSeal) -> None:
         """Record that this peer has merged a seal, before it begins the next round."""
-        twins = (each for each in self.known.of_round(merged.round) if _are_twins(each, merged))
-        self.head = min([merged, *twins], key=lambda each: each.id)
+        self.head = self._first_twin(merged)
+        self._is_head_guessed = False
+
+    def _first_twin(self, signed: SignedSeal) -> SignedSeal:
+        """Return the twin from which all members derive the succession."""
+        twins = (each for each in self.known.of_round(signed.round) if _are_twins(each, signed))
+        return min([signed, *twins], key=lambda each: each.id)
 
     def _latest_before(self, round: int) -> SignedSeal | None:
         """Guess the seal of a downloaded state. A wrong guess only changes the succession."""
@@ -141,7 +154,7 @@ class SealMachine:
         if not self.known.add(signed):
             return False
         if self.head is not None and _are_twins(signed, self.head):
-            self.finish_round(self.head)  # all must derive the succession from the same one
+            self.head = self._first_twin(self.head)
         # One member alone must not keep all others busy with seals of ever later rounds.
         return signed.round <= max(self._round, self.known.confirmed_round()) + NEAR_ROUNDS
 
@@ -191,6 +204,11 @@ class SealMachine:
         else:
             return self._await_turn(facts, facts.reason, now)
         return None
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether ``review`` has nothing to decide until this peer stops collecting."""
+        return self.stage is Stage.COLLECTING and self.known.latest_round < self._round
 
     def next_wakeup(self) -> float:
         """Return when to call ``review`` at the latest."""
@@ -279,7 +297,7 @@ class SealMachine:
         silent = set() if is_collected else _short_ids(facts.members - facts.starts.keys())
         live = _short_ids(facts.live)
         departed = _short_ids(
-            facts.ahead,
+            facts.departed,
             (member for member, start in facts.starts.items() if start != self._start),
             (rival.decider for rival in rivals if rival.round >= self._round),
         )
@@ -295,14 +313,15 @@ class SealMachine:
 
         return next(filter(wins, rivals), None)
 
-    def has_other_result(self) -> bool:
-        """Whether a seal continues this peer's last one, but from another state."""
+    def other_result(self) -> bytes | None:
+        """Return the hash of another state that a decider has got from this peer's last seal."""
         head = self.head
-        if head is None:
-            return False
+        if head is None or self._is_head_guessed:
+            return None
         twins = {each.id for each in self.known.of_round(head.round) if _are_twins(each, head)}
         seals = (each.seal for each in self.known.of_round(self._round))
-        return any(seal.previous in twins and seal.start != self._start for seal in seals)
+        starts = (seal.start for seal in seals if seal.previous in twins)
+        return next((start for start in starts if start != self._start), None)
 
     def _is_rival(self, signed: SignedSeal, *, is_collected: bool) -> bool:
         if signed.id in self._rejected:
@@ -371,8 +390,10 @@ class SealMachine:
             decider=self._local,
             reason=reason,
             updates=facts.name_updates(),
+            averages=facts.name_averages(),
         )
-        return Sign(seal)
+        # After a wrong guess, members would take this peer's start for a fault of arithmetic.
+        return Sign(replace(seal, previous=NO_SEAL) if self._is_head_guessed else seal)
 
 
 def _short_ids(*groups: Iterable[PeerId]) -> set[str]:

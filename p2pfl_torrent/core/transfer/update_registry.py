@@ -15,9 +15,6 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import Manifest, SignedHeader, UpdateId
 
-SHORT_ID_BYTES = 8  # the beginning of an update's id; no owner can make its own equal another's
-MAX_CONTAINED = 400  # updates in a list of what weights contain; so it fits into one small message
-
 
 @dataclass(slots=True)
 class KnownUpdate:
@@ -109,8 +106,6 @@ class UpdateRegistry:
         self._latest: dict[tuple[PeerId, int], tuple[int, UpdateId]] = {}
         # By owner and chunk: the round into whose aggregate the chunk was merged last.
         self._merged: dict[tuple[PeerId, int], int] = {}
-        # By short id, also of unknown updates: the round since which the weights contain them.
-        self._contained: dict[bytes, int] = {}
 
     def __contains__(self, update: UpdateId) -> bool:
         return update in self._updates
@@ -223,29 +218,12 @@ class UpdateRegistry:
     def mark_merged(self, update: UpdateId, chunks: Iterable[int], round: int) -> None:
         """Record that these chunks of an update were merged into the aggregate of a round."""
         known = self._updates[update]
-        known.merged_in = self._contained[update[:SHORT_ID_BYTES]] = round
+        known.merged_in = round
         for chunk in chunks:
             self._merged[known.manifest.owner, chunk] = round
 
-    def add_contained(self, merged: Mapping[UpdateId, int] | Mapping[bytes, int]) -> None:
-        """Record that the weights contain these updates, given by id or short id, since a round."""
-        self._contained.update({update[:SHORT_ID_BYTES]: round for update, round in merged.items()})
-
-    def contained_since(self, known: KnownUpdate) -> int | None:
-        """The round since which the weights contain an update; None if they are not known to."""
-        round = self._contained.get(known.manifest.update[:SHORT_ID_BYTES], 0)
-        return round if round >= known.manifest.round else None
-
-    def contained(self, rounds: range) -> tuple[bytes, ...]:
-        """The short ids of the updates that were merged in these rounds, the latest last."""
-        found = (update for update, round in self._contained.items() if round in rounds)
-        return tuple(sorted(found, key=self._contained.__getitem__)[-MAX_CONTAINED:])
-
     def merged_before(self, round: int) -> dict[UpdateId, int]:
-        """The updates that earlier aggregates contain, each with the round of its aggregate.
-
-        This includes what a downloaded checkpoint already contained.
-        """
+        """The updates that earlier aggregates contain, each with the round of its aggregate."""
         return {
             update: known.merged_in
             for update, known in self._updates.items()
@@ -297,7 +275,6 @@ class UpdateRegistry:
 
     def remove_headers_before(self, round: int) -> None:
         """Remove headers of old rounds, except those of updates that are still stored."""
-        self._contained = {key: since for key, since in self._contained.items() if since >= round}
         for key in [key for key in self._publications if key[0] < round]:
             if self._publications[key].update not in self._updates:
                 del self._publications[key]

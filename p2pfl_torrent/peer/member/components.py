@@ -235,8 +235,8 @@ async def restore_updates(store: Store, exchange: ExchangeDriver, feed: EventFee
     """Load the updates stored before a restart into the exchange. All blocks are verified again."""
     merged = store.merged_updates()
     if (last := store.last_round()) is not None:
-        exchange.feed(ev.Restarted(last[0] + 1, merged))
-    if exchange.machine.route.has_seals:
+        exchange.feed(ev.Restarted(last[0] + 1))
+    if exchange.machine.route.has_common_model:
         head = b"".join(decode_finished(report).seal for report in store.last_reports(1))
         exchange.feed(ev.SealsRestored(head, load_own_seal(store.state_dir)))
     for manifest in store.manifests():

@@ -10,7 +10,6 @@ import trio
 from msgspec.structs import replace
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
-from p2pfl_torrent.core.exchange.state_votes import Derivation
 from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.lifecycle.runtime import OwnState, TakenState
 from p2pfl_torrent.core.membership.activity import Activity
@@ -18,7 +17,6 @@ from p2pfl_torrent.core.model.tensors import Array
 from p2pfl_torrent.core.model_votes import Claim
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round_report import TAKEN
-from p2pfl_torrent.core.transfer.manifest import UpdateId
 from p2pfl_torrent.core.user_events import PeerEvent, RoundStarted
 from p2pfl_torrent.peer.joining.swarm_setup import StartWeights
 from p2pfl_torrent.peer.network.swarm_connection import SwarmConnection
@@ -67,7 +65,6 @@ class PeerRuntime:
         self._state_fetcher = state_fetcher
         self._emit = emit
         self._shared_files = shared_files
-        self._contained: dict[PeerId, tuple[bytes, ...]] = {}
 
     def now(self) -> float:
         return trio.current_time()
@@ -117,16 +114,7 @@ class PeerRuntime:
         self, members: Sequence[PeerId], patience: float
     ) -> Mapping[PeerId, Claim]:
         claims = await self._state_fetcher.ask_claims(members, patience)
-        self._contained.update({peer: claim.contained for peer, claim in claims.items()})
         return {peer: (claim.round, claim.base_hash) for peer, claim in claims.items()}
-
-    async def ask_derivations(
-        self, members: Sequence[PeerId], round: int, patience: float
-    ) -> Mapping[PeerId, Derivation]:
-        return await self._state_fetcher.ask_derivations(members, round, patience)
-
-    def contained_at(self, member: PeerId) -> tuple[bytes, ...]:
-        return self._contained.get(member, ())
 
     async def fetch_state(
         self,
@@ -147,16 +135,9 @@ class PeerRuntime:
         )
 
     async def fetch_by_patches(
-        self,
-        holders: Callable[[], Sequence[PeerId]],
-        base_hash: bytes,
-        patience: float,
-        *,
-        is_hurried: bool = False,
+        self, holders: Callable[[], Sequence[PeerId]], base_hash: bytes, patience: float
     ) -> dict[str, Array] | None:
-        return await self._state_fetcher.fetch_by_patches(
-            holders, base_hash, patience, is_hurried=is_hurried
-        )
+        return await self._state_fetcher.fetch_by_patches(holders, base_hash, patience)
 
     def bytes_sent(self) -> int:
         return self._exchange.machine.uploader.bytes_uploaded + self._shared_files.bytes_sent
@@ -215,7 +196,6 @@ class PeerRuntime:
 
     async def store_taken(self, taken: TakenState) -> None:
         before = taken.round - 1
-        contained = [UpdateId(short_id) for short_id in taken.contained]
 
         def save() -> None:
             self._checkpoints.save(before, taken.arrays)
@@ -223,7 +203,7 @@ class PeerRuntime:
 
         await self._disk_writer.run_in_thread(save)
         await self._disk_writer.record(
-            partial(self._store.finish_round, before, TAKEN, taken.base_hash, b"{}", contained)
+            partial(self._store.finish_round, before, TAKEN, taken.base_hash, b"{}", ())
         )
         self._state_fetcher.delete_downloads()
 

@@ -140,16 +140,6 @@ class PeerStorage:
     async def base(self, manifest: Manifest) -> Arrays | None:
         return await self._bases.load(manifest.header.base_hash)
 
-    async def fetch_start(
-        self, base_hash: bytes, owners: Collection[PeerId], *, is_patient: bool
-    ) -> Arrays | None:
-        terms = self._machine.round_terms
-        seconds = transfer_seconds(terms, self._plan.state.nbytes) if is_patient else None
-        is_hurried = is_patient and terms.is_set("exchange_timeout")
-        return await self._bases.fetch_start_weights(
-            base_hash, owners, seconds, is_hurried=is_hurried
-        )
-
     async def record_round(
         self, report: RoundReport, close: ev.CloseRound | None, merged: MergedRound | None
     ) -> None:
@@ -273,7 +263,6 @@ class BaseModels:
 
     Args:
         initial: hash of the swarm's start weights.
-        timeout: seconds that fetching may take in one round.
     """
 
     def __init__(
@@ -282,31 +271,19 @@ class BaseModels:
         checkpoints: Checkpoints,
         state_fetcher: StateFetcher,
         initial: bytes,
-        timeout: float,
     ) -> None:
         self._store = store
         self._checkpoints = checkpoints
         self._state_fetcher = state_fetcher
         self._initial = initial
-        self._timeout = timeout
 
-    async def fetch_start_weights(
-        self,
-        base_hash: bytes,
-        owners: Collection[PeerId],
-        timeout: float | None = None,
-        *,
-        is_hurried: bool = False,
+    async def _fetch(
+        self, model_hash: bytes, members: Collection[PeerId], timeout: float
     ) -> Arrays | None:
-        """Fetch start weights from the peers that trained from them; None if that fails.
-
-        Args:
-            is_hurried: whether to give up as soon as the time seems too short.
-        """
         # Progress does not postpone this deadline, since the round waits for the result.
-        with trio.move_on_after(timeout or self._timeout) as limit, suppress(DiskFullError):
+        with trio.move_on_after(timeout) as limit, suppress(DiskFullError):
             return await self._state_fetcher.fetch_from_all(
-                sorted(owners).copy, base_hash, limit.deadline, is_kept=False, is_hurried=is_hurried
+                sorted(members).copy, model_hash, limit.deadline, is_kept=False
             )
         return None
 
@@ -317,7 +294,7 @@ class BaseModels:
         until = trio.current_time() + timeout
         while members and trio.current_time() < until:
             claims = await self._state_fetcher.ask_claims(sorted(members))
-            weights = await self.fetch_start_weights(model_hash, members, timeout)
+            weights = await self._fetch(model_hash, members, timeout)
             if weights is not None or all(claim.round > round for claim in claims.values()):
                 return weights
             await trio.sleep(MERGE_PAUSE)

@@ -12,7 +12,6 @@ from p2pfl_torrent.config.auto_mode import describe_choice
 from p2pfl_torrent.core.errors import JoinError
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.exchange_events import Tick
-from p2pfl_torrent.core.exchange.waiting import transfer_seconds
 from p2pfl_torrent.core.lifecycle.ending import CANCELLED, Ending
 from p2pfl_torrent.core.lifecycle.final_handover import FINAL_MODEL
 from p2pfl_torrent.core.lifecycle.join_procedure import JoinProcedure
@@ -23,7 +22,7 @@ from p2pfl_torrent.core.membership.statements import Farewell
 from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.round.context import FETCH_SHARE, Context
+from p2pfl_torrent.core.round.context import Context
 from p2pfl_torrent.core.round.overlapped_rounds import OverlappedRounds, choose_rounds
 from p2pfl_torrent.core.round.plan import make_plan
 from p2pfl_torrent.core.round.round_merger import MergedRound
@@ -280,8 +279,7 @@ class SwarmMember:
         local, plan, life, nursery = self._local, self.plan, self.life, self._nursery
         exchange, emit = self.connection.exchange, self.feed.emit
         initial = bytes.fromhex(self.genesis.initial_hash)
-        timeout = transfer_seconds(life.round_terms, plan.state.nbytes, FETCH_SHARE)
-        bases = BaseModels(self.store, self.checkpoints, self._sharing.fetcher, initial, timeout)
+        bases = BaseModels(self.store, self.checkpoints, self._sharing.fetcher, initial)
         self._storage = PeerStorage(
             plan, local.state_dir, self.store, self.checkpoints, exchange, bases, emit
         )

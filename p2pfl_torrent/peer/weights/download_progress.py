@@ -12,17 +12,11 @@ from p2pfl_torrent.core.exchange.state_votes import MAX_EXTENSIONS
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.checkpoint_pieces import PIECE_UNIT
 from p2pfl_torrent.core.user_events import PeerEvent, StateProgress
-from p2pfl_torrent.drivers.interfaces import ByteStream
-from p2pfl_torrent.protocols.piece_protocol import read_bytes
 
 PROGRESS_INTERVAL = 5.0  # seconds between two events about a download; shorter ones report nothing
 CREDITED_COPIES = 3  # checkpoints that earn time, since a wrong piece list can cost a transfer
 MAX_SENDERS = 12  # peers that are asked at a time, of which MAX_ASKED may be holders
 QUICK_PIECE = 2.0  # seconds; a link that brings a piece in this time has room for another sender
-# Of the time for a hurried download. Its first bytes show only after several round trips, and with
-# a whole encrypted message.
-TRIAL_SHARE = 0.5
-PARTS = 8  # in which it reads a piece, since a small file is a single piece
 
 
 class Progress:
@@ -70,20 +64,16 @@ class Progress:
         if gained > 0:
             self._least_missing[content] = missing
             self._credit -= gained
-            self._postpone(gained, 1 - missing / size)
+            self._postpone(gained)
         if now >= self._next_at:
             self._next_at, seconds = now + PROGRESS_INTERVAL, now - self._started_at
             self._emit(StateProgress(size - missing, size, tuple(sorted(senders)), seconds))
 
-    def _postpone(self, gained: int, share: float) -> None:
-        """Move the deadline for newly verified bytes, with which this share of a file is here."""
+    def _postpone(self, gained: int) -> None:
+        """Move the deadline for newly verified bytes."""
         earned = self.patience * MAX_EXTENSIONS * gained / self._size
         latest = trio.current_time() + self.patience
         self.scope.deadline = min(self.scope.deadline + earned, latest)
-
-    async def read_piece(self, stream: ByteStream, size: int, file_size: int) -> bytes:
-        """Read a piece of a file."""
-        return await read_bytes(stream, size)
 
     def record_batch(self, num_bytes: int, seconds: float) -> None:
         """Allow one more sender if these bytes of one sender have arrived quickly."""
@@ -98,32 +88,3 @@ class Progress:
             yield
         finally:
             self.scope.deadline = trio.current_time() + left
-
-
-class HurriedProgress(Progress):
-    """The deadline of a download that holds up a round. Its patience is all the time that it gets.
-
-    It gets half of that time on trial, and earns the rest with the first quarter of its file.
-    """
-
-    def __init__(
-        self, patience: float, checkpoint_size: int, emit: Callable[[PeerEvent], object]
-    ) -> None:
-        super().__init__(patience, checkpoint_size, emit)
-        self.scope.deadline = trio.current_time() + TRIAL_SHARE * patience
-        self._granted = TRIAL_SHARE  # of the patience
-        self._share_read = 0.0
-
-    def _postpone(self, gained: int, share: float) -> None:
-        granted = min(1.0, max(self._granted, TRIAL_SHARE + 2 * share))
-        self.scope.deadline += (granted - self._granted) * self.patience
-        self._granted = granted
-
-    async def read_piece(self, stream: ByteStream, size: int, file_size: int) -> bytes:
-        piece = bytearray()
-        while len(piece) < size:
-            part = await read_bytes(stream, min(math.ceil(size / PARTS), size - len(piece)))
-            piece += part
-            self._share_read += len(part) / file_size
-            self._postpone(len(part), self._share_read)
-        return bytes(piece)

@@ -26,7 +26,6 @@ from p2pfl_torrent.core.exchange.state_votes import (
     ASK_PATIENCE,
     FINAL_PATIENCE,
     MAX_EXTENSIONS,
-    Derivation,
 )
 from p2pfl_torrent.core.model.chunking import Layout, checkpoint_layout, decode_plain_chunk
 from p2pfl_torrent.core.model.server_optimizers import SliceWriter
@@ -37,12 +36,12 @@ from p2pfl_torrent.core.round.patches import Patch
 from p2pfl_torrent.core.user_events import PeerEvent, StorageChanged
 from p2pfl_torrent.drivers.interfaces import ByteStream, EdgeClosedError
 from p2pfl_torrent.learning.subnormals import call_with_subnormals
-from p2pfl_torrent.peer.weights.download_progress import HurriedProgress, Progress
+from p2pfl_torrent.peer.weights.download_progress import Progress
 from p2pfl_torrent.peer.weights.file_fetcher import FileFetcher
 from p2pfl_torrent.peer.weights.piece_download import OpenStream, Peers, WantedFile
 from p2pfl_torrent.peer.weights.shared_files import SharedFiles
 from p2pfl_torrent.protocols import piece_protocol, state_protocol
-from p2pfl_torrent.protocols.state_protocol import State, request_derivation, request_state
+from p2pfl_torrent.protocols.state_protocol import State, request_state
 from p2pfl_torrent.store import StoreError
 from p2pfl_torrent.store import partial_download as downloads
 from p2pfl_torrent.store.checkpoints import CheckpointWriter, checkpoint_files, read_checkpoint
@@ -117,14 +116,6 @@ class StateFetcher:
         """
         return await self._ask(members, lambda stream: request_state(stream, self._swarm), timeout)
 
-    async def ask_derivations(
-        self, members: Sequence[PeerId], round: int, timeout: float
-    ) -> dict[PeerId, Derivation]:
-        """As ``ask_claims``, but ask how the members got the model of a round."""
-        return await self._ask(
-            members, lambda stream: request_derivation(stream, self._swarm, round), timeout
-        )
-
     async def _ask(
         self,
         members: Sequence[PeerId],
@@ -163,7 +154,6 @@ class StateFetcher:
         *,
         is_kept: bool = True,
         is_final: bool = False,
-        is_hurried: bool = False,
     ) -> Weights | None:
         """Fetch the weights with this hash from several members at once; faster ones send more.
 
@@ -178,7 +168,6 @@ class StateFetcher:
                 another, so it leaves no file, uses no patches, and does not wait for a full disk.
             is_final: True for the result of the run. No round waits for it, and no later download
                 can replace it, so this one suits the slowest link rather than the fastest.
-            is_hurried: True if a round's deadline has to wait for it; see `HurriedProgress`.
 
         Returns:
             The weights as views of a mapped file; None if no member has them, or they did not
@@ -194,7 +183,7 @@ class StateFetcher:
             weights = await self.fetch_by_patches(
                 members, base_hash, patience, similar, is_final=is_final
             )
-        progress = self._begin(patience, is_final=is_final, is_hurried=is_hurried)
+        progress = Progress(patience, self._size, self._emit, begins_with_one=is_final)
         deadline = trio.current_time() + patience
         with progress.scope:
             while weights is None:
@@ -206,11 +195,6 @@ class StateFetcher:
                         break  # the caller may ask for other weights or members
                     await trio.sleep(RETRY_DELAY)
         return weights
-
-    def _begin(self, patience: float, *, is_final: bool, is_hurried: bool) -> Progress:
-        if is_hurried:
-            return HurriedProgress(patience, self._size, self._emit)
-        return Progress(patience, self._size, self._emit, begins_with_one=is_final)
 
     def delete_downloads(self) -> None:
         """Free the space of finished and unfinished downloads."""
@@ -301,7 +285,6 @@ class StateFetcher:
         similar: Arrays | None = None,
         *,
         is_final: bool = False,
-        is_hurried: bool = False,
     ) -> Weights | None:
         """As ``fetch_from_all``, but only by patches, and only if that takes fewer bytes.
 
@@ -317,10 +300,9 @@ class StateFetcher:
         direct = missing.pop(base_hash, self._size)
         # A single member can invent a chain, which must not delay the checkpoint for long.
         least = FINAL_PATIENCE if is_final else CHAIN_PATIENCE
-        if not is_hurried:
-            patience = min(patience, max(least, self._size / MAX_EXTENSIONS / MIN_CHAIN_RATE))
+        patience = min(patience, max(least, self._size / MAX_EXTENSIONS / MIN_CHAIN_RATE))
         for start, lacking in missing.items():
-            progress = self._begin(patience, is_final=is_final, is_hurried=is_hurried)
+            progress = Progress(patience, self._size, self._emit, begins_with_one=is_final)
             with progress.scope:
                 chain, holders = await self._ask_chain(members, start, base_hash, direct - lacking)
                 if not chain:
@@ -335,8 +317,6 @@ class StateFetcher:
                         weights = await self._fetch_patch(holders.copy, patch, weights, progress)
                 if weights is not None:
                     return weights
-            if is_hurried and progress.scope.cancelled_caught:
-                break  # another chain would come over the same links
         return None
 
     async def _ask_chain(

@@ -9,7 +9,6 @@ from pathlib import Path
 import trio
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
-from p2pfl_torrent.core.exchange.state_votes import Derivation
 from p2pfl_torrent.core.model.chunking import checkpoint_layout
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.context import Context
@@ -147,10 +146,6 @@ class CheckpointSource:
         if size is None and round:
             return None
         return round, self._rounds.base_hash, size or 0  # a restarted peer has no first weights
-
-    def derivation(self, round: int) -> Derivation | None:
-        """Return how this peer got the model of a recent round; None if it has not merged it."""
-        return self._rounds.life.derivations.get(round)
 
     def _checkpoint_size(self, round: int) -> int | None:
         """Return the size of a round's checkpoint in bytes; None if it does not exist."""

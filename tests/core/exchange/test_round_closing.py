@@ -15,7 +15,6 @@ from p2pfl_torrent.core.exchange.round_closing import (
     DeadlineWindow,
     RoundProgress,
     close_decision,
-    common_start,
     expired_updates,
     measure_progress,
     predicted_miss,
@@ -205,18 +204,6 @@ def test_a_late_update_that_is_merged_is_no_substitute_too() -> None:
     made = make_registry((late, "#########"), (part, "##......."))
     found = select_contributions(local=A, round=2, round_terms=TERMS, registry=made, dead=set())
     assert [(c.manifest.round, dict(c.substitutes)) for c in found] == [(1, {}), (2, {})]
-
-
-def test_the_most_common_start_is_chosen_and_of_two_the_lower() -> None:
-    def named(starts: bytes) -> bytes | None:
-        return common_start(
-            msgspec.structs.replace(update(1).header, base_hash=bytes([start]) * 32)
-            for start in starts
-        )
-
-    assert named(b"xyy") == b"y" * 32
-    assert named(b"yxxy") == b"x" * 32
-    assert named(b"") is None
 
 
 def test_an_expired_update_is_reported_once() -> None:

@@ -46,7 +46,7 @@ def forged(world, decider, updates, /, **changes):
         updates=named,
     )
     seal = msgspec.structs.replace(seal, **changes)
-    return Seals((sign_seal(seal, world.genesis.swarm_id, sign_as(decider)).wire,))
+    return Seals(sign_seal(seal, world.genesis.swarm_id, sign_as(decider)).wire)
 
 
 @pytest.mark.parametrize("edges", [None, RING, RING[:3]], ids=["mesh", "ring", "line"])
@@ -200,7 +200,7 @@ def test_an_invalid_seal_ends_the_connection(fault):
     world = sealed("ab")
     world.begin(1)
     wide = (NamedUpdate("b", bytes(32), b"\xff" * 3),)
-    message = forged(world, "b", {}, updates=wide) if fault == "chunks" else Seals((b"\x92",))
+    message = forged(world, "b", {}, updates=wide) if fault == "chunks" else Seals(b"\x92")
     effects = world.feed("a", ev.FromHolder("b", message))
     assert [effect.peer for effect in effects if isinstance(effect, ev.Drop)] == ["b"]
 

@@ -18,7 +18,6 @@ from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.errors import JoinError
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.pace import Pace
-from p2pfl_torrent.core.exchange.state_votes import Derivation
 from p2pfl_torrent.core.exchange.waiting import Patience
 from p2pfl_torrent.core.lifecycle.gathering import Step
 from p2pfl_torrent.core.lifecycle.join_procedure import JoinProcedure
@@ -80,9 +79,6 @@ class FakeRuntime:
     ) -> Mapping[PeerId, Claim]:
         self.asked.append((self.time, list(members)))
         return self.claims
-
-    def contained_at(self, member: PeerId) -> tuple[bytes, ...]:
-        return ()
 
     async def fetch_state(
         self, holders: Callable[[], Sequence[PeerId]], base_hash: bytes, until: float, **_: bool
@@ -256,7 +252,7 @@ async def test_a_round_passes_through_the_phases_and_a_stopped_peer_stays_stoppe
         for _ in range(2):  # as after a cancelled call
             assert await life.wait_for_close(trio.lowlevel.checkpoint) is close
             assert life.phase == "aggregating"
-        life.finish(Derivation(b"sources", b"start", b"result"))
+        life.finish(b"result")
         assert life.phase == after
     life.stop()
     life.end_training()

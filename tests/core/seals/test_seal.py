@@ -45,6 +45,14 @@ def test_a_seal_keeps_its_bytes(case):
     assert order == case["succession"]
 
 
+def test_a_seal_alone_shows_who_has_counted_in_the_round_before():
+    first = seal_of(1, "a", "abc")
+    second = seal_of(2, "b", "bcd", first)
+    assert second.seal.earlier_owners() == set("abc")
+    assert seal_of(3, "c", "ab", second).seal.earlier_owners() == set("bcd")
+    assert not seal_of(2, "c", "bcd").seal.has_result_of(second.seal)
+
+
 def changed(**fields):
     seal = msgspec.structs.replace(seal_of(2, "a", "ab").seal, **fields)
     return sign_seal(seal, SWARM, sign_as("a")).wire
@@ -55,7 +63,8 @@ INVALID = {
     "twice": changed(updates=2 * (NamedUpdate("a", bytes(32)),)),
     "out of order": changed(updates=(NamedUpdate("b", bytes(32)), NamedUpdate("a", bytes(32)))),
     "not over": changed(absent=(("c", 2),)),
-    "canonical": changed().replace(b"\x97\x02", b"\x97\xcc\x02", 1),
+    "canonical": changed().replace(b"\x99\x02", b"\x99\xcc\x02", 1),
+    "do not match": changed(manifests=(bytes(32),), averages=(1, 2)),
     "seal": changed(round=0),
 }
 

@@ -36,9 +36,8 @@ control = st.one_of(
         m.Request, numbers, hashes, st.integers(0, 0xFFFF), numbers, st.integers(1, 0xFFFF)
     ),
     st.builds(m.Received, rounds, rounds),
-    st.builds(m.Complaints, st.lists(st.tuples(st.text(max_size=8), rounds)).map(tuple)),
     st.builds(m.GetSeals, rounds, rounds),
-    st.builds(m.Seals, st.lists(st.binary(max_size=40), max_size=3).map(tuple), numbers),
+    st.builds(m.Seals, st.binary(max_size=40), numbers),
     st.builds(m.Cancel, numbers),
     st.builds(m.StandingRequest, numbers),
     st.builds(m.UplinkReport, st.integers(1, m.MAX_UPLINK), st.integers(1, m.MAX_UPLINK), numbers),

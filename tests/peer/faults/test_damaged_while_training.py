@@ -48,7 +48,7 @@ async def test_a_flipped_bit_reaches_no_model(sections, folder, topic, tmp_path:
 @pytest.mark.thorough
 async def test_the_repair_waits_for_members_that_are_still_merging(tmp_path, monkeypatch):
     has_asked = trio.Event()
-    fetch = BaseModels.fetch_start_weights
+    fetch = BaseModels._fetch
     write = PeerStorage.write_checkpoint
 
     async def fetch_and_record(bases, *args, **options):
@@ -65,7 +65,7 @@ async def test_the_repair_waits_for_members_that_are_still_merging(tmp_path, mon
         if (member.number, round) == (2, 2):
             flip_exponent(tmp_path / "2" / "checkpoints" / "round-1.safetensors")
 
-    monkeypatch.setattr(BaseModels, "fetch_start_weights", fetch_and_record)
+    monkeypatch.setattr(BaseModels, "_fetch", fetch_and_record)
     monkeypatch.setattr(PeerStorage, "write_checkpoint", write_late)
     federate = {"aggregator": "fedadam", "total_round_num": 2}
     async with swarm(2, before_exchange=damage, state_dirs=tmp_path, federate=federate) as members:

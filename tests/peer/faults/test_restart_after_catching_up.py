@@ -10,7 +10,7 @@ import trio
 from trio.testing import MockClock
 
 from p2pfl_torrent.core.round import hand_in
-from p2pfl_torrent.core.routes.sealed import SealedRoute
+from p2pfl_torrent.core.routes.swarm import SwarmRoute
 from p2pfl_torrent.core.user_events import RoundStarted
 from tests.peer.round.test_straggler import TIMEOUT, Straggler
 from tests.peer.swarms import TEST_TIMEOUT, Member, config, swarm
@@ -53,7 +53,7 @@ async def test_a_restarted_peer_continues_from_the_downloaded_state(
     tmp_path: Path, clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(hand_in, "MAX_FIRST_ROUNDS", 0)  # as after a hang, so it hands nothing in
-    monkeypatch.setattr(SealedRoute, "should_merge_late", lambda route: False)
+    monkeypatch.setattr(SwarmRoute, "should_merge_late", lambda route: False)
     model_hash = await one_catches_up_with_round_2(tmp_path)
     clock.rate = 1000.0  # without the other members, it waits for them first
     restarted = Member(config(3, [], str(tmp_path / "1"), SECTIONS), 1)

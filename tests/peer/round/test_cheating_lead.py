@@ -14,15 +14,15 @@ from tests.peer.round.test_modes import flat
 from tests.peer.swarms import all_done, swarm
 
 
-async def shift(merger, job, base_hash):
-    averages, start_hash = await COMPUTE(merger, job, base_hash)
+async def shift(merger, job):
+    averages = await COMPUTE(merger, job)
     start = merger._storage.checkpoint(job.round - 1)
-    return shifted(averages, merger._layout.averages, start), start_hash
+    return shifted(averages, merger._layout.averages, start)
 
 
-async def omit(merger, job, base_hash):
+async def omit(merger, job):
     tasks = (t if t.check else ev.ChunkTask(t.chunk, t.sources[1:]) for t in job.tasks)
-    return await COMPUTE(merger, replace(job, tasks=tuple(tasks)), base_hash)
+    return await COMPUTE(merger, replace(job, tasks=tuple(tasks)))
 
 
 COMPUTE = RoundMerger.average

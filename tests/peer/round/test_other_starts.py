@@ -33,7 +33,6 @@ def shift_start(member: Member, shift: float, *, wins_ties: bool = False) -> Non
         state["0.weight"][0, 0] += 0.001
     inner.checkpoints.save(1, state)
     claim_start(member, start_hash)
-    del inner.life.derivations[1]  # these weights are no result of that merge
     inner.store.finish_round(1, "complete", start_hash, b"{}", ())
 
 

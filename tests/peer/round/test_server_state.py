@@ -15,7 +15,7 @@ from p2pfl_torrent import AsyncPeer, PeerConfig
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.tensors import model_hash
 from p2pfl_torrent.core.round import hand_in
-from p2pfl_torrent.core.routes.sealed import SealedRoute
+from p2pfl_torrent.core.routes.swarm import SwarmRoute
 from p2pfl_torrent.learning.state import describe, to_arrays
 from p2pfl_torrent.peer.peer_runner import PeerRunner
 from tests.peer.round.test_straggler import is_over
@@ -27,7 +27,7 @@ async def test_a_downloaded_state_contains_the_optimizer_state(
     skipping_clock, tmp_path: Path, monkeypatch
 ) -> None:
     monkeypatch.setattr(hand_in, "MAX_FIRST_ROUNDS", 0)  # as after a hang, so it hands nothing in
-    monkeypatch.setattr(SealedRoute, "should_merge_late", lambda route: False)
+    monkeypatch.setattr(SwarmRoute, "should_merge_late", lambda route: False)
     others_are_ahead = trio.Event()
     ahead = 0
 

@@ -126,8 +126,8 @@ class Site:
             if protocol == piece_protocol.PROTOCOL_ID:
                 await piece_protocol.serve_pieces(stream, SWARM, self.files, RateLimit())
             else:
-                *_, (base_hash, path) = self._stored.items()
-                await serve_state(stream, SWARM, Member((2, base_hash, SIZE), path.read_bytes()))
+                *_, base_hash = self._stored
+                await serve_state(stream, SWARM, Member((2, base_hash, SIZE)))
         await stream.reset()
 
 

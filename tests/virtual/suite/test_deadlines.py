@@ -71,23 +71,24 @@ def test_a_fast_site_that_is_a_round_behind_gets_in_step_at_once(provoke):
 
 
 @pytest.mark.parametrize(("seed", "min_work"), [(7013, 0.1), (141005, 1), (141031, 1)])
-def test_a_late_lead_has_no_rival_in_the_mode_reduce(seed, min_work, provoke):
+def test_a_late_leads_average_is_not_displaced_by_a_worse_one(seed, min_work, provoke):
     case = with_min_work(with_slow_machines(with_holds(FOUND_AT_DEADLINES[seed])), min_work)
-    assert not provoke(case, lambda log: re.search(r"ROUND \d: deadline", log)).problems
+    assert not provoke(case, lambda log: "before it have signed no usable average" in log).problems
 
 
 @pytest.mark.first_level
-def test_sites_wait_for_a_lead_that_first_downloads_start_weights(provoke):
+def test_timely_chunks_count_beside_a_lead_that_trains_for_several_rounds(provoke):
     case = with_slow_machines(with_holds(FOUND_AT_DEADLINES[150025]))
     outcome = provoke(case, lambda log: re.search(r"ROUND [3-5]: deadline.* s2:missing", log))
     assert not outcome.problems
 
 
 @pytest.mark.first_level
-def test_one_of_two_sites_keeps_its_own_average_if_the_others_does_not_arrive(provoke):
+def test_two_sites_keep_one_model_if_an_average_arrives_after_the_deadline(provoke):
     case = with_slow_machines(with_holds(FOUND_AT_DEADLINES[181009]))
-    outcome = provoke(case, lambda log: re.search(r"s0: .* takes .* averages known: 2", log))
+    outcome = provoke(case, lambda log: re.search(r"s0 ROUND .* download [1-9]", log))
     assert not outcome.problems
+    assert outcome.figures[FORKS] == 0
 
 
 @pytest.mark.first_level

@@ -49,12 +49,8 @@ def test_a_slow_site_leaves_with_the_common_model(settings, kilobytes, kbits, ru
     assert len(models) == 4
     assert len(set(models.values())) == 1
     [count] = (line for line in outcome.log if "s0 Participation" in line)
-    if settings == REDUCE:  # it finishes downloading round 2, and begins round 3 from that model
-        assert any("s3" in line and "has taken theirs" in line for line in outcome.log)
-        assert "from_other_model={'s3': 1}" in count
-    else:
-        assert "from_other_model={}" in count
-        assert outcome.figures[FORKS] == 0
+    assert "from_other_model={}" in count
+    assert outcome.figures[FORKS] == 0
     assert not any(" path to " in line for line in outcome.log)
 
 

@@ -27,16 +27,15 @@ class Limits(NamedTuple):
 
 LIMITS = {
     "two": Limits(115),
-    # Either site's model may become the final one, and it lacks a round of the other site.
-    "two, a link drops": Limits(175, kept=0.8, kept_of_others=0.8, points_lost=40),
+    "two, a link drops": Limits(200, kept=0.95),
     "two, a slow lead": Limits(245),
     "two, a laptop sleeps": Limits(180),
     "three, a late lead": Limits(130),
     "three, a link drops": Limits(145, kept_of_others=0.8, points_lost=15),
-    # The jam splits the model, and the slow uplinks cannot carry one. That is a stated limit.
-    "three, most links drop": Limits(330, kept=0.25, kept_of_others=0.4, points_lost=35),
+    # The jammed uplinks need a minute for a manifest, and all sites wait for the common model.
+    "three, most links drop": Limits(500, kept=0.7, kept_of_others=0.7),
     "three, a slow machine": Limits(175, points_lost=30),
-    "five, a lead hangs": Limits(145),
+    "five, a lead hangs": Limits(130),
     "five, a kill": Limits(130, kept_of_others=0.8, points_lost=25),
     "ring, a slow link": Limits(230, kept=0.9, kept_of_others=0.45, points_lost=15, split_rounds=2),
     # Requests hardly reach that site, so little of its own training arrives.
@@ -84,7 +83,7 @@ def test_a_late_lead_of_a_group_costs_no_training_and_none_counts_twice(run):
     [
         # The others have averages of its update, of which this site knows nothing.
         pytest.param(Mishap("jammed downlink", 12, 2), id="jam", marks=pytest.mark.first_level),
-        # The lead signs after the others have ended the round, and takes that average itself.
+        # The lead signs after another member has averaged its chunks.
         pytest.param(Mishap("slow averages", 11, 2, 2), id="just too late"),
         pytest.param(Mishap("slow averages", 15, 2, 2), id="far too late"),
     ],
@@ -92,7 +91,7 @@ def test_a_late_lead_of_a_group_costs_no_training_and_none_counts_twice(run):
 def test_a_change_that_is_carried_over_does_not_count_twice(mishap, codec, run):
     outcome = run(replace(scene(fast(3), ATTACH | codec, mishap=mishap), rounds=4, width=56))
     print(*outcome.log, sep="\n")
-    assert any("takes no average" in line for line in outcome.log)
+    assert any("before it have signed no usable average" in line for line in outcome.log)
     assert not outcome.problems
 
 
@@ -105,7 +104,7 @@ def test_a_lead_that_is_a_round_behind_ends_it_with_the_others_model(codec, run)
     log = "\n".join(outcome.log)
     print(log)
     assert not outcome.problems
-    models = re.findall(r"ROUND 3: deadline .* model (\w+), .*:partial:2/3", log)
+    models = re.findall(r"ROUND 3: deadline .* model (\w+), .*s0:complete", log)
     assert len(models) == 3
     assert len(set(models)) == 1
     assert not re.search(r"the updates of s[01]\b.* did not arrive", log)

@@ -6,6 +6,7 @@ The way of a chunk (docs/specs/reduce.md):
 2. ``duties``: the lead fetches this chunk of every update, and signs the average.
 3. ``check_sums``: the next member checks the average, and signs it too.
 4. ``tally``: two signatures *confirm* an average. Every peer then fetches it.
+5. ``round_result``: the round's seal names the average that goes into the model.
 
 If a member dies, is silent or signs a wrong average, the next one of the committee does its work.
 ``committee_route`` connects these parts with the transfer, and ``jobs`` does the arithmetic.

@@ -78,6 +78,7 @@ class Committees:
 
     Attributes:
         candidates: by id.
+        leads: the members that lead any chunk.
     """
 
     def __init__(
@@ -110,6 +111,7 @@ class Committees:
         self._led: defaultdict[PeerId, list[int]] = defaultdict(list)
         for chunk, lead in sorted(leads.items()):
             self._led[lead.peer].append(chunk)
+        self.leads = frozenset(self._led)
 
     def led_by(self, peer: PeerId) -> Sequence[int]:
         """The chunks that a member leads."""

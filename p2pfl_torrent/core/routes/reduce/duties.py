@@ -5,8 +5,7 @@ When it is this peer's turn to sign an average of a chunk, it does the first of 
 1. *Check* another member's average, and sign the same bytes. That needs the average, and a few sums
    from each owner (``check_sums``).
 2. *Recompute* it from the same updates, if the check failed or sums cannot check it.
-3. *Lead*: collect the chunk of all updates and average them, if no usable average exists. While the
-   chunk is reserved for its lead, the other members wait instead.
+3. *Lead*: collect the chunk of all updates and average them, if no usable average exists.
 
 The average of masked updates cannot be checked, so it is *copied* in place of the first two.
 ``DelegateDuties`` also copies averages, for other groups.
@@ -16,7 +15,7 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Set, Sized
 from dataclasses import dataclass, field
 from enum import Enum
 
@@ -63,7 +62,6 @@ def is_linear(terms: Terms, layout: Layout) -> bool:
 class Role(Enum):
     """What this peer does for a chunk of which it is to sign an average."""
 
-    WAITING = "waits"
     LEAD = "collects the updates"
     CHECKER = "checks an average by sums"
     RECOMPUTER = "computes an average again"
@@ -100,7 +98,7 @@ class _Duty:
         lacking: one of the members for whose exact file it waits while it leads.
     """
 
-    role: Role = Role.WAITING
+    role: Role | None = None
     since: float = 0.0
     needs: list[UpdateId] = field(default_factory=list)
     depths: Depths = field(default_factory=dict)
@@ -248,9 +246,6 @@ class Duties:
         duty.lacking = None
         role, average, reason = self._choose_role(chunk, duty, now)
         self._become(role, chunk, duty, reason, now)
-        if role is Role.WAITING:
-            del self._duties[chunk]
-            return
         if average is None:
             self._lead(chunk, duty, now)
         elif role is Role.CHECKER:
@@ -262,6 +257,11 @@ class Duties:
         if duty.needs:
             self._began_at = min(self._began_at, now)
 
+    def give_up(self, chunk: int) -> None:
+        """Stop working on a chunk that a seal has decided."""
+        self._upcoming.discard(chunk)
+        self._duties.pop(chunk, None)
+
     def _become(self, role: Role, chunk: int, duty: _Duty, reason: str, now: float) -> None:
         if role is not duty.role:
             duty.role = role
@@ -271,8 +271,7 @@ class Duties:
     def _has_turn(self, chunk: int, now: float) -> bool:
         """Whether this peer is the next to sign, or those before it have been silent for long."""
         state = self._state
-        committee = state.committees.of(chunk)
-        if chunk in self._done or self._local not in committee or state.is_forfeited(chunk):
+        if chunk in self._done or self._local not in state.committees.of(chunk):
             return False
         averages, signers = state.averages(chunk), state.next_signers(chunk)
         if self._local not in signers or any(average.is_confirmed for average in averages):
@@ -280,30 +279,20 @@ class Duties:
         place = signers.index(self._local)
         if place == 1 and not averages:
             self._upcoming.add(chunk)
-        if place == 0 or (state.has_one_author and self._local == committee[0]):
-            return True
-        return state.poll_grace_timer(state.tally.last_signer_at(chunk), place, now)
+        return place == 0 or state.poll_grace_timer(state.tally.last_signer_at(chunk), place, now)
 
     def _choose_role(self, chunk: int, duty: _Duty, now: float) -> tuple[Role, Average | None, str]:
         """Return this peer's role in its turn, the average that it works on, and the reason."""
         state = self._state
         is_lead = state.committees.of(chunk)[0] == self._local
-        is_reserved = state.is_reserved(chunk, now)
-        if is_reserved:
-            usable = [a for a in state.averages_by_leads(chunk) if self._can_be_checked(a, chunk)]
-        else:
-            usable = [a for a in state.averages(chunk) if self._is_usable(a, chunk, now)]
+        usable = [each for each in state.averages(chunk) if self._is_usable(each, chunk, now)]
+        usable.sort(key=lambda each: -len(each.sources))
         if not usable and is_lead:
             return Role.LEAD, None, "it is the lead"
-        if not usable and is_reserved:
-            return Role.WAITING, None, "the lead is alive, and has yet to sign"
         if not usable:
             return Role.LEAD, None, "the members before it have signed no usable average"
         if self._is_masked:
             return Role.COPIER, usable[0], "a masked sum cannot be checked"
-        if is_reserved and state.rivals(usable[0], chunk):
-            # The member that disputes the average could decide a check by sending false sums.
-            return Role.RECOMPUTER, usable[0], "another member has got a different result"
         exact = [average for average in usable if self._is_linear and not average.depths]
         if unchecked := [average for average in exact if average not in duty.failed]:
             return Role.CHECKER, unchecked[0], f"{min(unchecked[0].signatures)} has signed it"
@@ -381,9 +370,8 @@ class Duties:
         holds = self._state.holds
         if all(holds(u, chunk, average.depths.get(u, EXACT)) for u in average.sources):
             sources = self._sources(average.sources, chunk)
-            is_review = self._state.has_one_author
             duty.task = ev.ChunkTask(
-                chunk, sources, None, average.depths, average.file_depth, is_review, average.blocks
+                chunk, sources, None, average.depths, average.file_depth, average.blocks
             )
 
     def _lead(self, chunk: int, duty: _Duty, now: float) -> None:
@@ -392,8 +380,7 @@ class Duties:
         updates = state.inputs(chunk)
         duty.needs = list(updates.values())
         duty.task = duty.check = None
-        is_only_author = state.has_one_author or len(state.live) == 1
-        if is_only_author and not updates and state.exchange.phase == "training":
+        if len(state.live) == 1 and not updates and state.exchange.phase == "training":
             return  # an empty average would shut out even this peer's own update
         senders = (peer for peer in state.live if not state.exchange.has_lost(peer))
         awaited = {*state.awaited(), *(updates.keys() & senders)}
@@ -405,12 +392,31 @@ class Duties:
         ends_at = max(state.collect_end, state.after(duty.since, 1))
         if is_enough or state.poll_timer(ends_at, now):
             here, file_depth = duty.collector.choose_depths(state.without_repeats(updates, chunk))
+            is_stand_in = state.committees.of(chunk)[0] != self._local
+            if is_stand_in and not is_enough and self._would_be_worse(chunk, here.keys(), known):
+                return
             depths = {update: depth for update, depth in here.items() if depth != EXACT}
             duty.task = ev.ChunkTask(chunk, self._sources(here, chunk), None, depths, file_depth)
         elif self._level is Level.GROUP and not self.is_stepwise:
             here_of = {peer for peer, update in updates.items() if state.holds(update, chunk)}
             lacking = (peer for peer in state.awaited_members() if peer not in here_of)
             duty.lacking = next(lacking, None)
+
+    def _would_be_worse(self, chunk: int, here: Set[UpdateId], known: Sized) -> bool:
+        """Whether a stand-in's average of the updates that are here could displace a better one.
+
+        It needs most of the known updates, and all that another average has of live members. Only
+        a signer's own update may be missing, since that signer may be withholding its files.
+        """
+        state = self._state
+        lacking = (
+            state.registry.owner_of(update)
+            for average in state.averages(chunk)
+            for update in set(average.sources) - here
+            if state.contributor_of(update, chunk) is not None
+            and state.registry.owner_of(update) not in average.signatures
+        )
+        return 2 * len(here) <= len(known) or not state.live.keys().isdisjoint(lacking)
 
     def _holds_all(self, updates: Iterable[UpdateId], chunk: int) -> bool:
         return all(self._state.holds(update, chunk) for update in updates)

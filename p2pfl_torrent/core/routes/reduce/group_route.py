@@ -12,10 +12,12 @@ The way of a chunk:
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence, Set
-from dataclasses import replace
 from typing import Any
+
+from msgspec import structs
 
 from p2pfl_torrent.core.adaptation import rules
 from p2pfl_torrent.core.exchange import exchange_events as ev
@@ -28,7 +30,7 @@ from p2pfl_torrent.core.routes.reduce.committee_route import CommitteeRoute
 from p2pfl_torrent.core.routes.reduce.committees import choose_committees
 from p2pfl_torrent.core.routes.reduce.duties import DelegateDuties, Duties
 from p2pfl_torrent.core.routes.reduce.forwarding import NUM_FOLLOWERS, followers
-from p2pfl_torrent.core.routes.reduce.round_result import RoundResult
+from p2pfl_torrent.core.routes.reduce.round_result import WRONG_COPY, RoundResult
 from p2pfl_torrent.core.routes.reduce.round_state import (
     GRACE_PERIODS_AFTER_COLLECTING,
     UNCONFIRMED_AFTER,
@@ -36,16 +38,15 @@ from p2pfl_torrent.core.routes.reduce.round_state import (
     RoundState,
 )
 from p2pfl_torrent.core.routes.reduce.tally import SIGNATURES_NEEDED, Average
+from p2pfl_torrent.core.seals.seal import NamedUpdate, SignedSeal, name_update
+from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import Depths, Level, Manifest, UpdateId
 from p2pfl_torrent.core.transfer.transfer_effects import TransferEffect
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
-from p2pfl_torrent.core.user_events import AverageRejected
 
 # A delegate takes an unconfirmed average of its group if it must, and needs time to pass it on.
 GRACE_PERIODS_IN_GROUP = UNCONFIRMED_AFTER + 1
 NUM_FOLLOWERS_OUTSIDE = 2  # in other groups; so totals reach a group whose delegate is silent
-
-WRONG_COPY = "as a delegate it passed on another average than its group's"
 
 
 class GroupRoute(CommitteeRoute):
@@ -148,6 +149,19 @@ class GroupRoute(CommitteeRoute):
     def was_cut_off(self, contributions: Sequence[ev.Contribution]) -> bool:
         return super().was_cut_off(contributions) and not self._result.has_other_groups()
 
+    # --- seals -------------------------------------------------------------------------------
+
+    def departed_members(self, known: Set[PeerId]) -> Set[PeerId]:
+        """Of other groups, only a few signatures arrive here. So two stand for all members."""
+        outside = self.exchange.live.keys() - self._group.keys()
+        return known | outside if len(outside & known) >= SIGNATURES_NEEDED else known
+
+    def pass_on(self, signed: SignedSeal, via: PeerId, now: float) -> list[TransferEffect]:
+        """Pass a seal on as the manifest of a total: to the followers, or from outside to all."""
+        members = self._followers if self.is_in_group(via) else self._group
+        recipients = {*members, *self._followers_outside} - {via, signed.decider}
+        return self.sealing.send(signed, recipients)
+
     # --- who gets which manifests and chunks -------------------------------------------------
 
     def is_for(self, peer: PeerId, manifest: Manifest) -> bool:
@@ -230,6 +244,8 @@ class GroupRoute(CommitteeRoute):
 class GroupResult(RoundResult):
     """The chosen total of each chunk. Of the updates in it, a peer knows its own group's."""
 
+    level = Level.TOTAL
+
     def __init__(self, totals: TotalState, group: RoundState, layout: Layout) -> None:
         super().__init__(totals, layout)
         self._totals = totals
@@ -247,18 +263,41 @@ class GroupResult(RoundResult):
         return None
 
     def _unknown_sources(self, average: Average, chunk: int) -> list[UpdateId]:
-        """The copies in a total whose manifests are missing, if one may be this group's."""
-        if self._own_copy(average, chunk) is not None:
+        """The copies in a total whose manifests are missing, if one may be this group's.
+
+        A decider also needs them to tell which groups are missing. One chunk is enough for that.
+        """
+        lacks_groups = self._signed is None and chunk == 0 and not self._has_all_groups(average)
+        if self._own_copy(average, chunk) is not None and not lacks_groups:
             return []
         return [copy for copy in average.sources if copy not in self._totals.registry]
 
+    def _has_all_groups(self, total: Average) -> bool:
+        return len(total.sources) >= len(self._totals.awaited())
+
+    def name_updates(self) -> list[NamedUpdate]:
+        """Name the members of this peer's group that count, and all of the groups that count."""
+        state = self._totals
+        groups = state.committees.groups
+        totals = self._nameable()
+        copies = {copy for total in totals.values() for copy in total.sources}
+        counted = set(map(groups.group_of, filter(None, map(state.registry.owner_of, copies))))
+        if totals and all(map(self._has_all_groups, totals.values())):
+            counted.update(groups.members)
+        chunks = Bitfield.from_indices(len(self._layout.chunks), totals)
+        others = [
+            name_update(member, b"", chunks)
+            for group in counted - {self._own_group}
+            for member in groups.members.get(group, ())
+            if state.live.get(member, math.inf) <= state.round
+        ]
+        return [structs.replace(each, update=b"") for each in super().name_updates()] + others
+
+    def _is_listed(self, update: UpdateId) -> bool:
+        return self._group.contributor_of(update, 0) is not None
+
     def _holders_of_sources(self, average: Average) -> Collection[PeerId]:
         return *average.signatures, *self._group.live
-
-    def undecided(self) -> frozenset[int]:
-        """As ``RoundResult.undecided``."""
-        here = self._here.items()
-        return frozenset(chunk for chunk, (total, _) in here if self._unknown_sources(total, chunk))
 
     def _updates_in(self, average: Average, chunk: int) -> tuple[tuple[UpdateId, ...], Depths]:
         copy = self._own_copy(average, chunk)
@@ -269,9 +308,7 @@ class GroupResult(RoundResult):
 
     def lacks_nothing(self) -> bool:
         """Whether the totals have all updates of this peer's group, and all other groups."""
-        groups = len(self._totals.awaited())
-        has_all = all(len(total.sources) >= groups for total, _ in self._here.values())
-        return has_all and super().lacks_nothing()
+        return super().lacks_nothing() and all(map(self._has_all_groups, self._chosen.values()))
 
     def has_other_groups(self) -> bool:
         """Whether any total that is here has the average of another group."""
@@ -292,10 +329,6 @@ class GroupResult(RoundResult):
             for each in tally.averages(chunk)
         ):
             yield copy.owner, WRONG_COPY
-
-    def rejections(self) -> list[AverageRejected]:
-        """As ``RoundResult.rejections``; also for delegates, which only their group can check."""
-        return [replace(each, used=each.reason == WRONG_COPY) for each in super().rejections()]
 
 
 # The second level of a swarm with groups: the *total* of a chunk, over the averages of all groups.

@@ -6,43 +6,42 @@ With groups, only the averages of this peer's group name updates that it knows.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Set
 from statistics import median_low
 
 from p2pfl_torrent.core.adaptation import rules
-from p2pfl_torrent.core.exchange.exchange_events import CloseRound
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
-from p2pfl_torrent.core.exchange.route import Receipt
 from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.routes.reduce.tally import SIGNATURES_NEEDED
+from p2pfl_torrent.core.seals.seal import Seal
 from p2pfl_torrent.core.transfer.manifest import Level, Manifest, UpdateId
-from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry
+from p2pfl_torrent.core.transfer.update_registry import KnownUpdate, UpdateRegistry
 
 
-def make_receipt(
-    exchange: ExchangeState, update: Manifest, close: CloseRound | None, *, has_groups: bool
-) -> Receipt:
-    """Return what has become of this peer's update. ``close`` is None if it missed the end."""
-    chunks, round = set(range(exchange.num_chunks)), update.round
-    # What has counted under this site's former key must not be carried into the next round.
-    keys = {exchange.local, *exchange.pace.former_keys.of(exchange.local, round)}
-    depths = counted_depths(exchange.registry, round)
-    named = {k for u in depths if exchange.registry.owner_of(u) in keys for k in depths[u]}
-    confirmed = confirmed_chunks(exchange.registry, round)
-    possible = named | (chunks - confirmed)
-    if close is None:
-        return Receipt(possible)
-    own = (each for each in close.contributions if each.manifest.owner in keys)
-    counted, taken = {k for each in own for k in each.chunks}, set(close.averages or ())
-    elsewhere = taken & (
-        chunks_in_totals(exchange.registry, round, update.update) if has_groups else named
-    )
-    if exchange.layout.compression.needs_base:
-        elsewhere |= possible - taken  # a lead adds the next change to the average that it has
-    # With groups, a confirmed average is only a part of a total, which may never have been made.
-    is_outvoted = not (has_groups or confirmed <= taken)
-    return Receipt(counted | close.undecided, elsewhere, is_outvoted)
+def counted_chunks(
+    registry: UpdateRegistry,
+    seal: Seal,
+    own: Set[UpdateId],
+    is_in_group: Callable[[PeerId], bool],
+) -> set[int]:
+    """Return the chunks whose sealed averages have one of these updates, or may have it.
+
+    Args:
+        is_in_group: whether a member belongs to the group of the updates' owner.
+    """
+
+    def may_have(averages: KnownUpdate | None, chunk: int) -> bool:
+        if averages is None:
+            return True
+        sources = averages.manifest.sources.get(chunk, ())
+        if averages.manifest.level is not Level.TOTAL:
+            return not own.isdisjoint(sources)
+        copies = [registry.get(copy) for copy in sources]
+        of_group = [each for each in copies if each and is_in_group(each.manifest.owner)]
+        return any(may_have(each, chunk) for each in of_group) if of_group else None in copies
+
+    named = seal.named_averages().items()
+    return {chunk for chunk, manifest in named if may_have(registry.get(UpdateId(manifest)), chunk)}
 
 
 def counted_depths(registry: UpdateRegistry, round: int) -> dict[UpdateId, dict[int, int]]:
@@ -72,32 +71,6 @@ def unused_bytes(exchange: ExchangeState) -> int:
         for each in (known.manifest for known in registry)
         if each.round == exchange.round and not each.has_averages
     )
-
-
-def confirmed_chunks(registry: UpdateRegistry, round: int) -> set[int]:
-    """The chunks of which enough members have signed the same average."""
-    signers: defaultdict[tuple[int, bytes], set[PeerId]] = defaultdict(set)
-    for manifest in _group_averages(registry, round):
-        for chunk in manifest.sources:
-            signers[chunk, manifest.entries[chunk].blocks].add(manifest.owner)
-    return {chunk for (chunk, _), peers in signers.items() if len(peers) >= SIGNATURES_NEEDED}
-
-
-def chunks_in_totals(registry: UpdateRegistry, round: int, update: UpdateId) -> set[int]:
-    """The chunks of which a round's known totals have a known copy that names an update."""
-    manifests = [known.manifest for known in registry if known.manifest.round == round]
-    copies = {
-        (each.update, chunk)
-        for each in manifests
-        for chunk in each.weights
-        if update in each.sources[chunk]
-    }
-    return {
-        chunk
-        for each in manifests
-        for chunk, sources in each.sources.items()
-        if each.level is Level.TOTAL and any((copy, chunk) in copies for copy in sources)
-    }
 
 
 def _group_averages(registry: UpdateRegistry, round: int) -> Iterator[Manifest]:

@@ -1,4 +1,4 @@
-"""What a peer knows of one round, and which average of each chunk it takes.
+"""What a peer knows of one round, and which average of each chunk it would name.
 
 The exchange window of a round is divided like this::
 
@@ -14,20 +14,16 @@ The exchange window of a round is divided like this::
 If all members are on time, nobody waits for any of these times. They count only while the round's
 clock runs.
 
-With a deadline and a plain mean, each chunk has one author: members then act in place of a silent
-checker, but not of a silent lead. Its average would compete with theirs, and peers would take
-different ones. ``lead_watch`` deals with a lead that stays silent.
+So a chunk can get several averages. The round's seal names the one that counts.
 """
 
 from __future__ import annotations
 
 import math
-from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence, Set
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
 from p2pfl_torrent.core.exchange.round_clock import RoundClock
-from p2pfl_torrent.core.exchange.round_closing import common_start
 from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.routes.reduce.committees import Signers
@@ -49,13 +45,14 @@ class RoundState:
         is_robust: whether the swarm's rule limits what one member can change.
 
     Attributes:
-        live: the live members, each with the round from which it takes part.
+        live: the live members, each with the round from which it takes part. A member that has
+            named another start is left out, since it averages for another chain of seals.
         spread_seconds: the part of the exchange window after collecting.
         collect_end: when leads stop waiting for updates; infinite until the window has opened.
         early_until: an average that lacks a member is premature if it is signed before this.
         grace_period: seconds for which a member that is alive but silent is waited for.
         review_at: the next time at which ``poll_timer`` will give another answer.
-        has_one_author: whether only a chunk's lead makes its average.
+        laggard: a lead that has signed nothing, long after all other leads have signed.
         decisions: the lines for the debug log that the route has yet to take.
     """
 
@@ -82,17 +79,13 @@ class RoundState:
         self.collect_end = self.early_until = math.inf
         self.grace_period = grace_period
         self.review_at = math.inf
-        self.has_one_author = False
+        self.laggard: PeerId | None = None
         self.decisions: list[str] = []
-        self._earlier_leads: defaultdict[int, set[PeerId]] = defaultdict(set)  # by chunk
         self._watched_since = math.inf
         self._present: set[PeerId] = set()  # the members that were awaited ever since
 
     def set_members(self, live: Mapping[PeerId, int], committees: Signers, now: float) -> None:
         """Go on with other members or committees."""
-        if self.clock.opened_at < math.inf:  # so the earlier leads may have signed already
-            for chunk in range(self.exchange.num_chunks):
-                self._earlier_leads[chunk].update(self.committees.of(chunk)[:1])
         self.live = live
         self.committees = committees
         self.tally.recount(committees, now)
@@ -148,8 +141,14 @@ class RoundState:
 
     def inputs(self, chunk: int) -> dict[Contributor, UpdateId]:
         """The known updates that a lead is to average."""
-        found = (self.registry.find(p, self.round) for p in self.registry.publishers(self.round))
-        return {known.manifest.owner: known.manifest.update for known in found if known}
+        found = map(self.update_of, self.registry.publishers(self.round))
+        return {manifest.owner: manifest.update for manifest in found if manifest}
+
+    def update_of(self, owner: PeerId) -> Manifest | None:
+        """A member's only update of this round, if it was trained from this peer's start."""
+        known = self.registry.find(owner, self.round)
+        is_valid = known is not None and known.manifest.header.base_hash == self.exchange.start
+        return known.manifest if known is not None and is_valid else None
 
     def without_repeats(self, inputs: Mapping[Contributor, UpdateId], chunk: int) -> list[UpdateId]:
         """Return a lead's inputs, except those whose chunk is here under the site's former key."""
@@ -158,10 +157,10 @@ class RoundState:
         return [update for contributor, update in inputs.items() if contributor not in repeated]
 
     def contributor_of(self, update: UpdateId, chunk: int) -> Contributor | None:
-        """The member whose only update of this round has this id; None if none is known."""
+        """The member for which ``update_of`` has this id; None if none is known."""
         owner = self.registry.owner_of(update)
-        known = None if owner is None else self.registry.find(owner, self.round)
-        return owner if known is not None and known.manifest.update == update else None
+        manifest = None if owner is None else self.update_of(owner)
+        return owner if manifest is not None and manifest.update == update else None
 
     def offers(self, update: UpdateId, chunk: int, depth: int) -> bool:
         """Whether a chunk of a known update can be read to a depth."""
@@ -209,55 +208,6 @@ class RoundState:
             for average in self.tally.averages(chunk)
             if any(self.can_get(update, chunk) for update in average.signatures.values())
         ]
-
-    def leads(self, chunk: int) -> set[PeerId]:
-        """The chunk's lead, and the members that were its lead since the window has opened."""
-        return self._earlier_leads[chunk].union(self.committees.of(chunk)[:1])
-
-    def averages_by_leads(self, chunk: int) -> list[Average]:
-        """Those of ``averages`` that one of the chunk's ``leads`` has signed."""
-        leads = self.leads(chunk)
-        return [each for each in self.averages(chunk) if not leads.isdisjoint(each.signatures)]
-
-    def is_reserved(self, chunk: int, now: float) -> bool:
-        """Whether a chunk is left to its lead, since its average is neither lost nor void."""
-        if not self.has_one_author:
-            return False
-        if by_leads := self.averages_by_leads(chunk):
-            return not any(self._is_void(each, chunk, now) for each in by_leads)
-        # A lead signs only once, also if a power cut has taken the file.
-        return self.tally.signers(chunk).isdisjoint(self.committees.of(chunk)[:1])
-
-    def is_forfeited(self, chunk: int) -> bool:
-        """Whether this peer leads a chunk, but half of the members have ended the round without it.
-
-        An average that it signed now would only give it another model than theirs.
-        """
-        is_lead = self.has_one_author and self.local in self.committees.of(chunk)[:1]
-        if not is_lead or self.tally.signers(chunk):
-            return False
-        ahead = self.registry.publishers(self.round + 1).intersection(self.live)
-        return 2 * len(ahead) >= len(self.live)
-
-    def has_lead_without_start(self) -> bool:
-        """Whether a lead that has yet to sign must first download the others' start weights."""
-        if not (self.has_one_author and self.exchange.layout.averages.compression.needs_base):
-            return False
-        headers = [self.registry[update].manifest.header for update in self.inputs(0).values()]
-        start = common_start(headers)
-        lacking = {header.owner for header in headers if header.base_hash != start}
-        unsigned = (k for k in range(self.exchange.num_chunks) if not self.tally.averages(k))
-        return any(not lacking.isdisjoint(self.committees.of(chunk)[:1]) for chunk in unsigned)
-
-    def _is_void(self, average: Average, chunk: int, now: float) -> bool:
-        """Whether signed manifests alone show that no member will take an average."""
-        if self._has_double_signer(average, chunk) or not self.has_valid_sources(average, chunk):
-            return True
-        unknown = sum(update not in self.registry for update in average.sources)
-        if not unknown:
-            return False
-        awaited = sum(not self.registry.find(each, self.round) for each in self.awaited_members())
-        return unknown > awaited and self.poll_grace_timer(average.seen_at, GIVE_UP_AFTER, now)
 
     def has_valid_sources(self, average: Average, chunk: int) -> bool:
         """Whether each known source is another contributor's only input, at a depth that it has."""
@@ -317,6 +267,34 @@ class RoundState:
             ),
         )
 
+    def review_laggard(self, leads: Set[PeerId], now: float) -> bool:
+        """Decide again which lead is the ``laggard``, and return whether that has changed.
+
+        The others' averages show that all updates could be delivered. The last lead gets as much
+        time again as they have taken, but at least a grace period.
+        """
+        before = self.laggard
+        self.laggard = None
+        idle = leads - self.tally.all_signers
+        if len(idle) == 1 and len(leads) > 1 and self.local not in idle:
+            chunks = range(self.exchange.num_chunks)
+            others = (k for k in chunks if self.committees.of(k)[0] not in idle)
+            done_at = self._whole_at(others)
+            seconds = max(self.grace_period, done_at - self.clock.opened_at)
+            if done_at < math.inf and self.poll_timer(self.clock.after(done_at, seconds), now):
+                [self.laggard] = idle
+        return self.laggard != before
+
+    def _whole_at(self, chunks: Iterable[int]) -> float:
+        """Return since when each of these chunks has an average of all members, or infinity."""
+        members = len(self.awaited())
+
+        def since(chunk: int) -> float:
+            whole = (each for each in self.tally.averages(chunk) if len(each.sources) >= members)
+            return min((average.seen_at for average in whole), default=math.inf)
+
+        return max(map(since, chunks))
+
     def next_signers(self, chunk: int) -> list[PeerId]:
         """The members of a committee that have not signed, in the order in which they should.
 
@@ -325,33 +303,30 @@ class RoundState:
         members, signers = self.committees.of(chunk), self.tally.signers(chunk)
         after = max((place + 1 for place, peer in enumerate(members) if peer in signers), default=0)
         waiting = [peer for peer in (*members[after:], *members[:after]) if peer not in signers]
+        if self.laggard in waiting:
+            waiting.sort(key=lambda peer: peer == self.laggard)
         if self.exchange.has_losses:
             return [peer for peer in waiting if not self.exchange.has_skipped_ahead(peer)]
         return waiting
 
     def choose(self, chunk: int, now: float) -> Average | None:
-        """The average of a chunk that goes into the model; None while it has none.
-
-        Peers that know the same signatures choose the same one.
-        """
+        """The average of a chunk that this peer would name; None while it has none."""
         averages = self.averages(chunk)
         is_confirmed = any(average.is_confirmed for average in averages)
-        if is_confirmed or (averages and self._may_take_unconfirmed(chunk, now)):
-            return self.best_average(chunk)
+        if is_confirmed or (averages and self.may_take_unconfirmed(chunk, now)):
+            return self._best_average(chunk)
         return None
 
-    def best_average(self, chunk: int) -> Average | None:
+    def _best_average(self, chunk: int) -> Average | None:
         """The average that this peer takes if no further signature arrives."""
         averages = self.averages(chunk)
         eligible = [average for average in averages if average.is_confirmed]
         if not eligible:
             eligible = [average for average in averages if self._is_credible(average, chunk)]
-            if self.has_one_author:  # another signer may have taken itself for the lead
-                by_leads = self.averages_by_leads(chunk)
-                eligible = [average for average in eligible if average in by_leads] or eligible
         return min(eligible, key=lambda a: (-len(a.sources), a.blocks), default=None)
 
-    def _may_take_unconfirmed(self, chunk: int, now: float) -> bool:
+    def may_take_unconfirmed(self, chunk: int, now: float) -> bool:
+        """Whether a second signature cannot come, or would come too late."""
         if not self.next_signers(chunk):
             return True
         return not self.is_robust and self.poll_grace_timer(

@@ -54,9 +54,14 @@ class Average:
 
 
 class Tally:
-    """The averages of each chunk, and who has signed them."""
+    """The averages of each chunk, and who has signed them.
+
+    Attributes:
+        all_signers: the members that have signed an average of any chunk.
+    """
 
     def __init__(self) -> None:
+        self.all_signers: set[PeerId] = set()
         self._first_at: defaultdict[int, dict[PeerId, float]] = defaultdict(dict)  # by signer
         self._averages: defaultdict[int, list[Average]] = defaultdict(list)
         self._uncounted: list[tuple[int, Manifest]] = []  # signers outside the chunk's committee
@@ -78,14 +83,26 @@ class Tally:
         if not committees.may_sign(manifest.owner, chunk):
             self._uncounted.append((chunk, manifest))
             return
+        self.all_signers.add(manifest.owner)
         first_at = self._first_at[chunk].setdefault(manifest.owner, now)
-        blocks, averages = manifest.entries[chunk].blocks, self._averages[chunk]
-        depths, file_depth = manifest.depths[chunk], manifest.file_depths[chunk]
-        new = Average(blocks, manifest.sources[chunk], depths, file_depth, first_at)
-        average = next((a for a in averages if a.blocks == blocks and a.has_inputs_of(new)), new)
-        if average is new:
-            averages.append(new)
+        average = self.find(manifest, chunk, first_at)
+        if average not in self._averages[chunk]:
+            self._averages[chunk].append(average)
         average.signatures.setdefault(manifest.owner, manifest.update)
+
+    def find(self, manifest: Manifest, chunk: int, seen_at: float) -> Average:
+        """Return the counted average that a manifest has, or else a new one with its signature."""
+        blocks = manifest.entries[chunk].blocks
+        new = Average(
+            blocks,
+            manifest.sources[chunk],
+            manifest.depths[chunk],
+            manifest.file_depths[chunk],
+            seen_at,
+            {manifest.owner: manifest.update},
+        )
+        counted = self._averages[chunk]
+        return next((a for a in counted if a.blocks == blocks and a.has_inputs_of(new)), new)
 
     def averages(self, chunk: int) -> list[Average]:
         """The averages of a chunk, the earliest first."""
