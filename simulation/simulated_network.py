@@ -59,7 +59,14 @@ MAX_CONTROL = 1 << 20
 JOB_SECONDS = 0.01  # to compute some averages or sums
 SIGNED_ROUNDS = 4  # rounds whose verified chunks are cached
 # As in ``ExchangeDriver``:
-WAKES_WRITERS = (ev.FromFetcher, ev.FetcherClosed, ev.Tick, ev.UpdateReady, ev.ChunksAveraged)
+WAKES_WRITERS = (
+    ev.FromFetcher,
+    ev.FetcherClosed,
+    ev.Tick,
+    ev.UpdateReady,
+    ev.UpdateAhead,
+    ev.ChunksAveraged,
+)
 
 
 def sign_as(peer: str) -> Sign:

@@ -116,6 +116,7 @@ class ExchangeMachine:
             ev.Restarted: self._restarted,
             ev.Restored: self._restored,
             ev.UpdateReady: self._update_ready,
+            ev.UpdateAhead: self._update_ahead,
             ev.NoUpdate: self._no_update,
             ev.CloseMissedRound: self._close_missed_round,
             ev.DiskSpaceChanged: self._disk_space_changed,
@@ -296,6 +297,13 @@ class ExchangeMachine:
         state.gossip.add_manifest(manifest, now)
         state.settling_since = now
         return effects + self._begin_exchange(now, missed=missed)
+
+    def _update_ahead(self, event: ev.UpdateAhead, now: float) -> list[ExchangeEffect]:
+        manifest = event.manifest
+        files = Bitfield.full(self.state.num_files)
+        self.registry.record_header(manifest.signed)
+        known = self.registry.add(manifest, files, Bitfield(len(files)))
+        return [ev.StoreManifest(manifest), *self.route.send_manifest(known, now)]
 
     def is_too_late(self, now: float) -> bool:
         """Whether an update that this peer publishes now would miss the current round."""

@@ -41,6 +41,7 @@ class TakenState:
     Attributes:
         attested: whether a quorum of the members that were asked has these weights.
         behind: rounds that the others had gone on from there when the download ended.
+        seconds: that the download has taken.
     """
 
     round: int
@@ -48,6 +49,7 @@ class TakenState:
     arrays: dict[str, Array]
     attested: bool
     behind: int = 0
+    seconds: float = 0.0
 
 
 class Runtime(Protocol):

@@ -9,6 +9,8 @@
     update_maker       protect: clips and adds noise; then has the update encoded, and signs it
     encoders           encode: makes the files of an update, with the codec or with masks
     round_merger       combine and step: averages what the route has delivered
+    hand_in            keeps weights that are too late for a later round
+    hand_in_ahead      publishes them in that round, if its start cannot be downloaded in time
     carry_over         carries changes that missed the average into the next round
     arithmetic_faults  reports another result than the other members have got from a seal
     reports            the report of a round

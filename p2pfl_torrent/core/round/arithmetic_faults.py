@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from p2pfl_torrent.core.errors import ModelMismatchError
-from p2pfl_torrent.core.model_votes import Models
 from p2pfl_torrent.core.user_events import PeerEvent, WarningIssued
 
 MAX_FAULTS = 3  # so many faults in ``RECENT_ROUNDS`` are an error
@@ -25,19 +24,18 @@ class ArithmeticFaults:
         self._disputes: set[int] = set()
         self._faults: set[int] = set()  # those of them in which a majority had the other model
 
-    def report(self, round: int, other: bytes, results: Models) -> None:
-        """Warn that a decider has got the model ``other`` from the seal of a round.
+    def report(self, round: int, *, is_outvoted: bool) -> None:
+        """Warn that a decider has got another model from the seal of a round.
 
         Args:
-            results: of that round at each member that has shown its own, and at this peer.
+            is_outvoted: whether most updates of the next round were trained from that model.
 
         Raises:
             ModelMismatchError: again and again, a majority has got another model.
         """
-        holders = sum(result == other for result in results.values())
         self._disputes = {each for each in self._disputes if each > round - RECENT_ROUNDS} | {round}
         self._faults &= self._disputes
-        if 2 * holders > len(results):
+        if is_outvoted:
             self._faults.add(round)
         if len(self._faults) >= MAX_FAULTS:
             rounds = ", ".join(map(str, sorted(self._faults)))
@@ -46,8 +44,8 @@ class ArithmeticFaults:
                 f"same updates, so its results cannot be trusted. {REMEDY} Then start it again."
             )
         message = (
-            f"In round {round}, this peer computed another model than {holders} of {len(results)} "
-            f"members from the same updates. It downloads their model. {REMEDY}"
+            f"In round {round}, this peer computed another model than other members from the "
+            f"same updates. It downloads their model. {REMEDY}"
         )
         self._emit(WarningIssued(OTHER_RESULT, message))
         if len(self._disputes) >= MAX_FAULTS:

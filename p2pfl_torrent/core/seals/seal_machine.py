@@ -99,6 +99,7 @@ class SealMachine:
         self._local = local
         self._grace = grace
         self._is_head_guessed = False
+        self._results: dict[SignedSeal, bytes] = {}  # of the last seals that it has merged
         self._round = 0
         self._start = b""
         self._signed_round = 0  # the last one that this peer has begun to seal
@@ -118,6 +119,9 @@ class SealMachine:
         if is_caught_up:
             self.head = self._latest_before(round)
             self._is_head_guessed = True
+            self._results.clear()
+        elif self.head is not None and not self._is_head_guessed:
+            self._results = dict([*self._results.items(), (self.head, start)][-NEAR_ROUNDS:])
         self._round = round
         self._start = start
         self.known.begin_round(round)
@@ -313,15 +317,14 @@ class SealMachine:
 
         return next(filter(wins, rivals), None)
 
-    def other_result(self) -> bytes | None:
-        """Return the hash of another state that a decider has got from this peer's last seal."""
-        head = self.head
-        if head is None or self._is_head_guessed:
-            return None
-        twins = {each.id for each in self.known.of_round(head.round) if _are_twins(each, head)}
-        seals = (each.seal for each in self.known.of_round(self._round))
-        starts = (seal.start for seal in seals if seal.previous in twins)
-        return next((start for start in starts if start != self._start), None)
+    def other_result(self) -> tuple[int, bytes] | None:
+        """Return a round whose seal has given a decider another state than this peer, and that."""
+        for merged, result in self._results.items():
+            twins = {e.id for e in self.known.of_round(merged.round) if _are_twins(e, merged)}
+            for later in self.known.of_round(merged.round + 1):
+                if later.seal.previous in twins and later.seal.start != result:
+                    return merged.round, later.seal.start
+        return None
 
     def _is_rival(self, signed: SignedSeal, *, is_collected: bool) -> bool:
         if signed.id in self._rejected:

@@ -324,7 +324,7 @@ def hostile() -> st.SearchStrategy[m.Message]:
         st.builds(m.Request, numbers, updates, chunks, chunks, st.integers(1, 9)),
         st.builds(m.StandingRequest, numbers),
         st.builds(m.GetSeals, numbers, numbers),
-        st.builds(m.Seals, st.lists(st.binary(max_size=9), max_size=2).map(tuple), numbers),
+        st.builds(m.Seals, st.binary(max_size=9), numbers),
         st.builds(m.Cancel, numbers),
         st.builds(m.Reject, numbers, st.integers(0, 3)),
         st.builds(m.Piece, numbers, st.sampled_from([1, 72, 128, 256, 328]).map(bytes)),

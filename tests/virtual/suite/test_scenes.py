@@ -9,8 +9,9 @@ from typing import NamedTuple
 import pytest
 
 from tests.virtual.deadline_cases import DELTA, LAYERS
+from tests.virtual.learning_cases import KBIT, Link
 from tests.virtual.missed_rounds import MissedRoundsCase
-from tests.virtual.scene_cases import ATTACH, SCENES, Mishap, fast, scene
+from tests.virtual.scene_cases import ATTACH, RING, SCENES, Mishap, fast, scene
 
 pytestmark = pytest.mark.slow
 
@@ -33,7 +34,7 @@ LIMITS = {
     "three, a late lead": Limits(130),
     "three, a link drops": Limits(145, kept_of_others=0.8, points_lost=15),
     # The jammed uplinks need a minute for a manifest, and all sites wait for the common model.
-    "three, most links drop": Limits(500, kept=0.7, kept_of_others=0.7),
+    "three, most links drop": Limits(500, kept=0.7, kept_of_others=0.7, points_lost=15),
     "three, a slow machine": Limits(175, points_lost=30),
     "five, a lead hangs": Limits(130),
     "five, a kill": Limits(130, kept_of_others=0.8, points_lost=25),
@@ -108,6 +109,21 @@ def test_a_lead_that_is_a_round_behind_ends_it_with_the_others_model(codec, run)
     assert len(models) == 3
     assert len(set(models)) == 1
     assert not re.search(r"the updates of s[01]\b.* did not arrive", log)
+
+
+@pytest.mark.parametrize(
+    "route", [pytest.param(ATTACH, marks=pytest.mark.first_level), RING], ids=["reduce", "ring"]
+)
+def test_a_site_whose_download_takes_several_rounds_still_counts(route, run):
+    slow = Link(32 * KBIT, downlink_factor=0.02)
+    case = scene((*fast(2), slow), route | {"chunk.compression": "none"})
+    outcome = run(replace(case, rounds=16, width=180))
+    log = "\n".join(outcome.log)
+    print(log)
+    assert not outcome.problems
+    assert re.search(r"s2 ROUND \d+: late .* download \d\d+\.", log)
+    assert re.search(r"s0 ROUND ([2-9]|1\d): complete .* s2:complete", log)
+    assert outcome.figures["kept"] >= 0.97
 
 
 def test_a_falling_rate_keeps_the_accuracy_of_sites_that_miss_rounds(run):

@@ -88,10 +88,11 @@ class GroupRoute(CommitteeRoute):
     def _begin_round(self) -> None:
         exchange = self.exchange
         super()._begin_round()
+        live = self._on_own_chain(exchange.live)
         self.totals = TotalState(
             exchange,
-            live=exchange.live,
-            committees=self._choose_sections(),
+            live=live,
+            committees=self._choose_sections(live),
             spread_seconds=GRACE_PERIODS_AFTER_COLLECTING * self.state.grace_period,
             grace_period=self.state.grace_period,
             is_robust=False,
@@ -110,18 +111,19 @@ class GroupRoute(CommitteeRoute):
         )
         self._result = GroupResult(self.totals, self.state, exchange.layout)
 
-    def _choose_sections(self) -> SectionCommittees:
+    def _choose_sections(self, live: Mapping[PeerId, int]) -> SectionCommittees:
         exchange = self.exchange
         seed, num_chunks = exchange.terms.seed, exchange.num_chunks
         uplinks = self._uplinks.reported(exchange.round)
         self._sections = SectionCommittees(
-            seed, exchange.round, num_chunks, self._groups, exchange.live, self._sections, uplinks
+            seed, exchange.round, num_chunks, self._groups, live, self._sections, uplinks
         )
         return self._sections
 
     def _update_committees(self, now: float) -> None:
         super()._update_committees(now)
-        self.totals.set_members(self.exchange.live, self._choose_sections(), now)
+        live = self._on_own_chain(self.exchange.live)
+        self.totals.set_members(live, self._choose_sections(live), now)
 
     def _arrange_members(self, roster: ev.RosterUpdated) -> ev.RosterUpdated:
         live = roster.live
@@ -279,11 +281,12 @@ class GroupResult(RoundResult):
         """Name the members of this peer's group that count, and all of the groups that count."""
         state = self._totals
         groups = state.committees.groups
+        awaited = set(state.awaited())
         totals = self._nameable()
         copies = {copy for total in totals.values() for copy in total.sources}
         counted = set(map(groups.group_of, filter(None, map(state.registry.owner_of, copies))))
         if totals and all(map(self._has_all_groups, totals.values())):
-            counted.update(groups.members)
+            counted.update(group for group in groups.members if group in awaited)
         chunks = Bitfield.from_indices(len(self._layout.chunks), totals)
         others = [
             name_update(member, b"", chunks)
@@ -363,7 +366,7 @@ class SectionCommittees:
         self._num_chunks = num_chunks
         self._sections = []
         for section, delegates in enumerate(groups.delegates):
-            members = {peer: live[peer] for peer in delegates.values()}
+            members = {peer: live[peer] for peer in delegates.values() if peer in live}
             candidates = rules.rate_candidates(members, round, {}, ())
             size = self._first_chunk(section + 1) - self._first_chunk(section)
             self._sections.append(choose_committees(seed, round, size, candidates))
@@ -429,9 +432,18 @@ class TotalState(RoundState):
             self._copies[chunk][manifest.update] = manifest.owner
 
     def awaited(self) -> list[Contributor]:
-        """The groups whose averages should be in every total."""
-        groups = self.committees.groups.members.items()
-        return [group for group, peers in groups if any(self.live[p] <= self.round for p in peers)]
+        """The groups whose averages should be in every total.
+
+        A delegate that is not among ``live`` has named another start, so its copies do not count.
+        """
+        groups = self.committees.groups
+        delegates = (each for section in groups.delegates for each in section.items())
+        apart = {group for group, delegate in delegates if delegate not in self.live}
+        return [
+            group
+            for group, peers in groups.members.items()
+            if group not in apart and any(self.live.get(p, math.inf) <= self.round for p in peers)
+        ]
 
     def contributor_of(self, update: UpdateId, chunk: int) -> int | None:
         """The group of whose average a manifest has a delegate's copy; None if it has none."""
