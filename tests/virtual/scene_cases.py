@@ -33,9 +33,18 @@ class Mishap:
 
 @dataclass(frozen=True)
 class Scene(LearningCase):
-    """A run of ``SceneSwarm``. Only the last site has the rare digits."""
+    """A run of ``SceneSwarm``. Only the last site has the rare digits.
+
+    Attributes:
+        decides: whether the last site is the decider of the round in which its trouble begins.
+    """
 
     mishap: Mishap | None = None
+    decides: bool = False
+
+    @property
+    def first_troubled_round(self) -> int:
+        return self.mishap.first if self.mishap else min(self.links[-1].cut, default=1)
 
     def is_healthy(self, site: int) -> bool:
         """Whether nothing is wrong with a site's link and machine."""

@@ -16,6 +16,7 @@ from p2pfl_torrent import RoundReport
 from p2pfl_torrent.config import combine_sources
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from p2pfl_torrent.core.round.round_merger import RoundMerger
+from p2pfl_torrent.core.seals import seal_machine
 from p2pfl_torrent.peer.peer_identity import identity_of
 from p2pfl_torrent.peer.peer_runner import PeerRunner
 from tests.virtual.cases import Outcome
@@ -153,6 +154,8 @@ class SceneSwarm:
         self._round = 0  # of the first site that has begun it
         self._has_mishap_occurred = False
         self.begin_round(0)
+        if scene.decides:
+            self._let_decide(self.sites[-1], scene.first_troubled_round)
 
     def begin_round(self, round: int) -> None:
         """Give all links the rates of a round, if no site has begun it before."""
@@ -199,6 +202,15 @@ class SceneSwarm:
             await site.kill()
             await trio.sleep(mishap.seconds)
             await site.run(self)
+
+    def _let_decide(self, site: SceneSite, its_round: int) -> None:
+        draw = seal_machine.deciders
+
+        def deciders(members, round, previous):
+            order = draw(members, round, previous)
+            return sorted(order, key=lambda each: each != site.id) if round == its_round else order
+
+        seal_machine.deciders = deciders  # each scene has a process of its own
 
     def _slow_down(self, site: SceneSite, mishap: Mishap) -> None:
         name = SLOW_METHODS[mishap.kind]

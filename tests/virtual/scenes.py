@@ -27,6 +27,9 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=0, help="the first seed (default: 0)")
     parser.add_argument("--seeds", type=int, default=1, help="how many to run (default: 1)")
     parser.add_argument("--log", action="store_true", help="print the events of each run")
+    parser.add_argument(
+        "--decides", action="store_true", help="let a site decide the round of its fault"
+    )
     options = parser.parse_args()
     names = [name for name in SCENES if options.part in name]
     if not names:
@@ -35,7 +38,7 @@ def main() -> int:
     with open_runner() as run:
         for name in names:
             for seed in range(options.seed, options.seed + options.seeds):
-                outcome = run(replace(SCENES[name], seed=seed))
+                outcome = run(replace(SCENES[name], seed=seed, decides=options.decides))
                 if options.log:
                     print(*outcome.log, sep="\n")
                 print(f"seed {seed}: {_describe(name, outcome)}", flush=True)
