@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Callable, Iterable, Set, Sized
+from collections.abc import Callable, Iterable, Set
 from dataclasses import dataclass, field
 from enum import Enum
 
@@ -316,6 +316,9 @@ class Duties:
         # A masked chunk can be opened only once, so no better average could replace this one.
         if not self._is_masked and state.is_premature(average, chunk, lacking):
             return False
+        larger = (e for e in state.averages(chunk) if len(e.sources) > len(average.sources))
+        if not self._is_masked and self._would_displace(larger, chunk, set(average.sources)):
+            return False
         if state.is_robust and 0 < len(contributors) <= len(lacking):
             return False  # the lead may have chosen them so that dishonest owners are most
         return self._can_be_checked(average, chunk)
@@ -393,8 +396,10 @@ class Duties:
         if is_enough or state.poll_timer(ends_at, now):
             here, file_depth = duty.collector.choose_depths(state.without_repeats(updates, chunk))
             is_stand_in = state.committees.of(chunk)[0] != self._local
-            if is_stand_in and not is_enough and self._would_be_worse(chunk, here.keys(), known):
-                return
+            if is_stand_in and not is_enough:
+                has_most = 2 * len(here) > len(known)
+                if not has_most or self._would_displace(state.averages(chunk), chunk, here.keys()):
+                    return
             depths = {update: depth for update, depth in here.items() if depth != EXACT}
             duty.task = ev.ChunkTask(chunk, self._sources(here, chunk), None, depths, file_depth)
         elif self._level is Level.GROUP and not self.is_stepwise:
@@ -402,21 +407,21 @@ class Duties:
             lacking = (peer for peer in state.awaited_members() if peer not in here_of)
             duty.lacking = next(lacking, None)
 
-    def _would_be_worse(self, chunk: int, here: Set[UpdateId], known: Sized) -> bool:
-        """Whether a stand-in's average of the updates that are here could displace a better one.
+    def _would_displace(self, averages: Iterable[Average], chunk: int, own: Set[UpdateId]) -> bool:
+        """Whether an average of the ``own`` updates lacks a live member that one of these has.
 
-        It needs most of the known updates, and all that another average has of live members. Only
-        a signer's own update may be missing, since that signer may be withholding its files.
+        Confirmed averages win, so a peer must not sign that. Only a signer's own update may be
+        missing, since that signer may be withholding its files.
         """
         state = self._state
         lacking = (
             state.registry.owner_of(update)
-            for average in state.averages(chunk)
-            for update in set(average.sources) - here
+            for average in averages
+            for update in set(average.sources) - own
             if state.contributor_of(update, chunk) is not None
             and state.registry.owner_of(update) not in average.signatures
         )
-        return 2 * len(here) <= len(known) or not state.live.keys().isdisjoint(lacking)
+        return not state.live.keys().isdisjoint(lacking)
 
     def _holds_all(self, updates: Iterable[UpdateId], chunk: int) -> bool:
         return all(self._state.holds(update, chunk) for update in updates)
