@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from pathlib import Path
 from typing import Any
 
@@ -39,12 +40,13 @@ class MemoryStream:
     async def read_exactly(self, count: int, timeout: float | None = None) -> bytearray:
         data = bytearray()
         try:
-            while len(data) < count:
-                part = await self._in.receive_some(count - len(data))
-                if not part:
-                    raise EdgeClosedError("end of stream")
-                data += part
-        except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
+            with trio.fail_after(timeout or math.inf):
+                while len(data) < count:
+                    part = await self._in.receive_some(count - len(data))
+                    if not part:
+                        raise EdgeClosedError("end of stream")
+                    data += part
+        except (trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError) as error:
             raise EdgeClosedError("reset") from error
         return data
 

@@ -105,6 +105,7 @@ class StateFetcher:
         self._helpers = helpers
         self._patching = patching
         self._files = FileFetcher(swarm, directory, open_stream, shared, emit)
+        self._last_progress: Progress | None = None
 
     async def ask_claims(
         self, members: Sequence[PeerId], timeout: float = ASK_PATIENCE
@@ -183,7 +184,7 @@ class StateFetcher:
             weights = await self.fetch_by_patches(
                 members, base_hash, patience, similar, is_final=is_final
             )
-        progress = Progress(patience, self._size, self._emit, begins_with_one=is_final)
+        progress = self._begin_download(patience, is_final=is_final)
         deadline = trio.current_time() + patience
         with progress.scope:
             while weights is None:
@@ -195,6 +196,13 @@ class StateFetcher:
                         break  # the caller may ask for other weights or members
                     await trio.sleep(RETRY_DELAY)
         return weights
+
+    def _begin_download(self, patience: float, *, is_final: bool) -> Progress:
+        is_link_slow = self._last_progress is not None and self._last_progress.max_senders == 1
+        self._last_progress = Progress(
+            patience, self._size, self._emit, begins_with_one=is_final or is_link_slow
+        )
+        return self._last_progress
 
     def delete_downloads(self) -> None:
         """Free the space of finished and unfinished downloads."""
@@ -302,7 +310,7 @@ class StateFetcher:
         least = FINAL_PATIENCE if is_final else CHAIN_PATIENCE
         patience = min(patience, max(least, self._size / MAX_EXTENSIONS / MIN_CHAIN_RATE))
         for start, lacking in missing.items():
-            progress = Progress(patience, self._size, self._emit, begins_with_one=is_final)
+            progress = self._begin_download(patience, is_final=is_final)
             with progress.scope:
                 chain, holders = await self._ask_chain(members, start, base_hash, direct - lacking)
                 if not chain:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 from contextlib import asynccontextmanager, suppress
 from functools import partial
@@ -55,12 +56,15 @@ class Site:
         knows_pieces: False for an earlier version.
         alter: changes the pieces that it sends.
         sent: bytes on its uplink.
+        downlink_rate: bytes per second, which all of its senders share.
     """
 
     def __init__(self, sites, name, rate):
         self.name, self.rate, self.knows_pieces, self.alter = name, rate, True, bytes
         self.sent, self.events, self._stored = 0, [], {}
         self._sites, self._uplink, rng = sites, trio.StrictFIFOLock(), random.Random(name)
+        self.downlink_rate = math.inf
+        self._downlink = trio.StrictFIFOLock()
         self.checkpoints = Checkpoints(sites.folder / name, SPEC)
         self.directory = self.checkpoints.directory
         self.patches = PatchFiles(sites.folder / name)
@@ -103,11 +107,16 @@ class Site:
         if other is None or (protocol == piece_protocol.PROTOCOL_ID and not other.knows_pieces):
             raise EdgeClosedError("no stream")
         client, server = pair(self.name)
-        server.write = partial(other._send, client, server.write)
+        server.write = partial(other._send, self, client, server.write)
         self._sites.nursery.start_soon(other._serve, server, protocol)
         return client
 
-    async def _send(self, receiver, write, data, timeout=None):
+    async def receive(self, num_bytes):
+        if self.downlink_rate < math.inf:
+            async with self._downlink:
+                await trio.sleep(num_bytes / self.downlink_rate)
+
+    async def _send(self, site, receiver, write, data, timeout=None):
         if len(data) < 5000:  # messages and piece lists
             await write(data)
             return
@@ -116,6 +125,7 @@ class Site:
             part = data[offset : offset + (32 << 10)]
             async with self._uplink:
                 await trio.sleep(len(part) / self.rate)
+            await site.receive(len(part))
             if receiver.was_reset:
                 raise EdgeClosedError("reset")
             await write(part)
