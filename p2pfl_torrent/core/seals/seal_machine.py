@@ -373,8 +373,14 @@ class SealMachine:
         return [*turn * [Stage.WAITING, Stage.ASKING], Stage.ASKING]
 
     def _is_step_over(self, facts: RoundFacts, now: float) -> bool:
-        has_answers = 2 * len(self._answered & facts.neighbours) >= len(facts.neighbours)
-        return now >= self._step_ends or (self.stage is Stage.ASKING and has_answers)
+        return now >= self._step_ends or (self.stage is Stage.ASKING and self._has_answers(facts))
+
+    def _has_answers(self, facts: RoundFacts) -> bool:
+        """Whether half of the neighbours have answered; most, if a chunk has no average here."""
+        surplus = 2 * len(self._answered & facts.neighbours) - len(facts.neighbours)
+        if surplus or not facts.neighbours:
+            return surplus >= 0
+        return all(facts.name_averages())
 
     def _ask(self, now: float) -> Ask:
         self._query += 1
