@@ -21,6 +21,7 @@ SPLIT_ROUNDS = "split rounds among healthy sites"
 ROUNDS = "rounds with an average"
 FORKS = "rounds with several averages"
 SLOW_LEAD = "a lead's link is slow in that round"
+OTHER_START = "an update was trained from another start"
 SLOW_FOR_GOOD = "a link is slow for good"
 FINAL_MODELS_DIFFER = "the final models differ"
 LAYERS = {"chunk.compression": "progressive", "chunk.progressive_share": 0.1}

@@ -21,6 +21,7 @@ from tests.virtual.deadline_cases import (
     FORKS,
     NOBODY_LOST,
     ONE_MODEL,
+    OTHER_START,
     ROUNDS,
     ROUNDS_TO_REUNITE,
     SLOW_FOR_GOOD,
@@ -197,6 +198,9 @@ class DeadlineSwarm:
             if site.led.get(round) and site.was_slow_in(call):
                 self._exemptions[TIMELY_COUNT] = SLOW_LEAD  # its average may not get through
                 continue
+            if not _have_one_start(site, owner, round):
+                self._exemptions[TIMELY_COUNT] = OTHER_START
+                continue
             if lost := _timely_chunks(site, call, owner.id, round) - possible:
                 yield f"{len(lost)} timely chunks of {owner.name} were discarded"
 
@@ -248,6 +252,12 @@ class DeadlineSwarm:
 
 def _to_bytes(model: Weights) -> bytes:
     return b"".join(model[name].tobytes() for name in TENSORS)
+
+
+def _have_one_start(one: DeadlineSite, other: DeadlineSite, round: int) -> bool:
+    """Whether two sites have begun a round with the same model. After a fork, they have not."""
+    reports = (call.report for site in (one, other) for call in site.exchanges)
+    return len({each.model_hash for each in reports if each.next_round == round}) <= 1
 
 
 def _timely_chunks(site: DeadlineSite, call: Exchange, owner: str, round: int) -> set[int]:
