@@ -96,6 +96,15 @@ def test_sites_wait_for_a_slow_site_that_has_answered_and_is_no_neighbour(passes
     passes(with_holds(FOUND_AT_DEADLINES[92079]))
 
 
+def test_a_full_link_does_not_get_the_model_from_two_members_at_once(provoke):
+    settings = {"topology.type": "ring", "bittorrent.timeout": 4, "chunk.compression": "none"}
+    case = deadline_case(3, (SlowLink(1, 1000, 1, 1),), settings, seed=232072)
+    case = with_holds(replace(case, trainings=(4.0, 4.0, 12.0)))
+    outcome = provoke(case, lambda log: "s1 StateProgress" in log)
+    assert any("s1 ROUND 1: late" in line for line in outcome.log)
+    assert not outcome.problems
+
+
 def test_a_very_slow_site_that_is_declared_dead_at_times_gets_the_final_model(passes):
     links = (SlowLink(5, 2000, 2, None), SlowLink(6, 1000, 2, None))
     settings = {"bittorrent.timeout": 4, "bittorrent.fill": "recycle", **LAYERS}
