@@ -115,9 +115,12 @@ class SwarmRoute(EverybodyRoute):
 
     def own_verdict(self, now: float) -> str | None:
         assert self.exchange.clock is not None
-        if self.exchange.phase == "training":
+        is_training = self.exchange.phase == "training"
+        if is_training and not self.exchange.clock.is_over(now):
             return None
         verdict = super().close_decision(now)
+        if is_training:  # if it decided only afterwards, its seal could cross its successor's
+            return None if verdict in (None, "extend") else "deadline"
         if verdict in ("complete", "settled") and not self._naming.is_own_delivered():
             return "deadline" if self.exchange.clock.is_over(now) else None
         return verdict
