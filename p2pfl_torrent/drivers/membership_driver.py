@@ -110,7 +110,7 @@ class MembershipDriver:
 
     Attributes:
         machine: the membership machine. Read it freely, but change it only through this driver.
-        on_tick: called after each tick of the machine. Must return quickly.
+        on_unrest: called after each tick at which the machine is not calm. Must return quickly.
     """
 
     def __init__(
@@ -134,7 +134,8 @@ class MembershipDriver:
         self._on_join = on_join
         self._on_activity = on_activity
         self._on_proposal = on_proposal
-        self.on_tick: Callable[[], None] = lambda: None
+        self.on_unrest: Callable[[], None] = lambda: None
+        self._sleep = trio.CancelScope()  # until the next tick
         self._has_stopped = False
         self._genesis = genesis
         self._met: set[PeerId] = set()  # the members from which anything has arrived directly
@@ -166,8 +167,11 @@ class MembershipDriver:
             try:
                 while True:
                     self._apply(self.machine.tick(self._clock()))
-                    self.on_tick()
-                    await trio.sleep(self.machine.policy.tick)
+                    if not self.machine.is_calm:
+                        self.on_unrest()
+                    seconds = max(0.0, self.machine.next_tick - self._clock())
+                    with trio.move_on_after(seconds) as self._sleep:
+                        await trio.sleep_forever()
             finally:
                 self._nursery = None
                 self._has_stopped = True
@@ -311,6 +315,8 @@ class MembershipDriver:
         self._apply(effects)
 
     def _apply(self, effects: Iterable[MembershipEffect]) -> None:
+        if self.machine.is_calm and self.machine.has_news:
+            self._sleep.cancel()
         for effect in effects:
             if isinstance(effect, ReportMemberChange):
                 self._on_change(effect.event)

@@ -27,6 +27,7 @@ from libp2p.tools.anyio_service import background_trio_service
 from multiaddr import Multiaddr
 
 from p2pfl_torrent.overlay.bounded_swarm import DISCONNECT_TIMEOUT, BoundedSwarm, path_of
+from p2pfl_torrent.overlay.check_timer import CheckTimer
 from p2pfl_torrent.overlay.connection.connector import Connector
 from p2pfl_torrent.overlay.connection.dialing import (
     Dialer,
@@ -69,6 +70,7 @@ class Host:
         limits: how much other peers may use.
         access_policy: which peers may have streams with this host.
         traffic: the bytes of all its connections.
+        checks: paces the periodic checks of connections and members.
         network: py-libp2p's network, for the other modules of this package.
         libp2p: py-libp2p's host, likewise.
         connector: dials addresses, likewise.
@@ -86,6 +88,7 @@ class Host:
         self.limits = limits
         self.access_policy = access_policy
         self.traffic = traffic
+        self.checks = CheckTimer(may_rest=False)
         self.on_circuit: Callable[[YamuxConn], None] = lambda conn: None
         self._public_protocols = Multiselect()
         self.network = BoundedSwarm(identity, limits, traffic)
@@ -97,6 +100,7 @@ class Host:
         self.connector = Connector(self.network, self.connect_over)
         self._dialer = Dialer(self.connector.connect)
         self.network.connection_callbacks.append(self._on_connection)
+        self.on_disconnect(lambda peer: self.checks.alert())
         self._nursery: trio.Nursery | None = None  # runs its tasks while the host is open
 
     # Addresses and connected peers
@@ -182,6 +186,7 @@ class Host:
             self._nursery.start_soon(function)
 
     def _on_connection(self, conn: SwarmConn) -> None:
+        self.checks.alert()
         if not path_of(conn).is_limited:
             self._dialer.peer_connected(str(conn.muxed_conn.peer_id))
 

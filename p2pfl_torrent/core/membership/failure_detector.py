@@ -8,6 +8,7 @@ suspect it.
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
@@ -51,7 +52,8 @@ class FailureDetectorPolicy:
         refute_interval: a peer refutes suspicions at most once in this time.
         sync_joining, sync_started: interval between synchronisations, before and after the start of
             the first round.
-        tick: interval at which ``Membership.tick`` should be called.
+        tick: interval at which ``Membership.tick`` is due, unless the swarm is calm.
+        calm_after: time without new statements, suspicions and silence, from which it is.
         pause_threshold: a gap between two ticks that shows that this process was paused. The
             silence of other peers then says nothing.
         presumed_dead_after: a pause after which this peer assumes that the others have declared it
@@ -72,6 +74,7 @@ class FailureDetectorPolicy:
     sync_joining: float = 1.5
     sync_started: float = 5.0
     tick: float = 0.25
+    calm_after: float = 7.0
     pause_threshold: float = 1.5
     presumed_dead_after: float = 10.0
 
@@ -281,6 +284,11 @@ class FailureDetector:
             if watched.was_seen and now - self._last_seen[peer] >= allowed
         ]
 
+    def silence_begins(self) -> float:
+        """Return when the first watched peer will count as silent, unless bytes arrive from it."""
+        times = (self._last_seen.get(peer, -math.inf) for peer in self._watched)
+        return min(times, default=math.inf) + self._policy.probe_after + self._ping_allowance()
+
     def _ping_allowance(self) -> float:
         """Return the extra seconds for rare pings: a live peer can be silent for two intervals."""
         return 2 * (ping_interval(len(self._watched)) - PING_INTERVAL)
@@ -313,8 +321,13 @@ class LocalHealth:
     @property
     def multiplier(self) -> float:
         """The factor by which timeouts are extended, from 1 to ``MAX_MULTIPLIER``."""
-        timeout_factor = self._timeout_factor if self._lateness >= MIN_LATENESS else 1.0
+        timeout_factor = self._timeout_factor if self.is_late else 1.0
         return min(MAX_MULTIPLIER, max(timeout_factor, self._lateness / LATENESS_PER_UNIT))
+
+    @property
+    def is_late(self) -> bool:
+        """Whether this peer's ticks have recently been late."""
+        return self._lateness >= MIN_LATENESS
 
     def request_finished(self, in_time: bool) -> None:
         """Record that a request to any peer was answered in time, or not."""

@@ -36,6 +36,7 @@ from p2pfl_torrent.core.membership.activity import Activity, Task, read_activity
 from p2pfl_torrent.core.membership.admission import Admission
 from p2pfl_torrent.core.membership.failure_detector import (
     OVERLOADED,
+    PING_INTERVAL,
     FailureDetector,
     FailureDetectorPolicy,
 )
@@ -104,6 +105,9 @@ class Membership:
             if they did not know it.
         keeps_position: whether its ``joined_round`` stays after an outage, because the others
             keep their round open for it. That may be the round before its own.
+        is_calm: whether the run was under way at the last tick, and nothing had happened lately.
+        has_news: whether a statement has changed, or an edge was lost, since the last tick.
+        next_tick: when ``tick`` is due. While the peer is calm, news make it due at once.
     """
 
     def __init__(
@@ -163,7 +167,11 @@ class Membership:
         self._declared_dead_at: dict[PeerId, float] = {}
         self._cleared_at: dict[PeerId, float] = {}  # when a new record last ended a suspicion
         self._circuit_due_at: dict[PeerId, float] = {}
+        self.is_calm = False
+        self.next_tick = now + self.policy.tick
         self._last_tick = now
+        self._unrest_at = now
+        self.has_news = False
         self._must_refute = False
         self._foreign_records = 0  # received records of this peer that another process signed
         self._duplicate_record: bytes | None = None  # the one that revealed a second process
@@ -251,6 +259,11 @@ class Membership:
     def allowed_silence(self, peer: PeerId) -> float:
         """The seconds for which a neighbour may be silent before it is probed."""
         return self._failure_detector.silence_before_probe(peer)
+
+    def silence(self, peer: PeerId, now: float) -> float:
+        """The seconds since the last byte from a peer; 0 if none has ever arrived."""
+        last_seen = self._failure_detector.last_seen(peer)
+        return 0.0 if last_seen is None else now - last_seen
 
     def silent_neighbours(self, now: float) -> list[PeerId]:
         """The neighbours whose connections may have stopped working."""
@@ -411,6 +424,7 @@ class Membership:
         if self._own_record.status != LEFT and self._votes.is_present(peer):
             must_probe = self._failure_detector.edge_lost(peer)
             if must_probe:
+                self.has_news = True
                 self._probe(peer)
         return self._take_effects()
 
@@ -452,12 +466,38 @@ class Membership:
         return self._take_effects()
 
     def tick(self, now: float) -> list[MembershipEffect]:
-        """Do what is due at this time; to be called every ``policy.tick`` seconds."""
-        self._check_for_pause(now)
-        self._failure_detector.health.record_tick(now - self._last_tick, self.policy.tick)
+        """Do what is due at this time; to be called at ``next_tick``, or more often."""
+        gap = self.policy.tick + max(0.0, now - self.next_tick)  # as if the last tick were recent
+        if gap > self.policy.pause_threshold:
+            self._exclude_pause(now - self._last_tick, now)
+        self._failure_detector.health.record_tick(gap, self.policy.tick)
         self._last_tick = now
+        self._plan_next_tick(now)
         if self._own_record.status == LEFT:
             return self._take_effects()
+        if not self.is_calm:
+            self._detect_failures(now)
+        if self._sync_scheduler.due(
+            now, started=self._round > 0, health_multiplier=self.health_multiplier
+        ):
+            if not self.is_calm or self._sync_scheduler.is_due_in_calm:
+                self._sync_with_random()
+        return self._take_effects()
+
+    def _plan_next_tick(self, now: float) -> None:
+        detector = self._failure_detector
+        silence_begins = detector.silence_begins()
+        is_amiss = self._must_refute or bool(self._votes.suspicions or self.dead())
+        if is_amiss or self.has_news or silence_begins <= now or detector.health.is_late:
+            self._unrest_at = now
+        self.has_news = False
+        self.is_calm = self._round > 0 and now >= self._unrest_at + self.policy.calm_after
+        self.next_tick = now + self.policy.tick
+        if self.is_calm:  # it wakes with the pings, and often enough to notice a pause
+            next_pings = now + PING_INTERVAL - now % PING_INTERVAL
+            self.next_tick = min(next_pings, silence_begins)
+
+    def _detect_failures(self, now: float) -> None:
         for peer in list(self._failure_detector.peers_to_probe(now)):
             if self._votes.is_present(peer):
                 self._probe(peer)
@@ -469,11 +509,6 @@ class Membership:
             self._presumed_dead_at = self.away_at = now
         if self._must_refute:
             self._refute(now)
-        if self._sync_scheduler.due(
-            now, started=self._round > 0, health_multiplier=self.health_multiplier
-        ):
-            self._sync_with_random()
-        return self._take_effects()
 
     # --- this peer's record --------------------------------------------------------------------
 
@@ -726,11 +761,8 @@ class Membership:
         last = self._failure_detector.last_seen(peer)
         return last is not None and last > time
 
-    def _check_for_pause(self, now: float) -> None:
-        """Detect a pause of this process by a long gap between ticks, and exclude that time."""
-        gap = now - self._last_tick
-        if gap <= self.policy.pause_threshold:
-            return
+    def _exclude_pause(self, gap: float, now: float) -> None:
+        """Exclude a gap between two ticks, in which this process was paused."""
         self._failure_detector.process_paused(gap, now)
         self._votes.process_paused(gap)
         if gap >= self.policy.suspect_after:
@@ -780,6 +812,7 @@ class Membership:
 
     def _update_status(self, peer: PeerId) -> None:
         """Update the status of a peer and report a change to the user."""
+        self.has_news = True
         record = self.member_table.get(peer)
         activity = None if record is None else read_activity(record.addrs)
         if activity != self._activities.get(peer):

@@ -195,7 +195,7 @@ class NatTraversal:
         while True:
             if trio.current_time() >= due:
                 due = trio.current_time() + await self._test()
-            await trio.sleep(POLL_INTERVAL)
+            await self._host.checks.next_check(POLL_INTERVAL)
             before, interfaces = interfaces, local_interfaces()
             if interfaces != before:
                 await self._network_changed(before - interfaces)

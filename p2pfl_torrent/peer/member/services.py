@@ -107,7 +107,10 @@ async def _keep(local: LocalPeer, swarm: bytes, life: Lifecycle) -> None:
     sites = SiteNames(local.config).by_id
     take_go_on(local.state_dir, sites)  # an old file would apply to all members
     while True:
-        await trio.sleep(INTERVAL)
+        if life.phase == "training":  # so there is no wait to end, unless a member is away
+            await local.host.checks.next_check(INTERVAL)
+        else:
+            await trio.sleep(INTERVAL)
         request = take_go_on(local.state_dir, sites)
         if request is not None and request.unknown:
             message = (

@@ -70,7 +70,7 @@ class BlockedPaths:
         try:
             async with trio.open_nursery() as nursery:
                 while True:
-                    await trio.sleep(CHECK_INTERVAL)
+                    await self._host.checks.next_check(CHECK_INTERVAL)
                     if self._membership.health_multiplier >= OVERLOADED:
                         continue  # any silence may be this peer's own fault
                     for member in sorted({*self._exchange.neighbours, *self._outages}):
@@ -87,6 +87,7 @@ class BlockedPaths:
             if ended is not None and ended.detour is not None:
                 ended.detour.cancel()
             return
+        self._host.checks.alert()
         outage = self._outages.setdefault(member, _Outage(record.incarnation))
         # The outage is kept, since a member that few reach is declared dead and returns in turn.
         if member not in self._exchange.neighbours:
@@ -110,6 +111,9 @@ class BlockedPaths:
 
     def _has_direct_path(self, member: PeerId) -> bool:
         allowed_checks = int(self._membership.allowed_silence(member) / CHECK_INTERVAL)
+        # The checks may have rested while the silence began.
+        if self._membership.silence(member, trio.current_time()) >= allowed_checks + 1:
+            return False
         return self._connections.has_direct_path(member, allowed_checks)
 
     async def _keep_detour(self, member: PeerId, scope: trio.CancelScope) -> None:

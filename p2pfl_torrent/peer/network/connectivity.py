@@ -81,7 +81,7 @@ class Connectivity:
         try:
             self._announce()
             while True:
-                await trio.sleep(CHECK_INTERVAL)
+                await self._local.host.checks.next_check(CHECK_INTERVAL)
                 self._move_to_direct_connections()
                 self._offer_members_as_relays()
                 self._report_unreachable(trio.current_time())
@@ -95,7 +95,7 @@ class Connectivity:
         """Close unused connections to members that are no neighbours, until cancelled."""
         trimmer = ConnectionTrimmer(self._local.host)
         while True:
-            await trio.sleep(TRIM_INTERVAL)
+            await self._local.host.checks.next_check(TRIM_INTERVAL)
             needed = {*self._exchange.neighbours, *self._nodes, *self._traversal.relays}
             if self._server is not None:
                 needed |= self._server.served_peers()

@@ -57,19 +57,24 @@ class Reconnection:
 
     async def run(self) -> None:
         """Watch the members and their connections until cancelled."""
+        checks = self._host.checks
         async with trio.open_nursery() as nursery:
-            self._membership.on_tick = partial(self._begin_early_attempts, nursery)
+            self._membership.on_unrest = partial(self._handle_unrest, nursery)
+            checks.may_rest = True
             try:
                 while True:
-                    await trio.sleep(CHECK_INTERVAL)
+                    await checks.next_check(CHECK_INTERVAL)
                     if not self._schedule.is_paused:
                         self.connections.check()
                     if member := self._schedule.begin_attempt(trio.current_time()):
                         nursery.start_soon(self._reconnect, member)
             finally:
-                self._membership.on_tick = lambda: None
+                self._membership.on_unrest = lambda: None
+                checks.may_rest = False
 
-    def _begin_early_attempts(self, nursery: trio.Nursery) -> None:
+    def _handle_unrest(self, nursery: trio.Nursery) -> None:
+        """Wake all checks, and dial the neighbours that have fallen silent."""
+        self._host.checks.alert()
         now = trio.current_time()
         for peer in self._membership.machine.silent_neighbours(now):
             if self._may_dial_early(peer) and self._schedule.begin_early_attempt(peer, now):

@@ -309,7 +309,7 @@ class AdmissionController:
         if self.machine.is_open:
             return
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._disconnect_strangers, nursery)
+            nursery.start_soon(self._keep_checking, nursery)
             read_at = trio.current_time()
             self._warn_of_ends()
             while True:
@@ -324,15 +324,16 @@ class AdmissionController:
                     self._warn_of_ends()
                 self._take_effects(nursery, listener)
                 self._save_revocations()
-                with trio.move_on_after(TICK):
-                    await self._wake.wait()
-                    self._wake = trio.Event()
+                await self._wake.wait()
+                self._wake = trio.Event()
 
-    async def _disconnect_strangers(self, nursery: trio.Nursery) -> None:
+    async def _keep_checking(self, nursery: trio.Nursery) -> None:
+        """Disconnect strangers, and let ``run`` look for invitations that have ended."""
         while True:
             for stranger in self._unadmitted_too_long(trio.current_time()):
                 nursery.start_soon(self._host.disconnect, stranger)
-            await trio.sleep(TICK)
+            await self._host.checks.next_check(TICK)
+            self._wake.set()
 
     def _warn_of_ends(self) -> None:
         for warning in self._warnings.take_due(self.machine.invitation_ends(), time.time()):

@@ -410,9 +410,27 @@ def test_some_syncs_are_with_bootstrap_nodes() -> None:
         for effect in m.tick(quarter * 0.25)
         if isinstance(effect, SyncWith)
     )
-    assert 30 <= len(met) <= 50
+    assert 5 <= met.count("b") <= 11  # the swarm is calm, so three of five are left out
     assert 5 <= met.count("z") <= 11
     assert len(met) == met.count("z") + met.count("b")
+
+
+def test_a_calm_peer_ticks_once_a_second_and_still_probes_in_time() -> None:
+    m = new_machine()
+    receive(m, record("b"))
+    m.round_changed(1)
+    m.watch([PeerId("b")], 0.0)
+    ticks = []
+    while m.next_tick < 20:
+        ticks.append(m.next_tick)
+        m.mark_seen(PeerId("b"), m.next_tick)
+        m.tick(m.next_tick)
+    assert m.is_calm
+    assert ticks[-5:] == [15, 16, 17, 18, 19]
+    while "probe b" not in describe(m.tick(now := m.next_tick)):
+        assert m.is_calm
+    assert now == 19 + POLICY.probe_after
+    assert m.next_tick == now + POLICY.tick
 
 
 def syncs_until(m: Membership, seconds: int) -> list[tuple[float, str]]:
