@@ -9,11 +9,12 @@ from importlib.util import find_spec
 import msgspec
 
 from p2pfl_torrent.config.config_schema import ChunkSection
+from p2pfl_torrent.config.open_keys import TIMING_KEYS, is_given
 from p2pfl_torrent.config.sections import Sections
 from p2pfl_torrent.config.stages import ADAM_KEY, DRIFT_KEY, is_in_force
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.extras import install_command
-from p2pfl_torrent.core.genesis import COARSE_CUTS, LATEST_CUT
+from p2pfl_torrent.core.genesis import COARSE_CUTS
 from p2pfl_torrent.core.model.adam_correction import with_sizes
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunking import (
@@ -32,12 +33,15 @@ from p2pfl_torrent.core.model.control_variates import with_controls
 from p2pfl_torrent.core.model.server_optimizers import needs_wide_means
 from p2pfl_torrent.core.model.tensors import ModelSpec
 from p2pfl_torrent.core.routes import MODES
+from p2pfl_torrent.core.routes.everybody import SMALL_UPDATE
 from p2pfl_torrent.core.routes.reduce.committees import (
     ENOUGH_CHUNKS,
     chunks_to_share_out,
     least_chunks,
     most_chunks,
 )
+
+CHUNKS_OF_A_ROUND = 32  # of all small updates together; in the mode swarm, a peer handles each
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,14 +53,15 @@ class RunRules:
             of any length.
         has_chunk_limit: whether uniform chunks have a largest size.
         is_even: whether the mode ``reduce`` gives all leads equal shares; see ``cut_evenly``.
-        coarse_cut: the version of the rule that gives a small model fewer chunks; 0 for none.
+        coarse_cut: the version of the rule that gives a small model fewer chunks; 0 for none,
+            and None for the latest that suits the settings.
         has_thresholds: whether parameters of half precision are rounded by thresholds.
     """
 
     knows_buffers: bool = True
     has_chunk_limit: bool = True
     is_even: bool = True
-    coarse_cut: int = LATEST_CUT
+    coarse_cut: int | None = None
     has_thresholds: bool = True
 
     def exchanged(self, model: ModelSpec) -> ModelSpec:
@@ -84,12 +89,13 @@ def plan_layout(
     spec = update_spec(config, rules.exchanged(model))
     most = spec.nbytes // MIN_CHUNK_BYTES
     cut = _cut(config, spec, architecture, most, rules)
-    fewer = _most_layered_chunks(config, spec, rules.coarse_cut)
-    if rules.coarse_cut and fewer < len(cut.chunks):
+    version = _latest_cut(config) if rules.coarse_cut is None else rules.coarse_cut
+    fewer = _most_chunks(config, spec, version)
+    if version and fewer < len(cut.chunks):
         coarse = _cut(config, spec, architecture, min(most, fewer), rules)
         if len(coarse.chunks) < len(cut.chunks):
             # Stored runs name the earliest version with this result.
-            same = (v for v in COARSE_CUTS if _most_layered_chunks(config, spec, v) == fewer)
+            same = (v for v in COARSE_CUTS if _most_chunks(config, spec, v) == fewer)
             cut = replace(coarse, coarse_cut=min(same))
     return with_stages(config, cut, rules)
 
@@ -147,7 +153,12 @@ def compression_of(config: Sections) -> Compression:
     )
 
 
-def _most_layered_chunks(config: Sections, spec: ModelSpec, coarse_cut: int) -> int:
+def _latest_cut(config: Sections) -> int:
+    """Return the version of a new run's coarse cut. A deadline needs chunks to rank."""
+    return 4 if any(is_given(config, path) for path in TIMING_KEYS.values()) else 5
+
+
+def _most_chunks(config: Sections, spec: ModelSpec, coarse_cut: int) -> int:
     """Return how many chunks the bytes that are sent of a model are worth.
 
     There is no such limit where chunks also divide the model among delegates or fetchers.
@@ -155,11 +166,16 @@ def _most_layered_chunks(config: Sections, spec: ModelSpec, coarse_cut: int) -> 
     route = MODES[config.federate.mode]
     is_divided = config.topology.type == "groups" or not route.fetches_whole_updates
     is_chosen = config.chunk.num_chunks != ChunkSection().num_chunks
-    if is_divided or is_chosen or not compression_of(config).is_layered:
+    if is_divided or is_chosen:
         return MAX_CHUNKS
+    most = MAX_CHUNKS
+    if coarse_cut >= 5 and config.federate.mode == "swarm" and spec.nbytes <= SMALL_UPDATE:
+        most = max(1, CHUNKS_OF_A_ROUND // config.federate.client_num)
+    if not compression_of(config).is_layered:
+        return most
     share = max(config.chunk.progressive_share, CODECS[config.chunk.compression].usual_share())
     least = least_chunks(config.federate.client_num, coarse_cut) if route.has_committees else 1
-    return max(least, math.ceil(share * spec.nbytes / MIN_SENT_BYTES))
+    return min(most, max(least, math.ceil(share * spec.nbytes / MIN_SENT_BYTES)))
 
 
 def _cut(

@@ -40,9 +40,8 @@ _T = TypeVar("_T")
 _S = TypeVar("_S", bound=msgspec.Struct)
 
 EVEN_CUT = "even (version 2 of the mode reduce)"
-COARSE_CUTS = {3: "+cut 3", 4: "+cut 4"}
+COARSE_CUTS = {3: "+cut 3", 4: "+cut 4", 5: "+cut 5"}
 """By version. Each ends a codec's label."""
-LATEST_CUT = max(COARSE_CUTS)
 THRESHOLDS = "+rounding (upgrade to read)"
 """Replaces ``Codec.genesis_suffix`` in a swarm with thresholds.
 

@@ -130,6 +130,9 @@ class RequestStream:
         wanted: whether the topology of the peer that opened the stream has this edge.
         throttled: seconds for which reading was delayed, because a non-member sent too many
             messages.
+        pings: on this peer's stream, when each unanswered Ping was sent.
+        last_ping: the number of the latest.
+        partial_bytes: of an incomplete message, when the pings were last due.
     """
 
     channel: MessageStream
@@ -137,6 +140,9 @@ class RequestStream:
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
     wanted: bool = True
     throttled: float = 0.0
+    pings: dict[int, float] = field(default_factory=dict)
+    last_ping: int = 0
+    partial_bytes: int = 0
 
 
 @dataclass(slots=True)

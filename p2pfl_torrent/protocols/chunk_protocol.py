@@ -17,7 +17,7 @@ from p2pfl_torrent.core.transfer.messages import (
 )
 from p2pfl_torrent.drivers.interfaces import FrameStream
 
-MAX_JOINED_BYTES = 16 << 10  # of small messages in one write; copying more costs more than a frame
+MAX_JOINED_BYTES = 63 << 10  # of small messages in one write; copying more costs more than a frame
 
 __all__ = ["PROTOCOL_ID", "ChunkChannel"]
 

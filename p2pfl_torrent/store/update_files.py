@@ -40,7 +40,6 @@ from p2pfl_torrent.store.store_errors import StoreError, storage_error
 from p2pfl_torrent.system.files import (
     SLOW_TO_FREE,
     open_descriptor,
-    open_file,
     read_at,
     read_into,
     remove,
@@ -49,6 +48,7 @@ from p2pfl_torrent.system.files import (
 )
 
 MAX_OPEN_FILES = 64  # updates that are written or served at a time; reopening a file takes 20 us
+MAX_COPIED = 64 << 10  # bytes; to read so few is quicker than to map them
 FRESH_SECONDS = 10.0  # Linux begins to write to the disk after 30 s, unless memory is scarce
 REMEDY = "start the peer again, and it downloads what is missing."
 
@@ -183,7 +183,7 @@ class UpdateFiles:
             raise StoreError(f"{file.path} has lost bytes: {REMEDY}")
 
     def map(self, update: UpdateId, chunks: Collection[int]) -> dict[int, memoryview]:
-        """Return chunks as read-only views of one memory mapping. May be called in a thread.
+        """Return chunks as read-only views of one mapping or copy. May be called in a thread.
 
         Raises:
             StoreError: a chunk is lost or damaged.
@@ -192,13 +192,17 @@ class UpdateFiles:
         starts = {chunk: file.offsets[chunk] for chunk in chunks}
         ends = {chunk: start + file.entries[chunk].size for chunk, start in starts.items()}
         first = min(starts.values())
+        size = max(ends.values()) - first
         try:
             # Closing a file that is open for writing makes a network drive report lost writes.
-            with open_file(file.path, "r+") as opened:
-                view = map_open_file(opened, first, max(ends.values()) - first)
+            with FileIO(open_descriptor(file.path, os.O_RDWR), "r+") as opened:
+                copy = read_at(opened.fileno(), size, first) if size <= MAX_COPIED else b""
+                view = memoryview(copy)
+                if len(copy) < size:
+                    view = map_open_file(opened, first, size)
+                    file.mappings.append(weakref.ref(view.obj))
         except (OSError, ValueError) as error:
             raise StoreError(f"{file.path} cannot be read ({error}): {REMEDY}") from error
-        file.mappings.append(weakref.ref(view.obj))
         views = {chunk: view[starts[chunk] - first : ends[chunk] - first] for chunk in chunks}
         for chunk, data in views.items():
             if time.monotonic() - file.checked_at.get(chunk, -math.inf) > FRESH_SECONDS:

@@ -9,10 +9,12 @@ from itertools import combinations
 
 import pytest
 import trio
+from libp2p.pubsub.pb import rpc_pb2
 from libp2p.pubsub.pubsub import Pubsub
 
 from p2pfl_torrent.core.errors import LocalProtocolError
 from p2pfl_torrent.overlay.host import Host
+from p2pfl_torrent.overlay.peer_ids import libp2p_id
 from p2pfl_torrent.overlay.pubsub.gossip import MAX_MESSAGE_DATA, Gossip, GossipLimits, open_gossip
 from tests.overlay.hosts import ECHO, PATIENCE, a_gossiping_pair, a_host, a_pair, ask_echo, until
 
@@ -125,6 +127,18 @@ async def test_single_publisher_reaches_neighbours_only() -> None:
         # The subscription is announced to the publisher only. Announcing it to all would take n³
         # messages.
         assert not any(node.gossip.neighbours("availability") for node in others)
+
+
+async def test_no_other_neighbour_can_publish_for_a_single_publisher() -> None:
+    async with a_swarm(3, [(0, 1), (1, 2)]) as (first, middle, forger):
+        await middle.gossip.subscribe("have", middle.on_message, publisher=first.host.peer_id)
+        receiver = libp2p_id(middle.host.peer_id)
+        for origin in (first, forger):
+            from_id = libp2p_id(origin.host.peer_id).to_bytes()
+            message = rpc_pb2.Message(data=b"x", topicIDs=["have"], from_id=from_id, seqno=bytes(8))
+            forger.gossip._router.send_rpc(receiver, rpc_pb2.RPC(publish=[message]))
+        await until(lambda: middle.gossip.counters.dropped == 2)
+        assert not middle.received
 
 
 async def test_single_publisher_learns_of_subscriptions_and_their_end() -> None:

@@ -138,5 +138,5 @@ def install() -> None:
     peer_runner.trio = SimpleNamespace(**vars(trio))
     peer_runner.trio.lowlevel = SimpleNamespace(
         current_task=trio.lowlevel.current_task,
-        current_trio_token=lambda: _Run.current.get(None) or trio.lowlevel.current_trio_token()
+        current_trio_token=lambda: _Run.current.get(None) or trio.lowlevel.current_trio_token(),
     )

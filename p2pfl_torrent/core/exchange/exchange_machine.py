@@ -143,6 +143,10 @@ class ExchangeMachine:
         Raises:
             LocalProtocolError: the current phase does not allow this event.
         """
+        return self.take(event, now) + self.decide(now)
+
+    def take(self, event: ExchangeEvent, now: float) -> list[ExchangeEffect]:
+        """The first half of ``handle``. Messages that arrive together can share one ``decide``."""
         effects: list[ExchangeEffect] = []
         try:
             effects.extend(self._handlers[type(event)](event, now))
@@ -150,7 +154,12 @@ class ExchangeMachine:
             effects.extend(self.inbox.ban_for_violation(error, getattr(event, "peer", None), now))
         for banned in [effect.peer for effect in effects if isinstance(effect, ev.Drop)]:
             effects.extend(self.inbox.stop_exchanging_with(banned, now))
-        effects.extend(self._follow_other_draws(now))
+        return effects
+
+    def decide(self, now: float) -> list[ExchangeEffect]:
+        """Request, announce and close whatever the events since the last call allow."""
+        effects: list[ExchangeEffect] = [*self._follow_other_draws(now)]
+        effects.extend(self.inbox.request_due(now))
         effects.extend(self._advance_clock(now))
         effects.extend(self.route.advance(now))
         if self._sealing is not None:

@@ -26,12 +26,15 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.chunk_order import Stripes
 from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
+from p2pfl_torrent.core.transfer.messages import ManifestData
 from p2pfl_torrent.core.transfer.picker import Picker
 from p2pfl_torrent.core.transfer.transfer_effects import TransferEffect
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
 
 MESHED_TOPOLOGIES = ("full", "mesh")  # topologies in which a peer's neighbours are also connected
 # to each other, and so can exchange chunks
+
+SMALL_UPDATE = 64 << 10  # bytes; a larger one is passed on sooner if its chunks go one by one
 
 INTERVAL = 0.05  # seconds between two looks at all updates, at least
 SLOT_SHARE = 0.5  # of the deadline, for which a fetcher that has hung can hold an upload slot
@@ -52,6 +55,19 @@ class _MemberDownloads:
 
     def missing_available(self, update: UpdateId) -> bool:
         return self.picker.missing_available(update, among=self.live)
+
+
+@dataclass(slots=True)
+class _NewManifest:
+    """A manifest to forward.
+
+    Attributes:
+        via: the peer that has sent it.
+        waits_until: when it goes on, even if the chunks that were delivered with it are missing.
+    """
+
+    via: PeerId
+    waits_until: float = -math.inf
 
 
 class EverybodyRoute(Route):
@@ -78,6 +94,7 @@ class EverybodyRoute(Route):
         self._has_stripes = bool(has_deadline) and not exchange.layout.compression.is_layered
         if self._has_stripes:
             self._slow_uplinks = SlowUplinks(exchange)
+        self._unforwarded: dict[UpdateId, _NewManifest] = {}
         self._overlay: Neighbours = {}
         self._overlay_key: object = None  # the round and the members that it was computed for
 
@@ -118,7 +135,43 @@ class EverybodyRoute(Route):
         return self.exchange.announcer.all_active_since(since, self.exchange.live.keys())
 
     def advance(self, now: float) -> list[ev.ExchangeEffect]:
-        return [] if self._slow_uplinks is None else self._slow_uplinks.advance(now)
+        effects: list[ExchangeEffect] = []
+        for update, new in list(self._unforwarded.items()):
+            known = self.registry.get(update)
+            if known is None or known.is_complete or now >= new.waits_until:
+                del self._unforwarded[update]
+                effects += [] if known is None else self._forward(known, new.via, now)
+        if self._slow_uplinks is not None:
+            effects += self._slow_uplinks.advance(now)
+        return effects
+
+    def _forward(self, known: KnownUpdate, via: PeerId, now: float) -> list[TransferEffect]:
+        """Forward a manifest, with its chunks if they are all here and a fetcher wants that."""
+        exchange = self.exchange
+        manifest = known.manifest
+        effects: list[TransferEffect] = []
+        for peer in exchange.announcer.choose_recipients(known, via, self._dependants()):
+            delivery = None
+            if known.held.complete:
+                share = self.share_of(peer, manifest)
+                delivery = exchange.uploader.deliver(peer, manifest, share, now)
+            effects.append(ev.ToFetcher(peer, delivery or ManifestData(manifest.encode())))
+        for chunk in known.held:
+            exchange.announcer.add_chunk(manifest.update, chunk)
+        return effects
+
+    def chunks_delivered(self, known: KnownUpdate, files: Sequence[int]) -> list[TransferEffect]:
+        new = self._unforwarded.get(known.manifest.update)
+        is_small = known.manifest.header.payload_bytes <= SMALL_UPDATE
+        if new is not None and is_small and files and self._has_time_for_all():
+            new.waits_until = known.seen_at + self.exchange.policy.settling_time
+        return []
+
+    def _has_time_for_all(self) -> bool:
+        """Whether links that deliver one update need not rank chunks to meet the deadline."""
+        policy = self.exchange.policy.picker
+        seconds = len(self.exchange.live) * policy.request_seconds
+        return not policy.deadline_seconds or seconds <= policy.deadline_seconds
 
     def update_published(self, manifest: Manifest, now: float) -> None:
         if self.exchange.terms.topology.type in MESHED_TOPOLOGIES and not self.fetches_in_step:
@@ -126,11 +179,10 @@ class EverybodyRoute(Route):
             uploader.start_super_seeding(manifest, self._all, now, has_stripes=self._has_stripes)
 
     def update_added(self, known: KnownUpdate, via: PeerId) -> list[TransferEffect]:
-        exchange = self.exchange
         if self._has_stripes and not self.fetches_in_step:
             self._choose_stripes(known.manifest)
-        effects = self._stop_if_over(known)
-        return effects + exchange.announcer.forward_manifest(known, via, self._dependants())
+        self._unforwarded[known.manifest.update] = _NewManifest(via)
+        return self._stop_if_over(known)
 
     def _dependants(self) -> Set[PeerId]:
         """Return the members that may get another owner's update only through this peer.
@@ -160,6 +212,8 @@ class EverybodyRoute(Route):
         exchange = self.exchange
         exchange.may_close |= known.is_complete
         exchange.gossip.add_update(known.manifest.update, now)
+        if known.manifest.update in self._unforwarded:
+            return  # neighbours would request what is about to be sent to them
         exchange.announcer.add_chunk(known.manifest.update, chunk)
         if known.is_complete and self._dependants():  # no further chunk is worth waiting for
             exchange.announcer.hurry_for_subscribers()
@@ -212,7 +266,8 @@ class EverybodyRoute(Route):
         )
 
     def next_wakeup(self, now: float) -> float:
-        times = map(self.exchange.pace.absences.reconnects_until, self._gone_ahead)
+        times = [new.waits_until for new in self._unforwarded.values()]
+        times += map(self.exchange.pace.absences.reconnects_until, self._gone_ahead)
         return min((time for time in times if time > now), default=math.inf)
 
     def _may_be_underway(self, now: float) -> bool:

@@ -152,30 +152,28 @@ class Announcer:
 
     # --- manifests ---------------------------------------------------------------------------
 
-    def forward_manifest(
-        self, known: KnownUpdate, via: PeerId, recipients: Container[PeerId]
-    ) -> list[TransferEffect]:
-        """Forward a new manifest at once. Otherwise it could arrive after its owner has left.
+    def choose_recipients(
+        self, known: KnownUpdate, via: PeerId, dependants: Container[PeerId]
+    ) -> list[PeerId]:
+        """Return the fetchers to forward a new manifest to, and announce it to the others.
 
         Args:
             via: the peer that sent the manifest.
-            recipients: members that may need it, because the owner does not send it to them itself.
-                Other fetchers get only an announcement.
+            dependants: members that may need it, because the owner does not send it to them itself.
         """
-        effects: list[TransferEffect] = []
+        recipients = []
         owner = known.manifest.owner
-        message = ManifestData(known.manifest.encode())
         for peer, fetcher in sorted(self._fetchers.items()):
             if peer in (via, owner):
                 continue
             announced, _ = self._view(peer, known)
             if announced is not None:  # so it has the manifest
                 continue
-            if peer not in recipients or owner in fetcher.lazy_owners:
+            if peer not in dependants or owner in fetcher.lazy_owners:
                 self._queue_news(peer, known.manifest.update)
             else:
-                effects.append(ToFetcher(peer, message))
-        return effects
+                recipients.append(peer)
+        return recipients
 
     def duplicate_manifest(self, owner: PeerId, via: PeerId) -> None:
         """Record that a neighbour sent a manifest that this peer already had.

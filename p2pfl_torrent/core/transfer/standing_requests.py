@@ -51,11 +51,11 @@ def chunks_to_deliver(
 
 
 def check_against_manifest(peer: PeerId, delivery: Delivery, manifest: Manifest) -> None:
-    """Raise RemoteProtocolError unless a peer delivers chunks of its own manifest, each once."""
+    """Raise RemoteProtocolError unless a peer delivers chunks of a manifest, each once."""
     entries, sizes = manifest.entries, dict(delivery.chunks)
     are_listed = all(k < len(entries) and entries[k].size == size for k, size in sizes.items())
-    if manifest.owner != peer or not are_listed or len(sizes) < len(delivery.chunks):
-        raise RemoteProtocolError("delivered chunks that it has not signed", peer)
+    if not are_listed or len(sizes) < len(delivery.chunks):
+        raise RemoteProtocolError("delivered chunks that the manifest does not list", peer)
 
 
 class StandingRequests:

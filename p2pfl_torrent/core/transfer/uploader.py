@@ -155,13 +155,15 @@ class Uploader:
     ) -> Delivery | None:
         """Queue a fetcher's share of a new manifest; None if it has no standing request.
 
-        A fetcher whose requests are still waiting gets only the manifest: the link to it is slower
-        than it has assumed.
+        Pieces that still wait for this fetcher count towards its limit, since the link to it may be
+        slower than it has assumed. Beyond that limit, it gets only the manifest.
         """
         max_bytes = self._standing.get(peer)
         if not max_bytes:
             return None
-        if self._uploads.num_queued(peer):
+        if queued := self._uploads.num_queued(peer):
+            max_bytes -= queued * max(entry.size for entry in manifest.entries)
+        if queued + len(share) > MAX_DELIVERED_PIECES:
             share = ()
         if self._next_number + MAX_DELIVERED_PIECES >= 2 * REQUEST_NUMBERS:
             self._next_number = REQUEST_NUMBERS

@@ -21,7 +21,7 @@ invalid."""
 
 FRAME_OVERHEAD = 256  # bytes of memory that a waiting frame takes besides its body
 
-SMALL_FRAME = 4 << 10  # bytes of body
+SMALL_FRAME = 48 << 10  # bytes of body
 FRAMES_IN_A_ROW = 16
 """Small frames that are read before other tasks run again. Handling them takes milliseconds, and
 the replies leave together."""

@@ -14,7 +14,7 @@ import logging
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, cast
 
@@ -245,6 +245,7 @@ class _BoundedPubsub(Pubsub):
         self.callbacks: dict[str, MessageCallback] = {}
         self.publishers: dict[str, ID] = {}  # of topics that have a single publisher
         self.watchers: dict[str, Callable[[], None]] = {}  # of a topic's subscribers
+        self._router = router
         self._counters = counters
         self._inbound: Counter[ID] = Counter()  # number of streams from each peer
         self._opening: set[ID] = set()  # peers to which a stream is being opened
@@ -334,6 +335,7 @@ class _BoundedPubsub(Pubsub):
             self._peer_subscription_count[peer_id] = count + 1
             await self._replay_recent_messages(peer_id, topic)
             await self.router.on_peer_subscribed(peer_id, topic)
+        self._router.subscribers_changed()
         if on_change := self.watchers.get(topic):
             on_change()
 
@@ -417,6 +419,7 @@ class _BoundedPubsub(Pubsub):
             return
         del self._inbound[peer_id]
         super()._forget_all_subscriptions(peer_id)
+        self._router.subscribers_changed()
         for on_change in self.watchers.values():
             on_change()
 
@@ -454,7 +457,14 @@ class _BoundedPubsub(Pubsub):
         """Deliver one message, from this peer or a neighbour, and forward it to neighbours."""
         if msg_forwarder == self.my_id:
             msg.ClearField("key")  # an Ed25519 PeerId contains it, and the signature omits it
-        elif not self._is_acceptable(msg):
+            self._mark_msg_seen(msg)
+            await self.router.publish(msg_forwarder, msg)
+            return
+        if not self._is_acceptable(msg):
+            return
+        if (publisher := self.publishers.get(msg.topicIDs[0])) is not None:
+            is_authentic = msg_forwarder == publisher == ID(msg.from_id)
+            self._deliver_unverified(msg, is_authentic=is_authentic)
             return
         delivered_before = self._counters.delivered
         try:
@@ -464,8 +474,16 @@ class _BoundedPubsub(Pubsub):
             self._counters.dropped += 1
             log.debug("bad gossip from %s", msg_forwarder, exc_info=True)
             return
-        if msg_forwarder != self.my_id and self._counters.delivered == delivered_before:
+        if self._counters.delivered == delivered_before:
             self._counters.dropped += 1
+
+    def _deliver_unverified(self, msg: rpc_pb2.Message, *, is_authentic: bool) -> None:
+        """Deliver a single publisher's message. Its connection shows who has sent it."""
+        if not is_authentic:
+            self._counters.dropped += 1
+            return
+        with suppress(GossipPacketError):  # the message is not forwarded in any case
+            self.notify_subscriptions(msg)
 
     def _is_acceptable(self, msg: rpc_pb2.Message) -> bool:
         if self._is_msg_seen(msg):

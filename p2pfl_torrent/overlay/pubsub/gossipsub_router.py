@@ -17,6 +17,7 @@ from libp2p.peer.id import ID
 from libp2p.pubsub.gossipsub import PROTOCOL_ID_V11, PROTOCOL_ID_V12, GossipSub
 from libp2p.pubsub.pb import rpc_pb2
 
+from p2pfl_torrent.overlay.check_timer import CheckTimer
 from p2pfl_torrent.overlay.isolation import rng
 
 log = logging.getLogger(__name__)
@@ -76,10 +77,12 @@ class GossipsubRouter(GossipSub):
         # For each recent message, its publisher, its forwarder and those that were sent its id.
         # Streams lose nothing, so a further IHAVE would only take up their links.
         self._told: dict[bytes, set[ID]] = {}
+        self._heartbeats = CheckTimer(may_rest=True)
 
     async def join(self, topic: str) -> None:
         """Create the mesh of a topic, unless its messages are not forwarded."""
         if topic not in self.unforwarded_topics:
+            self._heartbeats.alert()
             await super().join(topic)
 
     # Sending
@@ -89,6 +92,7 @@ class GossipsubRouter(GossipSub):
         (topic,) = pubsub_msg.topicIDs
         if topic in self.unforwarded_topics and msg_forwarder != self._own_id:
             return
+        self._heartbeats.alert()
         self.mcache.put(pubsub_msg)
         mid = pubsub_msg.from_id + pubsub_msg.seqno
         told = self._told[mid] = {msg_forwarder, ID(pubsub_msg.from_id)}
@@ -144,7 +148,15 @@ class GossipsubRouter(GossipSub):
                 # An exception would end the service and with it the program. The next heartbeat
                 # repairs the mesh.
                 log.exception("a gossip heartbeat failed")
-            await trio.sleep(HEARTBEAT)
+            await self._heartbeats.next_check(HEARTBEAT)
+
+    async def handle_rpc(self, rpc: rpc_pb2.RPC, sender_peer_id: ID) -> None:
+        self._heartbeats.alert()
+        await super().handle_rpc(rpc, sender_peer_id)
+
+    def subscribers_changed(self) -> None:
+        """Let the next heartbeats repair the meshes."""
+        self._heartbeats.alert()
 
     async def _on_heartbeat(self) -> None:
         for topic in list(self.mesh):

@@ -54,7 +54,7 @@ class GossipTopics:
             driver.gossip_received(data, PeerId(origin))
 
         def availability(origin: str, data: bytes) -> None:
-            exchange.feed(ev.AvailabilityGossip(PeerId(origin), data))
+            exchange.receive(ev.AvailabilityGossip(PeerId(origin), data))
 
         await self._subscribe(self._manifests, manifest)
         await self._subscribe(self.members, members)

@@ -56,15 +56,9 @@ class Holder:
 
     def forwarded_to(self, manifest: Manifest, via: str) -> str:
         """The fetchers to which a manifest from a neighbour is forwarded at once."""
-        receivers = ""
         members = {PeerId(name) for name in "avxyz"}
-        for effect in self.announcer.forward_manifest(
-            self.registry[manifest.update], PeerId(via), members
-        ):
-            assert isinstance(effect, ev.ToFetcher)
-            assert effect.message == ManifestData(manifest.wire)
-            receivers += effect.peer
-        return receivers
+        known = self.registry[manifest.update]
+        return "".join(self.announcer.choose_recipients(known, PeerId(via), members))
 
     def update(self, owner: str) -> Manifest:
         manifest = self.world.update(owner, 1)

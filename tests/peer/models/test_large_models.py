@@ -6,6 +6,7 @@ from torch import nn
 from p2pfl_torrent import AsyncPeer, PeerConfig
 from p2pfl_torrent.config import combine_sources
 from p2pfl_torrent.config.chunk_plan import RunRules, plan_layout
+from p2pfl_torrent.config.swarm_terms import rules_of
 from p2pfl_torrent.core.model import chunking
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from p2pfl_torrent.peer.joining.swarm_setup import adapt_setup, make_setup
@@ -63,6 +64,20 @@ def test_a_small_model_is_cut_by_the_bytes_that_are_sent(keys, chunks):
     assert (new.terms == old.terms) == (chunks not in (4, 13))
     assert adapt_setup(new.config, new, old.terms).layout == old.layout
     assert plan_layout(PeerConfig.from_mapping(new.config.to_mapping()), new.model) == new.layout
+
+
+def test_many_members_of_the_mode_swarm_get_one_chunk_unless_they_begin_with_a_deadline():
+    spec = ModelSpec((TensorSpec("w", "F32", (150, 64)),))
+    keys = {"federate.mode": "swarm", "federate.client_num": 20}
+    patient, hurried = (
+        make_setup(combine_sources(keys, more), spec, None, {})
+        for more in ({}, {"bittorrent.timeout": 10})
+    )
+    assert (len(patient.layout.chunks), len(hurried.layout.chunks)) == (1, 4)
+    assert patient.terms.compression.endswith("+cut 5")
+    for ours, theirs in ((patient, hurried), (hurried, patient)):  # the deadline may change
+        rules = rules_of(theirs.terms, ours.config, spec, None)
+        assert plan_layout(ours.config, spec, None, rules) == theirs.layout
 
 
 def test_groups_with_layers_have_a_chunk_for_each_section_unless_the_swarm_is_older():

@@ -63,6 +63,8 @@ class Receiver:
     def feed(self, stimulus: ev.ExchangeEvent) -> None:
         self.received.append(stimulus)
 
+    receive = feed
+
     def gossip_received(self, data: bytes, via: PeerId) -> None:
         self.received.append((via, data))
 
