@@ -480,8 +480,7 @@ class Membership:
         if self._sync_scheduler.due(
             now, started=self._round > 0, health_multiplier=self.health_multiplier
         ):
-            if not self.is_calm or self._sync_scheduler.is_due_in_calm:
-                self._sync_with_random()
+            self._sync_with_random()
         return self._take_effects()
 
     def _plan_next_tick(self, now: float) -> None:
@@ -797,6 +796,8 @@ class Membership:
         )
         alive = [peer for peer in anybody if self._votes.is_present(peer)]
         near = [peer for peer in alive if self._failure_detector.is_watched(peer)]
+        if self.is_calm and near:  # nobody is lost, and each other member costs a connection
+            anybody = near
         scheduler, started = self._sync_scheduler, self._round > 0
         for chosen in (
             scheduler.choose(near=near, alive=alive, anybody=anybody, started=started),

@@ -14,7 +14,7 @@ from p2pfl_torrent.core.membership.failure_detector import FailureDetectorPolicy
 from p2pfl_torrent.core.peers import PeerId
 
 SYNCS_PER_CYCLE = 5
-ANY_PEER_SYNC, NEIGHBOUR_SYNC, ENTRY_POINT_SYNC = 0, 1, 3  # their positions in a cycle
+ENTRY_POINT_SYNC, ANY_PEER_SYNC = 3, 0  # the positions of these two in a cycle
 
 PeerAddress = tuple[PeerId, tuple[str, ...]]
 """A peer with the multiaddrs at which it can be dialled."""
@@ -66,11 +66,6 @@ class SyncScheduler:
         self._next_at = now + interval * self._rng.uniform(0.75, 1.25)
         self._num_syncs += 1
         return True
-
-    @property
-    def is_due_in_calm(self) -> bool:
-        """Whether this synchronisation takes place even if nothing has happened lately."""
-        return self._num_syncs % SYNCS_PER_CYCLE in (NEIGHBOUR_SYNC, ENTRY_POINT_SYNC)
 
     def choose(
         self,

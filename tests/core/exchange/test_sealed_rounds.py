@@ -92,17 +92,17 @@ def test_the_successor_of_a_dead_decider_seals_the_round(is_noticed):
     assert world.now < (2 if is_noticed else 2 + MOST_GRACE)
 
 
-def test_a_decider_that_is_still_training_is_passed_over_and_gets_the_same_model():
+def test_a_decider_that_is_still_training_seals_at_the_deadline_and_gets_the_same_model():
     world = sealed()
     world.begin(1)
     for name in ORDER[1:]:
         world.publish(name)
     close_all(world, ORDER[1:])
-    assert world.now < TERMS.exchange_timeout + 2 * MOST_GRACE
+    assert world.now < TERMS.exchange_timeout + MOST_GRACE
     world.publish(FIRST)
     close_all(world, [FIRST])
     assert one_result(world, ORDER) == dict.fromkeys(ORDER[1:], 9)
-    assert signers(world) == [SECOND]
+    assert signers(world) == [FIRST]
 
 
 def test_a_member_that_is_still_training_passes_on_later_rounds():

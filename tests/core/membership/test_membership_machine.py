@@ -410,7 +410,7 @@ def test_some_syncs_are_with_bootstrap_nodes() -> None:
         for effect in m.tick(quarter * 0.25)
         if isinstance(effect, SyncWith)
     )
-    assert 5 <= met.count("b") <= 11  # the swarm is calm, so three of five are left out
+    assert 30 <= len(met) <= 50
     assert 5 <= met.count("z") <= 11
     assert len(met) == met.count("z") + met.count("b")
 

@@ -70,3 +70,11 @@ def test_one_run_of_a_fleet_is_near_its_budget(fleet, run):
 def test_a_fleet_keeps_its_budget(fleet, run):
     outcomes = [run(replace(FLEETS[fleet], seed=seed)) for seed in SEEDS]
     assert not exceeded(BUDGETS[fleet], outcomes)
+
+
+def test_a_small_update_costs_about_one_write_on_each_edge_of_its_way(run):
+    site = HealthySite(training=0.02, rates=(12_500_000,) * 5, delay=0.005)
+    settings = {"federate.mode": "swarm", "topology.type": "mesh"}
+    outcome = run(HealthyCase((site,) * 20, settings, model_bytes=36_000))
+    assert not outcome.problems
+    assert fmean(outcome.figures[f"round {round} mean_writes"] for round in (3, 4, 5)) <= 45
