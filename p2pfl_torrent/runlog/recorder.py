@@ -19,6 +19,7 @@ log = logging.getLogger(__name__)
 log.addHandler(logging.NullHandler())  # else Python prints errors to stderr, into a live view
 
 RECORD_INTERVAL = 0.25  # seconds between two writes; a live view is redrawn about as often
+QUIET_INTERVAL = 1.0  # seconds between two writes after one without any event
 PAUSE_FACTOR = 20  # on a slow machine, wait at least this many times as long as the last write took
 MAX_PAUSE = 5.0  # seconds; a killed peer loses the events since the last write
 
@@ -46,7 +47,7 @@ class Recorder:
 
     Args:
         snapshot: returns the peer's statistics, or None before there are any; called every
-            ``RECORD_INTERVAL`` seconds, and less often if it is slow.
+            ``RECORD_INTERVAL`` seconds, and less often without events or if it is slow.
         gpu_memory: returns the value of ``Sample.gpu_memory``.
     """
 
@@ -92,18 +93,19 @@ class Recorder:
         pause = RECORD_INTERVAL
         while not self._stop.wait(pause):
             began = time.monotonic()
-            self._try_to_record()
+            interval = RECORD_INTERVAL if self._try_to_record() else QUIET_INTERVAL
             took = time.monotonic() - began
-            pause = min(MAX_PAUSE, max(RECORD_INTERVAL, PAUSE_FACTOR * took))
+            pause = min(MAX_PAUSE, max(interval, PAUSE_FACTOR * took))
         self._try_to_record(last=True)
 
-    def _try_to_record(self, *, last: bool = False) -> None:
-        """Write new events and statistics.
+    def _try_to_record(self, *, last: bool = False) -> int:
+        """Write new events and statistics, and return the number of events.
 
         A disk error does not stop the peer: ``RunLogWriter`` writes the events later.
         """
         self._error = None
-        for t, event in self._events.drain_timed():
+        events = list(self._events.drain_timed())
+        for t, event in events:
             try:
                 self._log.write(event, t)
             except OSError as error:
@@ -116,6 +118,7 @@ class Recorder:
             self._record(last=last)
         except OSError as error:
             self._error = error
+        return len(events)
 
     def _record(self, *, last: bool) -> None:
         snapshot = self._snapshot()

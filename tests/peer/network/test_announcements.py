@@ -28,16 +28,15 @@ def way_of(effect):
 )
 async def test_a_healthy_ring_announces_new_chunks_in_one_way_only(keys, way, monkeypatch):
     ways = Counter()
-    handle = ExchangeMachine.handle
+    decide = ExchangeMachine.decide
 
-    def counting(machine, event, now):
-        effects = handle(machine, event, now)
-        # The answer to a request for a manifest lists chunks too, but announces nothing new.
-        if machine.round in STEADY and not isinstance(event, ev.FromFetcher):
+    def counting(machine, now):
+        effects = decide(machine, now)
+        if machine.round in STEADY:
             ways.update(filter(None, map(way_of, effects)))
         return effects
 
-    monkeypatch.setattr(ExchangeMachine, "handle", counting)
+    monkeypatch.setattr(ExchangeMachine, "decide", counting)
     async with swarm(
         4,
         federate={"mode": "swarm", "total_round_num": 4},
