@@ -64,7 +64,7 @@ class RestingMembership(Membership):
 
     def resume(self, now: float) -> None:
         """Go on as if there had been ticks all along, not as after a pause of the process."""
-        self._last_tick = now
+        self._last_tick = self.next_tick = now
 
 
 @dataclass(eq=False, kw_only=True)

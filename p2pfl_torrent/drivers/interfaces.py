@@ -102,7 +102,7 @@ class MessageStream(Protocol):
         """Send a message; returns its size on the stream in bytes."""
         ...
 
-    async def send_batch(self, messages: Sequence[Message]) -> list[int]:
+    async def send_batch(self, messages: Sequence[Message], max_joined: int = 0) -> list[int]:
         """Send messages in this order, small ones in one write; returns their sizes in bytes."""
         ...
 

@@ -17,7 +17,7 @@ from p2pfl_torrent.core.transfer.messages import (
 )
 from p2pfl_torrent.drivers.interfaces import FrameStream
 
-MAX_JOINED_BYTES = 63 << 10  # of small messages in one write; copying more costs more than a frame
+MAX_JOINED_BYTES = 16 << 10  # of small messages in one write; copying more costs more than a frame
 
 __all__ = ["PROTOCOL_ID", "ChunkChannel"]
 
@@ -50,20 +50,24 @@ class ChunkChannel:
         await self._stream.write_frame(head, payload)
         return len(head) + len(payload)
 
-    async def send_batch(self, messages: Sequence[Message]) -> list[int]:
+    async def send_batch(self, messages: Sequence[Message], max_joined: int = 0) -> list[int]:
         """Send several messages and return their sizes.
 
         Small messages share a write, and with it one frame of the muxer and of Noise.
+
+        Args:
+            max_joined: bytes that may do so, if more than usual.
         """
+        max_joined = max(max_joined, MAX_JOINED_BYTES)
         sizes: list[int] = []
         joined = bytearray()
         for message in messages:
             head, payload = encode_message(message, self._sent_aliases)
             sizes.append(len(head) + len(payload))
-            if joined and len(joined) + sizes[-1] > MAX_JOINED_BYTES:
+            if joined and len(joined) + sizes[-1] > max_joined:
                 await self._stream.write(bytes(joined))
                 joined.clear()
-            if sizes[-1] > MAX_JOINED_BYTES:
+            if sizes[-1] > max_joined:
                 await self._stream.write_frame(head, payload)
             else:
                 joined += head

@@ -100,7 +100,7 @@ class FakeChannel:
             await trio.sleep_forever()
         return 1
 
-    async def send_batch(self, messages: Sequence[Message]) -> list[int]:
+    async def send_batch(self, messages: Sequence[Message], max_joined: int = 0) -> list[int]:
         return [await self.send(message) for message in messages]
 
     async def receive(self) -> tuple[Message, int]:
@@ -313,7 +313,7 @@ async def test_non_members_that_do_not_read_hold_up_no_pieces(
             asked += 1
             return (m.Request(asked, update, 0, 0, 1) if asked > 1 else HELLO), 1
 
-        async def send_batch(messages: Sequence[Message]) -> list[int]:
+        async def send_batch(messages: Sequence[Message], max_joined: int = 0) -> list[int]:
             nonlocal served
             if not reads:
                 await trio.sleep_forever()

@@ -90,7 +90,7 @@ async def test_large_messages_are_written_alone_and_in_order() -> None:
 async def test_shared_writes_have_a_maximum_size() -> None:
     loop = Loop()
     channel = ChunkChannel(loop, 1 << 20)
-    sizes = await channel.send_batch([m.Piece(k, bytes(4000)) for k in range(80)])
+    sizes = await channel.send_batch([m.Piece(k, bytes(4000)) for k in range(20)])
     assert sum(loop.writes) == sum(sizes)
     assert max(loop.writes) <= MAX_JOINED_BYTES
     assert len(loop.writes) == 5

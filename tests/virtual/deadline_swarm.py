@@ -198,11 +198,11 @@ class DeadlineSwarm:
             if site.led.get(round) and site.was_slow_in(call):
                 self._exemptions[TIMELY_COUNT] = SLOW_LEAD  # its average may not get through
                 continue
-            if not _have_one_start(site, owner, round):
-                self._exemptions[TIMELY_COUNT] = OTHER_START
-                continue
-            if lost := _timely_chunks(site, call, owner.id, round) - possible:
+            lost = _timely_chunks(site, call, owner.id, round) - possible
+            if lost and _have_one_start(site, owner, round):
                 yield f"{len(lost)} timely chunks of {owner.name} were discarded"
+            elif lost:
+                self._exemptions[TIMELY_COUNT] = OTHER_START
 
     def _chunks_with(self, site: DeadlineSite, call: Exchange, owner: int, round: int) -> set[int]:
         """Return the chunks in which a call's average has some of a training."""

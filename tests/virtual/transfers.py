@@ -61,11 +61,11 @@ class Transfers:
         send_batch = ChunkChannel.send_batch
         receive = ChunkChannel.receive
 
-        async def tapped_send_batch(channel, messages):
+        async def tapped_send_batch(channel, messages, max_joined):
             for message in messages:
                 if isinstance(message, Piece):
                     sent_at[ids[PROCESS.get().ip], channel.remote, message.number] = timeline.now
-            return await send_batch(channel, messages)
+            return await send_batch(channel, messages, max_joined)
 
         async def tapped_receive(channel):
             message, size = await receive(channel)

@@ -196,6 +196,11 @@ class Route(ABC):
 
     # --- messages ----------------------------------------------------------------------------
 
+    @property
+    def shares_large_writes(self) -> bool:
+        """Whether tens of kilobytes may share a write. They then seem to arrive in no time."""
+        return False
+
     def greet(self, fetcher: ev.FetcherOpened) -> list[TransferEffect]:
         """The first messages to a fetcher that has connected."""
         return []

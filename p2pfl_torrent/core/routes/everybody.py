@@ -17,6 +17,7 @@ from p2pfl_torrent.core.exchange.round_closing import (
     select_contributions,
 )
 from p2pfl_torrent.core.exchange.route import Route
+from p2pfl_torrent.core.exchange.waiting import LONG_ROUND
 from p2pfl_torrent.core.membership.overlay_topology import (
     Neighbours,
     connected_neighbours,
@@ -170,8 +171,12 @@ class EverybodyRoute(Route):
     def _has_time_for_all(self) -> bool:
         """Whether links that deliver one update need not rank chunks to meet the deadline."""
         policy = self.exchange.policy.picker
-        seconds = len(self.exchange.live) * policy.request_seconds
+        seconds = max(LONG_ROUND, len(self.exchange.live) * policy.request_seconds)
         return not policy.deadline_seconds or seconds <= policy.deadline_seconds
+
+    @property
+    def shares_large_writes(self) -> bool:
+        return self._has_time_for_all() and not self.exchange.layout.compression.is_layered
 
     def update_published(self, manifest: Manifest, now: float) -> None:
         if self.exchange.terms.topology.type in MESHED_TOPOLOGIES and not self.fetches_in_step:
