@@ -21,9 +21,13 @@ class StepCounter(trio.abc.Instrument):
         self.steps += 1
 
 
+async def train_for_ever(member, round):
+    await trio.sleep_forever()
+
+
 @asynccontextmanager
 async def calm_swarm():
-    async with swarm(PEERS, before_exchange=lambda member, round: trio.sleep_forever()) as members:
+    async with swarm(PEERS, before_exchange=train_for_ever) as members:
         await trio.sleep(30)
         assert all(each.swarm_member.life.membership.is_calm for each in members)
         yield members
