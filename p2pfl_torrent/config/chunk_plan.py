@@ -159,7 +159,7 @@ def _latest_cut(config: Sections) -> int:
 
 
 def _most_chunks(config: Sections, spec: ModelSpec, coarse_cut: int) -> int:
-    """Return how many chunks the bytes that are sent of a model are worth.
+    """Return how many chunks a model is worth, given its bytes that are sent, and the members.
 
     There is no such limit where chunks also divide the model among delegates or fetchers.
     """

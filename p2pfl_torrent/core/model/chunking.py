@@ -153,7 +153,7 @@ class Layout:
 
     @property
     def is_coarse(self) -> bool:
-        """Whether it has fewer chunks than it would have without layers."""
+        """Whether it has fewer chunks than the first cut gives."""
         return self.coarse_cut > 0
 
     @property

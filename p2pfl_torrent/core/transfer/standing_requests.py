@@ -3,6 +3,7 @@
 Both sides know beforehand which chunks of a new manifest the fetcher needs from its signer. So the
 signer sends a ``Delivery``, and both go on as if the fetcher had requested these chunks. That saves
 an announcement, a request and a round trip. Slots, timeouts and cancelling work as for any request.
+A peer that has received a small update in this way passes it on likewise.
 
 A fetcher asks only for as many bytes as the holder sends in a short time. A larger share is
 requested block by block, and so is whatever a delivery fails to bring.

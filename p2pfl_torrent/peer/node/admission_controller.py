@@ -332,6 +332,8 @@ class AdmissionController:
         while True:
             for stranger in self._unadmitted_too_long(trio.current_time()):
                 nursery.start_soon(self._host.disconnect, stranger)
+            if self._unadmitted_since:
+                self._host.checks.alert()
             await self._host.checks.next_check(TICK)
             self._wake.set()
 
