@@ -159,8 +159,13 @@ def instances_of(*bases: type) -> list[Any]:
         kinds = with_subclasses(bases)
         counts = _unexplained_references(kinds)
         if not counts.items() <= _references_at_search.items():
-            _found.add(*(each for each in gc.get_referrers(*kinds) if type(each) in kinds))
-            _references_at_search.update(_unexplained_references(kinds))
+            referrers = gc.get_referrers(*kinds)
+            new = [each for each in referrers if type(each) in kinds and each not in _found]
+            _found.add(*new)
+            # To count again would hide an object that another thread has created meanwhile.
+            for each in new:
+                counts[id(type(each))] -= 1
+            _references_at_search.update(counts)
         return [each for each in _found.alive() if type(each) in kinds]
 
 

@@ -99,3 +99,21 @@ def test_a_compiled_step_keeps_its_graphs(monkeypatch):
     watched = count_graphs()
     monkeypatch.setattr(sys.modules["torch.optim.optimizer"], "_global_optimizer_pre_hooks", {})
     assert watched == count_graphs() > 0
+
+
+def test_an_object_that_another_thread_creates_during_a_search_is_found_by_the_next(monkeypatch):
+    class Average:
+        pass
+
+    created = []
+    search = gc.get_referrers
+
+    def search_and_create(*kinds):
+        found = search(*kinds)
+        if not created:
+            created.append(Average())
+        return found
+
+    monkeypatch.setattr(gc, "get_referrers", search_and_create)
+    assert instances_of(Average) == []
+    assert instances_of(Average) == created
