@@ -94,20 +94,16 @@ RULES = {
     "statistics": may_import("core", "msgspec"),
     "runlog.history": may_import("core wording", pure=True),
     "runlog": may_import("core runlog.history system wording", "msgspec"),
-    "runlog.sources": may_import(
-        "config core drivers learning metrics overlay protocols runlog runlog.history wording",
-        "trio",
-    ),
     "runlog.view": may_import("core runlog runlog.history system wording", "rich"),
     "runlog.page": may_import("core runlog runlog.history wording", "jinja2 matplotlib"),
     "runlog.comparison": may_import("core runlog runlog.history runlog.page wording", "matplotlib"),
     "metrics": may_import("core runlog.history system", "prometheus_client"),
     "peer": may_import(
-        f"{BELOW_PEER} kernels runlog.history runlog.sources runlog.view system wording",
+        f"{BELOW_PEER} kernels metrics runlog.history runlog.view system wording",
         f"{TRIO} blake3 multiaddr numpy msgspec safetensors",
     ),
     "integrations": may_import(
-        "config core learning peer runlog.sources system wording",
+        "config core learning peer system wording",
         "transformers lightning flwr msgspec numpy",
     ),
     "version": may_import(),
@@ -142,7 +138,7 @@ CORE_LAYERS = (
 All may import the modules directly in core, such as ``core.peers``.
 """
 
-PEER_LAYERS = ("node", "network", "weights", "joining", "member", "model")
+PEER_LAYERS = ("outputs", "node", "network", "weights", "joining", "member", "model")
 """The lower folders of peer, the lowest first. Each may import only those below it.
 
 The modules directly in peer build on them, and the other folders build on those modules.

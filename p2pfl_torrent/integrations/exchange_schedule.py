@@ -34,10 +34,10 @@ from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer import DistributedPeer, Peer
 from p2pfl_torrent.peer.entry_point import PeerPlan
 from p2pfl_torrent.peer.model.same_values import with_data_classes
+from p2pfl_torrent.peer.outputs.departures import describe_open_round, how_to_export
+from p2pfl_torrent.peer.outputs.replaced_model import ReplacementWatch
+from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 from p2pfl_torrent.peer.schedule_link import ScheduleLink
-from p2pfl_torrent.runlog.sources.departures import describe_open_round, how_to_export
-from p2pfl_torrent.runlog.sources.replaced_model import ReplacementWatch
-from p2pfl_torrent.runlog.sources.user_warnings import warn_user
 from p2pfl_torrent.wording import counted
 
 SAVE_AGAIN = (

@@ -27,7 +27,7 @@ from p2pfl_torrent.peer.model.program_state import (
     load_program_state,
     save_program_state,
 )
-from p2pfl_torrent.runlog.sources.user_warnings import warn_user
+from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 
 COUNT = "num-examples"
 MAX_TERM = 1.9e25  # the most that a sum takes; a larger weighted value counts as infinite

@@ -27,7 +27,7 @@ from p2pfl_torrent.learning.state import Module, has_same_weights
 from p2pfl_torrent.peer import DistributedPeer, Peer
 from p2pfl_torrent.peer.entry_point import Addresses, Deadline, given_arguments
 from p2pfl_torrent.peer.model.local_model import Evaluate
-from p2pfl_torrent.runlog.sources.user_warnings import warn_user
+from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 
 _TIMINGS = ("_runtime", "_per_second", "_preparation_time", "_compilation_time")
 HOW_TO_SHARE = "Give the trainer an eval_strategy, and name a result of it, such as eval_loss"

@@ -26,7 +26,7 @@ from p2pfl_torrent.learning.running_loss import RunningLoss
 from p2pfl_torrent.peer import DistributedPeer, Peer
 from p2pfl_torrent.peer.entry_point import Addresses, Deadline, given_arguments
 from p2pfl_torrent.peer.model.local_model import Evaluate
-from p2pfl_torrent.runlog.sources.user_warnings import warn_user
+from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 
 RAISE_MAX_TIME = (
     "Lightning's max_time is used up, and its checkpoints count the time of all starts together. "

@@ -16,7 +16,7 @@ from lightning.pytorch.utilities.types import LRSchedulerConfig
 
 from p2pfl_torrent.core.step_plan import StepPlan
 from p2pfl_torrent.learning.lr_schedules import advance_scheduler, needs_argument
-from p2pfl_torrent.runlog.sources.user_warnings import warn_user
+from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 
 RELOADED = (
     "The trainer reloads its loader, so short rounds use only its first batches. Shuffle the data, "

@@ -22,9 +22,9 @@ from p2pfl_torrent.integrations.round_counts import check_plan
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer import DistributedPeer, Peer
 from p2pfl_torrent.peer.entry_point import PeerPlan
-from p2pfl_torrent.runlog.sources.departures import STOP_TOGETHER, LoopEnded
-from p2pfl_torrent.runlog.sources.error_output import uncaught_error
-from p2pfl_torrent.runlog.sources.user_warnings import warn_user
+from p2pfl_torrent.peer.outputs.departures import STOP_TOGETHER, LoopEnded
+from p2pfl_torrent.peer.outputs.error_output import uncaught_error
+from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 from p2pfl_torrent.system.exit_code import unfinished_loops
 
 UNDONE = (

@@ -6,8 +6,8 @@ import dis
 import sys
 import threading
 
-from p2pfl_torrent.runlog.sources.departures import LoopEnded
-from p2pfl_torrent.runlog.sources.error_output import uncaught_error
+from p2pfl_torrent.peer.outputs.departures import LoopEnded
+from p2pfl_torrent.peer.outputs.error_output import uncaught_error
 
 
 class ProgramEnd:

@@ -24,8 +24,8 @@ from p2pfl_torrent.peer import DistributedPeer, Peer
 from p2pfl_torrent.peer.entry_point import Addresses, Deadline, PeerPlan, given_arguments, plan_peer
 from p2pfl_torrent.peer.member.inputs import metric_values
 from p2pfl_torrent.peer.model.local_model import Evaluate
-from p2pfl_torrent.runlog.sources.error_output import print_errors_briefly
-from p2pfl_torrent.runlog.sources.user_warnings import warn_user
+from p2pfl_torrent.peer.outputs.error_output import print_errors_briefly
+from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 
 
 class _Omitted(int):

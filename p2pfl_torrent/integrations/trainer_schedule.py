@@ -32,8 +32,8 @@ from p2pfl_torrent.integrations.round_counts import (
 from p2pfl_torrent.peer import DistributedPeer, Peer
 from p2pfl_torrent.peer.entry_point import PeerPlan
 from p2pfl_torrent.peer.node.stored_settings import has_unrecorded_defaults, stored_plan
-from p2pfl_torrent.runlog.sources.departures import STOP_TOGETHER
-from p2pfl_torrent.runlog.sources.user_warnings import warn_user
+from p2pfl_torrent.peer.outputs.departures import STOP_TOGETHER
+from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 from p2pfl_torrent.wording import joined
 
 RESUME = "Resume it from its last checkpoint."

@@ -35,12 +35,12 @@ from p2pfl_torrent.peer.node.stored_settings import (
     with_stored_admission,
     with_stored_settings,
 )
+from p2pfl_torrent.peer.outputs.departures import describe_lone_end
+from p2pfl_torrent.peer.outputs.replaced_model import cancel_watch
 from p2pfl_torrent.peer.peer_runner import PeerRunner
 from p2pfl_torrent.peer.progress_output import ProgressOutput
 from p2pfl_torrent.peer.restart import Restart
 from p2pfl_torrent.peer.sum_result import CallOrigins
-from p2pfl_torrent.runlog.sources.departures import describe_lone_end
-from p2pfl_torrent.runlog.sources.replaced_model import cancel_watch
 
 
 class BasePeer(ABC):

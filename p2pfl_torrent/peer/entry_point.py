@@ -25,8 +25,8 @@ from p2pfl_torrent.peer.blocking_peer import Peer
 from p2pfl_torrent.peer.member.inputs import list_sources
 from p2pfl_torrent.peer.model.local_model import Evaluate
 from p2pfl_torrent.peer.node.local_peer import AddressPrinter
+from p2pfl_torrent.peer.outputs.error_output import print_errors_briefly
 from p2pfl_torrent.peer.ranks.distributed_peer import DistributedPeer
-from p2pfl_torrent.runlog.sources.error_output import print_errors_briefly
 
 USUAL_ARGUMENTS = ("address", "listen", "peers", "rounds")
 """Messages advise these arguments to a program without ``config=``, even if it passes none."""

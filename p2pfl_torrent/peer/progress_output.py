@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.user_events import PeerEvent, RoundFinished, WaitingForMembers
+from p2pfl_torrent.peer.outputs.error_output import repeat_at_exit
 from p2pfl_torrent.peer.peer_runner import PeerRunner
 from p2pfl_torrent.runlog.history.own_site import OwnSite
-from p2pfl_torrent.runlog.sources.error_output import repeat_at_exit
 
 if TYPE_CHECKING:
     from p2pfl_torrent.runlog.view.status_line import CallStatus, StatusLine

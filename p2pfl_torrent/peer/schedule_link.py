@@ -23,11 +23,11 @@ from p2pfl_torrent.peer.joining.site_return import Program
 from p2pfl_torrent.peer.model.local_model import LocalModel
 from p2pfl_torrent.peer.model.network_thread import NetworkThread
 from p2pfl_torrent.peer.model.same_values import meanings
+from p2pfl_torrent.peer.outputs.replaced_model import ReplacementWatch
 from p2pfl_torrent.peer.peer_runner import PeerRunner
 from p2pfl_torrent.peer.progress_output import ProgressOutput
 from p2pfl_torrent.peer.restart import Restart
 from p2pfl_torrent.peer.sum_result import CallOrigins
-from p2pfl_torrent.runlog.sources.replaced_model import ReplacementWatch
 from p2pfl_torrent.store import StoreError
 from p2pfl_torrent.store.restart_files import load_plans, save_plans
 

@@ -1,7 +1,6 @@
 """Everything that is written about a run, and every display of it (docs/adr/displays.md).
 
-    sources      turn a running peer's state into events, warnings and statistics
-    history      folds these into the model of a run; the only part that reads events
+    history      folds a run's events and statistics into the model of a run; only it reads events
     view         draws that model in a terminal
     page         draws it as a page with plots
     comparison   compares the models of several runs

@@ -16,8 +16,8 @@ from p2pfl_torrent.config import read_yaml
 from p2pfl_torrent.config.key_texts import yaml_with_comments
 from p2pfl_torrent.config.yaml_file import parse_yaml
 from p2pfl_torrent.core.user_events import WarningIssued
-from p2pfl_torrent.runlog.sources.event_logging import log_event
-from p2pfl_torrent.runlog.sources.user_warnings import warn_user
+from p2pfl_torrent.peer.outputs.event_logging import log_event
+from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 from p2pfl_torrent.runlog.view.display import create_console
 from p2pfl_torrent.wording import escape_controls
 

@@ -36,7 +36,7 @@ from p2pfl_torrent.drivers.exchange_driver import (
 from p2pfl_torrent.drivers.interfaces import EdgeClosedError, MessageStream, UpdateStore
 from p2pfl_torrent.overlay.connection.traffic_meter import TrafficMeter
 from p2pfl_torrent.overlay.parallel.parallel_connections import ParallelConnections
-from p2pfl_torrent.runlog.sources.snapshot import take_statistics
+from p2pfl_torrent.peer.outputs.snapshot import take_statistics
 from tests.core.swarm_world import World, exchanging
 
 HELLO = m.Hello(b"s" * 32, 1, False, b"")

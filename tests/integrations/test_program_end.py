@@ -5,7 +5,7 @@ import sys
 import pytest
 
 from p2pfl_torrent import UpdateError
-from p2pfl_torrent.runlog.sources import error_output
+from p2pfl_torrent.peer.outputs import error_output
 from tests.forked import Program
 
 PROGRAM = """\

@@ -14,7 +14,7 @@ import pytest
 from p2pfl_torrent import ConfigError, PeerConfig, PeerStoppedError, join
 from p2pfl_torrent.core.exchange import waiting
 from p2pfl_torrent.peer.model import network_thread
-from p2pfl_torrent.runlog.sources import error_output
+from p2pfl_torrent.peer.outputs import error_output
 from tests.integrations.test_delivered_model import recorded_warnings
 from tests.integrations.test_site import ALONE, QUIET
 from tests.integrations.test_too_few import strand_at_once, wait_for_leaver

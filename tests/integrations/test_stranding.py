@@ -15,7 +15,7 @@ from torch.nn.functional import cross_entropy
 from p2pfl_torrent import PeerStoppedError, Scaffold, attach
 from p2pfl_torrent.cli import main
 from p2pfl_torrent.peer.member import services
-from p2pfl_torrent.runlog.sources import error_output
+from p2pfl_torrent.peer.outputs import error_output
 from tests.integrations.test_delivered_model import recorded_warnings
 from tests.integrations.test_site import QUIET, Counter
 from tests.integrations.test_too_few import KEYS, at_once, loop, strand_at_once, wait_for_leaver

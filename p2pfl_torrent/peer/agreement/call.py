@@ -47,10 +47,10 @@ from p2pfl_torrent.peer.joining.site_return import Program, choose_directory
 from p2pfl_torrent.peer.model.network_thread import SIGNAL_LATENCY
 from p2pfl_torrent.peer.node.event_feed import EventFeed
 from p2pfl_torrent.peer.node.stored_settings import with_stored_admission
+from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 from p2pfl_torrent.peer.peer_runner import check_main_guard
 from p2pfl_torrent.peer.progress_output import open_status_line
 from p2pfl_torrent.peer.ranks.site_ranks import SiteRanks
-from p2pfl_torrent.runlog.sources.user_warnings import warn_user
 
 RANK_VARIABLES = ("RANK", "LOCAL_RANK", "SLURM_PROCID")
 _T = TypeVar("_T")

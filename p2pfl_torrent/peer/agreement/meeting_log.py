@@ -12,9 +12,9 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.site_table import SiteFacts
 from p2pfl_torrent.core.user_events import Left
 from p2pfl_torrent.peer.node.local_peer import LocalPeer
+from p2pfl_torrent.peer.outputs.run_outputs import export_metrics, record_run
+from p2pfl_torrent.peer.outputs.site_tracker import TableLog
 from p2pfl_torrent.peer.peer_runner import only_error
-from p2pfl_torrent.runlog.sources.run_outputs import export_metrics, record_run
-from p2pfl_torrent.runlog.sources.site_tracker import TableLog
 
 
 class MeetingLog:

@@ -18,7 +18,7 @@ from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.peer.joining.swarm_setup import SwarmSetup
 from p2pfl_torrent.peer.node.local_peer import LocalPeer
 from p2pfl_torrent.peer.node.site_key import existing_key
-from p2pfl_torrent.runlog.sources.user_warnings import warn_user
+from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 from p2pfl_torrent.store import StoreError, load_genesis
 from p2pfl_torrent.store.checkpoints import checkpoint_files
 from p2pfl_torrent.store.previous_run import (

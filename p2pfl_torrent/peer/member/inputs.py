@@ -14,8 +14,8 @@ from p2pfl_torrent.core.errors import ConfigError, UpdateError, quoted
 from p2pfl_torrent.core.number_conversion import as_float, as_int
 from p2pfl_torrent.core.user_input import is_sequence
 from p2pfl_torrent.peer.node.stored_settings import with_stored_settings
-from p2pfl_torrent.runlog.sources.error_output import print_errors_briefly
-from p2pfl_torrent.runlog.sources.event_logging import log
+from p2pfl_torrent.peer.outputs.error_output import print_errors_briefly
+from p2pfl_torrent.peer.outputs.event_logging import log
 
 _P = ParamSpec("_P")
 

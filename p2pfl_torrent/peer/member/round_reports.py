@@ -19,9 +19,9 @@ from p2pfl_torrent.peer.member.components import (
     could_use_min_work,
 )
 from p2pfl_torrent.peer.node.local_peer import LocalPeer
-from p2pfl_torrent.runlog.sources.round_warnings import ShallowUpdates, round_warnings
-from p2pfl_torrent.runlog.sources.site_tracker import SiteTracker
-from p2pfl_torrent.runlog.sources.slow_training import SlowTrainings
+from p2pfl_torrent.peer.outputs.round_warnings import ShallowUpdates, round_warnings
+from p2pfl_torrent.peer.outputs.site_tracker import SiteTracker
+from p2pfl_torrent.peer.outputs.slow_training import SlowTrainings
 
 Review = Callable[[RoundReport], RoundReport]
 """Adds what a part of the peer knows to a round's report."""

@@ -29,9 +29,9 @@ from p2pfl_torrent.overlay.stream import Stream
 from p2pfl_torrent.peer.network.swarm_connection import SwarmConnection
 from p2pfl_torrent.peer.node.adapters import StreamAdapter, open_stream
 from p2pfl_torrent.peer.node.local_peer import LocalPeer
+from p2pfl_torrent.peer.outputs.round_warnings import secure_sum_warnings
 from p2pfl_torrent.protocols.member_protocol import RequestLimit
 from p2pfl_torrent.protocols.sum_protocol import request_sums, serve_sums
-from p2pfl_torrent.runlog.sources.round_warnings import secure_sum_warnings
 from p2pfl_torrent.store import load_dealt_round, save_dealt_round
 
 

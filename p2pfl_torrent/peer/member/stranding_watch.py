@@ -12,7 +12,7 @@ from p2pfl_torrent.core.exchange.exchange_events import Tick
 from p2pfl_torrent.core.lifecycle.ending import Ending
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.lifecycle.stranding import until_stranded
-from p2pfl_torrent.runlog.sources.departures import describe_open_round
+from p2pfl_torrent.peer.outputs.departures import describe_open_round
 
 
 class StrandingWatch:

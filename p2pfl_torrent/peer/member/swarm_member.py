@@ -79,17 +79,17 @@ from p2pfl_torrent.peer.member.swarm_choice import SwarmChoice
 from p2pfl_torrent.peer.network.swarm_connection import SwarmConnection
 from p2pfl_torrent.peer.node.local_peer import LocalPeer
 from p2pfl_torrent.peer.node.swarm_discovery import SwarmInfo
-from p2pfl_torrent.peer.weights.weight_sharing import CheckpointSource, WeightSharing
-from p2pfl_torrent.runlog.sources.departures import (
+from p2pfl_torrent.peer.outputs.departures import (
     Departures,
     describe_finished_run,
     describe_open_round,
     farewell_after,
 )
-from p2pfl_torrent.runlog.sources.participation import participation
-from p2pfl_torrent.runlog.sources.site_tracker import SiteTracker
-from p2pfl_torrent.runlog.sources.snapshot import changed_settings, take_statistics
-from p2pfl_torrent.runlog.sources.user_warnings import warn_user
+from p2pfl_torrent.peer.outputs.participation import participation
+from p2pfl_torrent.peer.outputs.site_tracker import SiteTracker
+from p2pfl_torrent.peer.outputs.snapshot import changed_settings, take_statistics
+from p2pfl_torrent.peer.outputs.user_warnings import warn_user
+from p2pfl_torrent.peer.weights.weight_sharing import CheckpointSource, WeightSharing
 from p2pfl_torrent.store import StoreError, delete_swarm
 from p2pfl_torrent.store.old_remainder import add_remainder
 from p2pfl_torrent.store.unscaled_rounds import settle_unscaled_rounds

@@ -73,8 +73,8 @@ from p2pfl_torrent.peer.model.site_corrections import SiteCorrections
 from p2pfl_torrent.peer.model.statistics_check import StatisticsCheck
 from p2pfl_torrent.peer.model.unshared_part import UnsharedPart
 from p2pfl_torrent.peer.model.weak_calls import weakly
-from p2pfl_torrent.runlog.sources.event_logging import log_event
-from p2pfl_torrent.runlog.sources.user_warnings import warn_user
+from p2pfl_torrent.peer.outputs.event_logging import log_event
+from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 from p2pfl_torrent.store import StoreError, load_genesis
 from p2pfl_torrent.store.kept_arrays import copy_arrays
 from p2pfl_torrent.store.stored_model import load_spec

@@ -14,7 +14,7 @@ import trio
 from outcome import Error, Outcome, Value
 
 from p2pfl_torrent.core.errors import ConfigError, PeerStoppedError
-from p2pfl_torrent.runlog.sources.user_warnings import warn_user
+from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 
 T = TypeVar("T")
 

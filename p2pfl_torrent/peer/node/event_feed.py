@@ -14,8 +14,8 @@ from dataclasses import replace
 from p2pfl_torrent.config import PeerConfig, SiteNames
 from p2pfl_torrent.core.advice import FOR_ROUNDS
 from p2pfl_torrent.core.user_events import PeerEvent, RoundStarted, StorageChanged, WarningIssued
-from p2pfl_torrent.runlog.sources.event_logging import log_event
-from p2pfl_torrent.runlog.sources.user_warnings import UserWarnings
+from p2pfl_torrent.peer.outputs.event_logging import log_event
+from p2pfl_torrent.peer.outputs.user_warnings import UserWarnings
 from p2pfl_torrent.wording import joined, name_order
 
 DEFAULT_BACKLOG = 10_000  # events that a slow subscriber may lag behind: at most some 20 MB

@@ -14,8 +14,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from p2pfl_torrent.runlog.sources.departures import LoopEnded
-from p2pfl_torrent.runlog.sources.error_output import uncaught_error
+from p2pfl_torrent.peer.outputs.departures import LoopEnded
+from p2pfl_torrent.peer.outputs.error_output import uncaught_error
 from p2pfl_torrent.store import delete_swarm
 from p2pfl_torrent.store.stored_genesis import has_genesis
 from p2pfl_torrent.store.temporary_state import TemporaryState

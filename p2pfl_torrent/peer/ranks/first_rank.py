@@ -28,9 +28,9 @@ from p2pfl_torrent.peer.member.inputs import scores
 from p2pfl_torrent.peer.member.swarm_member import FinalWeights, SwarmMember
 from p2pfl_torrent.peer.model.local_model import Evaluate, LocalModel
 from p2pfl_torrent.peer.model.unshared_part import UnsharedPart
+from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 from p2pfl_torrent.peer.ranks.site_ranks import RankSteps, SiteRanks, Task
 from p2pfl_torrent.peer.sum_result import SumArguments
-from p2pfl_torrent.runlog.sources.user_warnings import warn_user
 from p2pfl_torrent.wording import some_of
 
 NOT_COVERED = (

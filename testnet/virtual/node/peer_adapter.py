@@ -137,8 +137,8 @@ def adapt_logs(date: Callable[[], float], processor: Processor, *, will_be_kille
     from p2pfl_torrent.peer import peer_runner
     from p2pfl_torrent.peer.agreement import meeting_log
     from p2pfl_torrent.peer.node import event_feed
+    from p2pfl_torrent.peer.outputs import site_tracker
     from p2pfl_torrent.runlog import resource_samples
-    from p2pfl_torrent.runlog.sources import site_tracker
     from testnet.virtual.node import run_log
 
     record_run = partial(run_log.record_run, processor=processor, will_be_killed=will_be_killed)

@@ -11,9 +11,9 @@ import trio
 from p2pfl_torrent.core.user_events import RoundStarted, TrainingProgress
 from p2pfl_torrent.learning.torch_installation import reserved_gpu_memory
 from p2pfl_torrent.peer.node.event_feed import EventFeed
+from p2pfl_torrent.peer.outputs.run_outputs import Snapshot
 from p2pfl_torrent.runlog import RunLogWriter
 from p2pfl_torrent.runlog.resource_samples import SAMPLE_INTERVAL, Sampler
-from p2pfl_torrent.runlog.sources.run_outputs import Snapshot
 from testnet.virtual.node.processor import Processor
 from testnet.virtual.node.system_calls import EPOCH
 from testnet.virtual.node.trio_run import current_run

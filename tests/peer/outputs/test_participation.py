@@ -6,8 +6,8 @@ import pytest
 
 from p2pfl_torrent.core.record.entries import Entry, Signature, SignedEntry
 from p2pfl_torrent.core.record.record import Record
+from p2pfl_torrent.peer.outputs.participation import RoundCounts, participation
 from p2pfl_torrent.runlog.history.event_text import describe_event
-from p2pfl_torrent.runlog.sources.participation import RoundCounts, participation
 
 COMMON, OWN, TAKEN = "common", "own", "taken"
 

@@ -10,7 +10,7 @@ from torch import nn
 
 from p2pfl_torrent import ConfigError, P2PFLWarning, Peer, PeerConfig
 from p2pfl_torrent.core.user_events import WarningIssued
-from p2pfl_torrent.runlog.sources.user_warnings import UserWarnings
+from p2pfl_torrent.peer.outputs.user_warnings import UserWarnings
 from p2pfl_torrent.wording import short_id
 from tests.peer.sites import NOISE, OVERLAP, REDUCE, SECURE, STOP, Sites, merged, nudge
 

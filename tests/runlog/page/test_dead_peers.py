@@ -8,11 +8,11 @@ from p2pfl_torrent import PeerConfig
 from p2pfl_torrent.cli.exchange_estimate import example_layout
 from p2pfl_torrent.config.swarm_terms import swarm_terms
 from p2pfl_torrent.core.user_events import Left, RoundFinished
+from p2pfl_torrent.peer.outputs.round_warnings import round_warnings
 from p2pfl_torrent.runlog.history.findings import Findings
 from p2pfl_torrent.runlog.history.fleet import FleetEvent
 from p2pfl_torrent.runlog.page.run_page import html_page
 from p2pfl_torrent.runlog.run_reader import load_run
-from p2pfl_torrent.runlog.sources.round_warnings import round_warnings
 from p2pfl_torrent.runlog.view.frame import live_frame
 from p2pfl_torrent.runlog.view.header import describe_endings
 from tests.runlog.page.written_runs import Written, write_run

@@ -14,12 +14,12 @@ from p2pfl_torrent import (
     WarningIssued,
 )
 from p2pfl_torrent.config.auto_mode import describe_choice
+from p2pfl_torrent.peer.outputs.snapshot import changed_settings
 from p2pfl_torrent.runlog import RunLogWriter
 from p2pfl_torrent.runlog.history.findings import Findings
 from p2pfl_torrent.runlog.page.plots import create_plots
 from p2pfl_torrent.runlog.page.run_page import html_page
 from p2pfl_torrent.runlog.run_reader import load_run
-from p2pfl_torrent.runlog.sources.snapshot import changed_settings
 from tests.runlog.view.swarms import IDS, owners, report
 
 SITES = ("north", "south", "east")

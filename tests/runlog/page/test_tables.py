@@ -6,9 +6,9 @@ from p2pfl_torrent import PeerConfig
 from p2pfl_torrent.config.site_settings import SiteNames
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.peer.node.event_feed import EventFeed
+from p2pfl_torrent.peer.outputs.snapshot import changed_settings
 from p2pfl_torrent.runlog.page.run_page import html_page
 from p2pfl_torrent.runlog.run_reader import load_run
-from p2pfl_torrent.runlog.sources.snapshot import changed_settings
 from p2pfl_torrent.runlog.view.terminal_tables import rounds_table
 from p2pfl_torrent.wording import describe_equal_rows, sorted_names
 from tests.runlog.page.written_runs import Written, write_run

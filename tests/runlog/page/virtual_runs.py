@@ -31,10 +31,10 @@ world.install()
 import torch
 
 from p2pfl_torrent import AsyncPeer
+from p2pfl_torrent.peer.outputs import run_outputs
 from p2pfl_torrent.peer.peer_identity import identity_of
 from p2pfl_torrent.runlog import resource_samples
 from p2pfl_torrent.runlog.recorder import Recorder
-from p2pfl_torrent.runlog.sources import run_outputs
 
 PORT = 4001
 LONGEST_RUN = 1200.0  # seconds

@@ -19,7 +19,7 @@ WITHOUT_INFLUENCE = {
     "cli/exit_with_parent.py",
     "kernels/compiler.py",
     "peer/member/peer_storage.py",  # the peer waits for these
-    "runlog/sources/run_outputs.py",  # only reads events
+    "peer/outputs/run_outputs.py",  # only reads events
     "system/files.py",  # only closes files that are deleted
 }
 

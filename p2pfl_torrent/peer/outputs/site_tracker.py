@@ -20,7 +20,7 @@ from p2pfl_torrent.core.round.short_rounds import other_trainers
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.site_table import SiteFacts, site_rows, work_left
 from p2pfl_torrent.core.user_events import PeerEvent, SitesChanged
-from p2pfl_torrent.runlog.sources.participation import RoundCounts
+from p2pfl_torrent.peer.outputs.participation import RoundCounts
 from p2pfl_torrent.wording import mean
 
 RECENT_ROUNDS = 9  # from which the time left is estimated

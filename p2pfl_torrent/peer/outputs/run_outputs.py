@@ -14,9 +14,9 @@ from p2pfl_torrent.config.config_schema import MetricsSection
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.user_events import PeerEvent
 from p2pfl_torrent.learning.torch_installation import reserved_gpu_memory
+from p2pfl_torrent.peer.outputs.event_logging import log
 from p2pfl_torrent.runlog import RunLogError
 from p2pfl_torrent.runlog.recorder import EventSource, Recorder
-from p2pfl_torrent.runlog.sources.event_logging import log
 
 Snapshot = Callable[[], PeerStatistics | None]
 """Returns a peer's statistics; None if there are none."""
