@@ -25,11 +25,11 @@ from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.config.chunk_plan import plan_layout
 from p2pfl_torrent.config.open_keys import Settings
 from p2pfl_torrent.config.swarm_terms import swarm_terms
-from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.tensors import Arrays, ModelSpec, TensorSpec, model_hash
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.reports import owner_reports
+from p2pfl_torrent.core.terms.genesis import Genesis
 from simulation import MeasureChanges, SimulatedNetwork
 from simulation.run_settings import configure
 

@@ -3,6 +3,7 @@
 They import these classes from here, so that they do not depend on other parts of the core.
 """
 
+from p2pfl_torrent.core.membership.site_table import FAULT_STATES
 from p2pfl_torrent.core.peer_statistics import (
     Ban,
     BytesByPurpose,
@@ -21,7 +22,6 @@ from p2pfl_torrent.core.round_report import (
     describe_steps,
     short_number,
 )
-from p2pfl_torrent.core.site_table import FAULT_STATES
 from p2pfl_torrent.core.user_events import (
     AverageRejected,
     BlockRefused,

@@ -10,7 +10,7 @@ import sys
 from importlib import invalidate_caches
 from pathlib import Path
 
-from p2pfl_torrent.core.extras import EXTRAS
+from p2pfl_torrent.extras import EXTRAS
 from p2pfl_torrent.kernels.loading import KernelError, load
 
 CONSTRAINTS = Path(__file__).resolve().parent.parent / "constraints.txt"

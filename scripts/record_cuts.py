@@ -14,9 +14,9 @@ from itertools import product
 from pathlib import Path
 
 from p2pfl_torrent.config import combine_sources
-from p2pfl_torrent.core.genesis import encode_terms
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
+from p2pfl_torrent.core.terms.genesis import encode_terms
 from p2pfl_torrent.peer.joining.swarm_setup import SwarmSetup, make_setup
 
 MEMBERS = (6, 10, 16, 26)

@@ -10,10 +10,10 @@ import sys
 from importlib import import_module
 from pathlib import Path
 
-from p2pfl_torrent.core.arithmetic_check import compute_hashes
+from p2pfl_torrent.core.round.arithmetic_check import compute_hashes
 
 ROOT = Path(__file__).resolve().parent.parent
-MODULE = ROOT / "p2pfl_torrent" / "core" / "arithmetic_hashes.py"
+MODULE = ROOT / "p2pfl_torrent" / "core" / "round" / "arithmetic_hashes.py"
 HEADER = '"""The results of ``arithmetic_check``, written by scripts/record_hashes.py."""\n\n'
 
 

@@ -21,13 +21,14 @@ from p2pfl_torrent.core.model.chunking import Layout, slice_of
 from p2pfl_torrent.core.model.codecs import CODECS
 from p2pfl_torrent.core.model.depths import EXACT as EXACT_DEPTH
 from p2pfl_torrent.core.model.tensors import Arrays, Role, TensorSpec
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.plan import Plan
 from p2pfl_torrent.core.round.round_merger import MergedRound
 from p2pfl_torrent.core.round.round_runner import ExchangeResult
 from p2pfl_torrent.core.routes import MODES
 from p2pfl_torrent.core.transfer.average_manifest import layout_at
-from p2pfl_torrent.core.transfer.manifest import Level, Manifest, UpdateId
+from p2pfl_torrent.core.transfer.manifest import Level, Manifest
 from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry
 from simulation.simulated_storage import StoredWeights
 

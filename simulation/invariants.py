@@ -11,10 +11,11 @@ from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.round_clock import quorum
 from p2pfl_torrent.core.lifecycle.final_handover import FINAL_MODEL
 from p2pfl_torrent.core.lifecycle.gathering import Gathering, members_needed
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.routes.reduce.committee_route import CommitteeRoute
 from p2pfl_torrent.core.seals.succession import grace_seconds
-from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
+from p2pfl_torrent.core.transfer.manifest import Manifest
 from p2pfl_torrent.core.transfer.messages import Have
 from p2pfl_torrent.core.user_events import DeadlineSet, WarningIssued
 from simulation.faulty_network import FaultyNetwork

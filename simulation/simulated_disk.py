@@ -6,9 +6,9 @@ from dataclasses import dataclass, field
 
 from p2pfl_torrent.core.exchange.absences import SavedAbsences
 from p2pfl_torrent.core.lifecycle.gathering import RECENT_ROUNDS
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.record.entries import SignedEntry
-from p2pfl_torrent.core.transfer.manifest import UpdateId
 from p2pfl_torrent.core.value_sums.places import Place
 from simulation.simulated_storage import StoredWeights
 

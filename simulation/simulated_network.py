@@ -22,15 +22,16 @@ from p2pfl_torrent.core.errors import LocalProtocolError
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
 from p2pfl_torrent.core.exchange.exchange_state import ExchangePolicy
-from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.model.chunking import Layout
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId, Sign
 from p2pfl_torrent.core.round.context import Context
 from p2pfl_torrent.core.round.plan import Plan, make_plan
 from p2pfl_torrent.core.round.round_merger import RoundMerger
 from p2pfl_torrent.core.routes import route_of
 from p2pfl_torrent.core.secure_sums.secure_rounds import SecureRounds
-from p2pfl_torrent.core.transfer.manifest import ChunkEntry, UpdateId, block_hashes
+from p2pfl_torrent.core.terms.genesis import Genesis
+from p2pfl_torrent.core.transfer.manifest import ChunkEntry, block_hashes
 from p2pfl_torrent.core.transfer.messages import (
     FRAME_HEADER,
     Delivery,

@@ -11,13 +11,14 @@ from dataclasses import dataclass, field
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
 from p2pfl_torrent.core.exchange.update_retention import expired
-from p2pfl_torrent.core.genesis import RoundTerms
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.model.tensors import Arrays
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.round_runner import RoundRunner
+from p2pfl_torrent.core.terms.genesis import RoundTerms
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
-from p2pfl_torrent.core.transfer.manifest import HASH_BYTES, Manifest, UpdateId, block_hashes
+from p2pfl_torrent.core.transfer.manifest import HASH_BYTES, Manifest, block_hashes
 from p2pfl_torrent.core.user_events import PeerEvent
 from simulation.coroutines import Wake
 from simulation.simulated_disk import SimulatedDisk

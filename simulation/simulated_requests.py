@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
+from p2pfl_torrent.core.membership.requests import Answer, OnResponse
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.requests import Answer, OnResponse
 from simulation.coroutines import Wake, run_now, suspend
 from simulation.faulty_network import DIAL_TIMEOUT, FaultyNetwork
 from simulation.simulated_process import SimulatedProcess
 
 
 class SimulatedRequests:
-    """Implements ``core.requests.Requests`` for one protocol in one process.
+    """Implements ``core.membership.requests.Requests`` for one protocol in one process.
 
     Args:
         everybody: the latest such object of each peer, to which this one is added.

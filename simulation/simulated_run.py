@@ -23,7 +23,6 @@ from p2pfl_torrent.core.exchange.waiting import (
     SHORT_PATIENCE,
     TRAININGS,
 )
-from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.membership.member_table import MemberTable
 from p2pfl_torrent.core.model.chunking import cut_model
 from p2pfl_torrent.core.model.tensors import Arrays, ModelSpec, TensorSpec, model_hash
@@ -32,6 +31,7 @@ from p2pfl_torrent.core.secure_sums.sum_group import (
     MAX_SUM_MEMBERS,
     MIN_SUM_MEMBERS,
 )
+from p2pfl_torrent.core.terms.genesis import Genesis
 from simulation.fault_injector import Fault, FaultInjector, draw_faults
 from simulation.faulty_network import FaultyNetwork
 from simulation.invariant_checker import InvariantChecker

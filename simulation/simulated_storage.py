@@ -13,10 +13,11 @@ import numpy as np
 from p2pfl_torrent.core.model.chunking import TensorSlice, slice_of
 from p2pfl_torrent.core.model.server_optimizers import SliceWriter
 from p2pfl_torrent.core.model.tensors import NUMPY_DTYPES, Array, Arrays, ModelSpec, model_hash
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.round.context import FileParts, MeasureChanges
 from p2pfl_torrent.core.round.plan import Plan
 from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk
-from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
+from p2pfl_torrent.core.transfer.manifest import Manifest
 
 _T = TypeVar("_T")
 _Item = TypeVar("_Item")

@@ -14,14 +14,13 @@ from random import Random
 from msgspec.structs import replace
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
-from p2pfl_torrent.core.exchange.state_votes import FINAL_PATIENCE
 from p2pfl_torrent.core.exchange.waiting import Patience
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
+from p2pfl_torrent.core.lifecycle.model_votes import FINAL_PATIENCE, MAX_ASKED, Claim
 from p2pfl_torrent.core.lifecycle.runtime import OwnState, TakenState
 from p2pfl_torrent.core.membership.activity import Activity
 from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.model.tensors import Array, Arrays
-from p2pfl_torrent.core.model_votes import MAX_ASKED, Claim
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.context import Context, MeasureChanges
 from p2pfl_torrent.core.round.overlapped_rounds import choose_rounds

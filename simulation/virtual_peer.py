@@ -15,10 +15,10 @@ import numpy as np
 
 from p2pfl_torrent.core.errors import JoinError
 from p2pfl_torrent.core.exchange import exchange_events as ev
-from p2pfl_torrent.core.exchange.state_votes import MAX_EXTENSIONS
 from p2pfl_torrent.core.exchange.waiting import Patience
 from p2pfl_torrent.core.lifecycle.join_procedure import JoinProcedure
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
+from p2pfl_torrent.core.lifecycle.model_votes import MAX_EXTENSIONS, Claim
 from p2pfl_torrent.core.lifecycle.own_activity import STUCK
 from p2pfl_torrent.core.lifecycle.stranding import until_stranded
 from p2pfl_torrent.core.membership.activity import Activity, Task
@@ -26,7 +26,6 @@ from p2pfl_torrent.core.membership.statements import Farewell
 from p2pfl_torrent.core.model.adam_correction import SIZES, next_sizes, sizes_to_send
 from p2pfl_torrent.core.model.drift_correction import next_controls
 from p2pfl_torrent.core.model.tensors import Array, Arrays
-from p2pfl_torrent.core.model_votes import Claim
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.arithmetic_faults import OTHER_RESULT
 from p2pfl_torrent.core.round.context import Context, MeasureChanges

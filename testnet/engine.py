@@ -12,7 +12,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any
 
-from p2pfl_torrent.core.extras import install_command
+from p2pfl_torrent.extras import install_command
 from p2pfl_torrent.system.files import read_file
 from testnet.testnet_errors import BackendError, Unavailable, first_line
 

@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from p2pfl_torrent.core import quantities
 from p2pfl_torrent.core.errors import quoted
+from p2pfl_torrent.core.parsing import quantities
 from p2pfl_torrent.wording import suggest
 from testnet import sites
 from testnet.plans.fleet_schema import FleetTable, read_toml

@@ -31,7 +31,7 @@ from typing import Any
 import msgspec
 
 from p2pfl_torrent.core.decoding import prepared
-from p2pfl_torrent.core.extras import install_command
+from p2pfl_torrent.extras import install_command
 from p2pfl_torrent.system.files import write_private_file
 from p2pfl_torrent.wording import named
 from testnet.backends import BOOTSTRAP

@@ -6,9 +6,9 @@ thread flushes subnormals, and kernels are always checked.
 
 from __future__ import annotations
 
-from p2pfl_torrent.core import arithmetic_check
-from p2pfl_torrent.core.arithmetic_check import wrong_parts
 from p2pfl_torrent.core.model.kernels import Replacements
+from p2pfl_torrent.core.round import arithmetic_check
+from p2pfl_torrent.core.round.arithmetic_check import wrong_parts
 
 has_passed = False
 """A test that breaks the arithmetic must reset this."""

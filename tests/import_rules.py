@@ -78,7 +78,7 @@ RULES = {
     ),
     "system": may_import("", "psutil"),
     "store": may_import("core system", "blake3 numpy safetensors msgspec"),
-    "kernels": may_import("core system", "blake3 llvmlite msgspec numba numpy"),
+    "kernels": may_import("core extras system", "blake3 llvmlite msgspec numba numpy"),
     "drivers": may_import("core", f"{TRIO} numpy msgspec"),
     "protocols": may_import("core drivers", f"{TRIO} libp2p multiaddr msgspec numpy"),
     "overlay": may_import(
@@ -88,14 +88,15 @@ RULES = {
     ),  # libp2p uses those from base58 to google for keys, handshakes and messages
     # the only package with torch
     "learning": may_import(
-        "core system wording", "torch torchvision numpy safetensors msgspec sklearn transformers"
+        "core extras system wording",
+        "torch torchvision numpy safetensors msgspec sklearn transformers",
     ),
-    "config": may_import("core system wording", "yaml msgspec"),
+    "config": may_import("core extras system wording", "yaml msgspec"),
     "statistics": may_import("core", "msgspec"),
     "runlog.history": may_import("core wording", pure=True),
     "runlog": may_import("core runlog.history system wording", "msgspec"),
     "runlog.view": may_import("core runlog runlog.history system wording", "rich"),
-    "runlog.page": may_import("core runlog runlog.history wording", "jinja2 matplotlib"),
+    "runlog.page": may_import("core extras runlog runlog.history wording", "jinja2 matplotlib"),
     "runlog.comparison": may_import("core runlog runlog.history runlog.page wording", "matplotlib"),
     "metrics": may_import("core runlog.history system", "prometheus_client"),
     "peer": may_import(
@@ -106,10 +107,11 @@ RULES = {
         "config core learning peer system wording",
         "transformers lightning flwr msgspec numpy",
     ),
+    "extras": may_import(),
     "version": may_import(),
     "wording": may_import(pure=True),
     "cli": may_import(
-        "config core kernels learning peer runlog runlog.history runlog.page runlog.view "
+        "config core extras kernels learning peer runlog runlog.history runlog.page runlog.view "
         "runlog.comparison statistics system wording __init__",
         f"{TRIO} argcomplete matplotlib rich msgspec numpy yaml",
     ),  # imports many, as any program that uses the library
@@ -118,9 +120,12 @@ RULES = {
 }
 
 CORE_LAYERS = (
+    "parsing",
+    "program",
     "model",
     "privacy",
     "secure_sums",
+    "terms",
     "transfer",
     "adaptation",
     "membership",
@@ -143,10 +148,6 @@ PEER_LAYERS = ("outputs", "node", "network", "weights", "joining", "member", "mo
 
 The modules directly in peer build on them, and the other folders build on those modules.
 """
-
-CORE_EXCEPTIONS = frozenset(
-    {f"{PACKAGE}.core.transfer.manifest.UpdateId"}  # a type by which all packages refer to updates
-)
 
 
 @dataclass(frozen=True)
@@ -316,7 +317,7 @@ def _core_violations(
         full = item.module if item.name is None else f"{item.module}.{item.name}"
         parts = full.split(".")
         is_above = parts[:2] == [PACKAGE, "core"] and parts[2:] and parts[2] in above
-        if is_above and full not in CORE_EXCEPTIONS:
+        if is_above:
             yield item.line, f"core.{package} may not import core.{parts[2]}, which is above it"
 
 

@@ -15,8 +15,8 @@ from p2pfl_torrent.config import PeerConfig, explain_differences, list_keys, yam
 from p2pfl_torrent.config.chunk_plan import plan_layout
 from p2pfl_torrent.config.swarm_terms import swarm_terms
 from p2pfl_torrent.core.errors import ConfigError
-from p2pfl_torrent.core.genesis import Terms, decode_terms, differences, encode_terms
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
+from p2pfl_torrent.core.terms.genesis import Terms, decode_terms, differences, encode_terms
 
 ROOT = Path(__file__).parent.parent
 PEER = "12D3KooWSDq3NPZBpjCNpqUv3KzFZmZ3g7ERceJyaCZ9bArpRfMy"

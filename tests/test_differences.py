@@ -11,9 +11,9 @@ from p2pfl_torrent.config.config_schema import FederateSection, shared_key
 from p2pfl_torrent.config.sections import Sections
 from p2pfl_torrent.config.swarm_terms import swarm_terms
 from p2pfl_torrent.config.term_differences import MAX_OUTLINE, advise, model_term
-from p2pfl_torrent.core.genesis import MAX_GENESIS_BYTES, Terms, decode_terms, encode_terms
 from p2pfl_torrent.core.model.chunking_by_architecture import Architecture, TensorGroup, TensorRef
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
+from p2pfl_torrent.core.terms.genesis import MAX_GENESIS_BYTES, Terms, decode_terms, encode_terms
 
 
 def model(*tensors: str, aliases: tuple[tuple[str, str], ...] = ()) -> ModelSpec:

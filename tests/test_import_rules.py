@@ -187,7 +187,6 @@ def test_a_forbidden_import_is_found(
         ("core/a.py", "def f(self):\n    self.open()\n    return self.random.random()\n"),
         ("core/model/a.py", "from ..b import x\nfrom p2pfl_torrent.core import b\n"),
         ("core/exchange/a.py", "from p2pfl_torrent.core.transfer.b import x\nfrom . import c\n"),
-        ("core/model/a.py", "from p2pfl_torrent.core.transfer.manifest import UpdateId\n"),
         ("learning/a.py", "import torch\nfrom safetensors.torch import save\n"),
         ("cli.py", "from p2pfl_torrent import __version__\nfrom p2pfl_torrent.peer import Peer\n"),
         ("__init__.py", "from p2pfl_torrent.peer import Peer\n"),

@@ -33,7 +33,7 @@ from p2pfl_torrent.core.membership.statements import (
     sign_statement,
 )
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.revision import REVISION
+from p2pfl_torrent.core.terms.revision import REVISION
 from p2pfl_torrent.core.transfer import messages as m
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import SIGNING_CONTEXT as MANIFEST_CONTEXT

@@ -16,9 +16,9 @@ from p2pfl_torrent.core.model.depths import USUAL_DEPTH
 from p2pfl_torrent.core.model.layered_files import LayeredFiles
 from p2pfl_torrent.core.model.slice_files import base_slices
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec, model_hash
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.routes.reduce.jobs import average_chunks
-from p2pfl_torrent.core.transfer.manifest import UpdateId
 from simulation.run_settings import configure
 
 CHUNK = ModelSpec((TensorSpec("w", "F32", (512, 1024)),))

@@ -22,13 +22,13 @@ from p2pfl_torrent.config.open_keys import with_settings
 from p2pfl_torrent.config.swarm_terms import swarm_terms
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.exchange_state import ExchangePolicy
-from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.model.aggregators import AggregationTerms, Aggregator, make_aggregator
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.control_variates import without_controls
 from p2pfl_torrent.core.model.tensors import Arrays, model_hash
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.reports import owner_reports
+from p2pfl_torrent.core.terms.genesis import Genesis
 from p2pfl_torrent.core.transfer.picker import PickerPolicy
 from p2pfl_torrent.learning.demo.sgd import SGD
 from simulation import Link, SharedLinks, SimulatedNetwork, SimulatedNode

@@ -24,8 +24,8 @@ from benchmarks.learning.pooled.site_training import Method
 from benchmarks.learning.pooled.swarm_rounds import compute
 from benchmarks.learning.pooled.task_definition import SiteTask
 from p2pfl_torrent.core.errors import ConfigError
+from p2pfl_torrent.core.exchange.short_rounds import MIN_STEPS, Steps, raised_weight
 from p2pfl_torrent.core.model.tensors import Arrays
-from p2pfl_torrent.core.round.short_rounds import MIN_STEPS, Steps, raised_weight
 from p2pfl_torrent.learning.state import load_arrays, snapshot
 
 TASKS = "own-classes,text-unequal,styles,unet,sensors"

@@ -33,8 +33,8 @@ from p2pfl_torrent.core.model.chunking import (
     encode_plain_chunk,
 )
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, model_hash
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.transfer.manifest import UpdateId
 from p2pfl_torrent.store import Checkpoints
 from p2pfl_torrent.store.mapped import map_file
 

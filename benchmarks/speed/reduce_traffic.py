@@ -26,11 +26,12 @@ from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.config.chunk_plan import plan_layout
 from p2pfl_torrent.config.swarm_terms import swarm_terms
 from p2pfl_torrent.core.exchange import exchange_events as ev
-from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.membership.overlay_topology import neighbours
 from p2pfl_torrent.core.model.chunking import Layout, encode_plain_chunk
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.transfer.manifest import ChunkEntry, UpdateId, block_hashes, make_manifest
+from p2pfl_torrent.core.terms.genesis import Genesis
+from p2pfl_torrent.core.transfer.manifest import ChunkEntry, block_hashes, make_manifest
 from p2pfl_torrent.core.transfer.messages import Message, UpdateAliases, encode_message
 from simulation import Link, SharedLinks, SimulatedNetwork, SimulatedNode
 from simulation.simulated_network import sign_as

@@ -34,12 +34,12 @@ from p2pfl_torrent.config.chunk_plan import plan_layout, with_stages
 from p2pfl_torrent.config.swarm_terms import swarm_terms
 from p2pfl_torrent.core.adaptation.rules import FAST_MODEL_SECONDS
 from p2pfl_torrent.core.exchange import exchange_events as ev
-from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.model.chunking import cut_evenly
 from p2pfl_torrent.core.model.codecs import CODECS
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec, model_hash
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.reports import owner_reports
+from p2pfl_torrent.core.terms.genesis import Genesis
 from p2pfl_torrent.core.transfer.manifest import Level
 from p2pfl_torrent.core.transfer.messages import Message, Piece, encode_message
 from simulation import Link, SimulatedNetwork, SimulatedNode

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any, NoReturn
 
 from p2pfl_torrent.core.errors import hide_secrets, quoted, shorten
-from p2pfl_torrent.core.user_input import match_word
+from p2pfl_torrent.core.parsing.user_input import match_word
 from p2pfl_torrent.wording import escape_controls
 
 USAGE_ERROR = 2  # exit code for wrong arguments, as argparse has it

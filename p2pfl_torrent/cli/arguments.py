@@ -11,9 +11,9 @@ from typing import Any
 from p2pfl_torrent import __version__
 from p2pfl_torrent.cli.argument_parser import CommandParser
 from p2pfl_torrent.core.errors import quoted
-from p2pfl_torrent.core.quantities import RATE, SIZE, TIME, parse_quantity
-from p2pfl_torrent.core.topology_names import BUILT_IN
-from p2pfl_torrent.core.user_input import parse_float, parse_int, restore_address
+from p2pfl_torrent.core.parsing.quantities import RATE, SIZE, TIME, parse_quantity
+from p2pfl_torrent.core.parsing.user_input import parse_float, parse_int, restore_address
+from p2pfl_torrent.core.terms.topology_names import BUILT_IN
 from p2pfl_torrent.learning.demo.recipes import RECIPES
 
 MODES = ("auto", "swarm", "reduce", "independent", "neighbour", "fragment")

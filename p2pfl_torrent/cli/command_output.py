@@ -13,7 +13,7 @@ from typing import Any, TextIO
 import msgspec
 
 from p2pfl_torrent.core.errors import P2PFLError
-from p2pfl_torrent.core.user_input import repair_texts
+from p2pfl_torrent.core.parsing.user_input import repair_texts
 from p2pfl_torrent.system.files import write_private_file
 from p2pfl_torrent.wording import escape_controls
 

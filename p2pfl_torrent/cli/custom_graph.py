@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from p2pfl_torrent.core.genesis import TopologyTerms
+from p2pfl_torrent.core.terms.genesis import TopologyTerms
 from p2pfl_torrent.wording import joined
 
 MAX_LISTED = 20  # links in one sentence

@@ -12,8 +12,12 @@ from pathlib import Path
 
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.config.chunk_plan import plan_layout
+from p2pfl_torrent.core.adaptation.exchange_time import (
+    exchange_seconds,
+    least_timeout,
+    round_seconds,
+)
 from p2pfl_torrent.core.errors import ConfigError
-from p2pfl_torrent.core.exchange.exchange_time import exchange_seconds, least_timeout, round_seconds
 from p2pfl_torrent.core.model.chunk_files import files_of
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec

@@ -12,7 +12,7 @@ from pathlib import Path
 from p2pfl_torrent.config import MAX_BOOTSTRAP
 from p2pfl_torrent.config.key_texts import yaml_value
 from p2pfl_torrent.core.errors import ConfigError, quoted
-from p2pfl_torrent.core.user_input import normalize_name
+from p2pfl_torrent.core.parsing.user_input import normalize_name
 from p2pfl_torrent.wording import printable
 
 USUAL_PORT = 4001

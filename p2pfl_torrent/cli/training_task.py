@@ -13,7 +13,7 @@ import numpy as np
 from p2pfl_torrent.config import PeerConfig, TaskSection, config_warnings
 from p2pfl_torrent.core.errors import ConfigError, quoted
 from p2pfl_torrent.core.model.aggregators import make_aggregator
-from p2pfl_torrent.core.user_input import match_word
+from p2pfl_torrent.core.parsing.user_input import match_word
 from p2pfl_torrent.learning.demo.datasets import Dataset, load_dataset, prepare_dataset
 from p2pfl_torrent.learning.demo.partition import parse_scheme, partition
 from p2pfl_torrent.learning.demo.recipes import RECIPES, OnMerge, Recipe

@@ -14,11 +14,11 @@ from p2pfl_torrent.config.open_keys import MODE, Settings, fill, is_auto, with_s
 from p2pfl_torrent.config.sections import Config, Sections
 from p2pfl_torrent.config.stages import unread_keys
 from p2pfl_torrent.core.errors import ConfigError
-from p2pfl_torrent.core.genesis import Terms
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.codecs import CODECS
 from p2pfl_torrent.core.routes import MODES
-from p2pfl_torrent.core.topology_names import BUILT_IN
+from p2pfl_torrent.core.terms.genesis import Terms
+from p2pfl_torrent.core.terms.topology_names import BUILT_IN
 
 OVERLAY, CODEC = "topology.type", "chunk.compression"
 

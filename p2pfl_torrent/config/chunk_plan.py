@@ -13,8 +13,6 @@ from p2pfl_torrent.config.open_keys import TIMING_KEYS, is_given
 from p2pfl_torrent.config.sections import Sections
 from p2pfl_torrent.config.stages import ADAM_KEY, DRIFT_KEY, is_in_force
 from p2pfl_torrent.core.errors import ConfigError
-from p2pfl_torrent.core.extras import install_command
-from p2pfl_torrent.core.genesis import COARSE_CUTS
 from p2pfl_torrent.core.model.adam_correction import with_sizes
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunking import (
@@ -40,6 +38,8 @@ from p2pfl_torrent.core.routes.reduce.committees import (
     least_chunks,
     most_chunks,
 )
+from p2pfl_torrent.core.terms.genesis import COARSE_CUTS
+from p2pfl_torrent.extras import install_command
 
 CHUNKS_OF_A_ROUND = 32  # of all small updates together; in the mode swarm, a peer handles each
 

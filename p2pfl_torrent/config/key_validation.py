@@ -15,9 +15,9 @@ from p2pfl_torrent.config.plain_names import PLAIN_NAMES, plain_entries
 from p2pfl_torrent.config.site_settings import name_arguments
 from p2pfl_torrent.config.unknown_keys import refuse_unknown_keys
 from p2pfl_torrent.core.errors import ConfigError, quoted
-from p2pfl_torrent.core.number_conversion import as_float, as_int
-from p2pfl_torrent.core.quantities import TIME, QuantityKind, parse_quantity, parts_of_time
-from p2pfl_torrent.core.user_input import is_sequence, match_word, parse_float, parse_int
+from p2pfl_torrent.core.parsing.number_conversion import as_float, as_int
+from p2pfl_torrent.core.parsing.quantities import TIME, QuantityKind, parse_quantity, parts_of_time
+from p2pfl_torrent.core.parsing.user_input import is_sequence, match_word, parse_float, parse_int
 
 _WITH_UNIT = re.compile(r"\s*[0-9.]+\s*[A-Za-zµμ%/]+\s*")
 

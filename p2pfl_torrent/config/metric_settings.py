@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from p2pfl_torrent.config.open_keys import DIRECTION, fill
 from p2pfl_torrent.config.sections import Config, Sections
 from p2pfl_torrent.core.errors import ConfigError, quoted
-from p2pfl_torrent.core.shared_metrics import MAX_METRIC_NAME, MetricTerms
+from p2pfl_torrent.core.model.shared_metrics import MAX_METRIC_NAME, MetricTerms
 
 _COSTS = frozenset("loss error err".split())  # which also decide in a name such as `dice_loss`
 _LOW = frozenset(

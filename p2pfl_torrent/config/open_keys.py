@@ -14,9 +14,9 @@ from typing import Any
 from p2pfl_torrent.config.config_schema import ChunkSection
 from p2pfl_torrent.config.sections import Config, Origin, Sections
 from p2pfl_torrent.core.exchange.waiting import Patience
-from p2pfl_torrent.core.genesis import TIMING_DEFAULTS, Timing
 from p2pfl_torrent.core.model.aggregators import defaults_of
-from p2pfl_torrent.core.user_input import is_sequence
+from p2pfl_torrent.core.parsing.user_input import is_sequence
+from p2pfl_torrent.core.terms.genesis import TIMING_DEFAULTS, Timing
 
 MODE, AUTO = "federate.mode", "auto"
 DEADLINE = "bittorrent.timeout"

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Collection
 
 from p2pfl_torrent.core.errors import shorten
-from p2pfl_torrent.core.meanings import TAG_LENGTH
+from p2pfl_torrent.core.terms.meanings import TAG_LENGTH
 
 MAX_KEPT = 64  # values; a peer has 16 at most, and a process may run several peers
 MAX_SHOWN = 300  # characters of a value that is shown whole

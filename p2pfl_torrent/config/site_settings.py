@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 
 from p2pfl_torrent.config.sections import Sections
 from p2pfl_torrent.core.errors import ConfigError, quoted, shorten
-from p2pfl_torrent.core.user_input import is_printable_name, normalize_name
+from p2pfl_torrent.core.parsing.user_input import is_printable_name, normalize_name
 from p2pfl_torrent.wording import short_id
 
 MAX_SITE_NAME = 32  # characters; a name must fit into a column of the view

@@ -20,9 +20,9 @@ from p2pfl_torrent.config.open_keys import (
     fill,
 )
 from p2pfl_torrent.config.sections import Config, Sections
-from p2pfl_torrent.core.genesis import Terms
-from p2pfl_torrent.core.meanings import OF_ADAPTER
 from p2pfl_torrent.core.model.tensors import FROZEN_HASH
+from p2pfl_torrent.core.terms.genesis import Terms
+from p2pfl_torrent.core.terms.meanings import OF_ADAPTER
 
 SHORT_JOIN_TIMEOUT = 120.0  # seconds; what runs from before 0.4 may have by default
 

@@ -10,7 +10,7 @@ import secrets
 from typing import Any
 
 from p2pfl_torrent.core.errors import ConfigError
-from p2pfl_torrent.core.user_input import compose
+from p2pfl_torrent.core.parsing.user_input import compose
 
 SECRET_VARIABLE = "P2PFL_TORRENT_SECRET"
 DRAWN_VARIABLE = "_P2PFL_TORRENT_SECRET_IS_DRAWN"  # set if ``run`` or the testnet has set that one

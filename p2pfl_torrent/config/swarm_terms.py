@@ -16,7 +16,16 @@ from p2pfl_torrent.config.privacy_settings import privacy_terms, secure_sum_term
 from p2pfl_torrent.config.sections import Sections, aggregation_terms, declared_terms
 from p2pfl_torrent.config.stages import ADAM_KEY, DRIFT_KEY, is_in_force
 from p2pfl_torrent.config.term_differences import model_term, names_buffers
-from p2pfl_torrent.core.genesis import (
+from p2pfl_torrent.core.membership.credentials import merkle_root
+from p2pfl_torrent.core.membership.overlay_topology import hash_first_graphs
+from p2pfl_torrent.core.model.aggregators import make_aggregator
+from p2pfl_torrent.core.model.chunking import Layout
+from p2pfl_torrent.core.model.chunking_by_architecture import Architecture
+from p2pfl_torrent.core.model.codecs import CODECS
+from p2pfl_torrent.core.model.tensors import ModelSpec
+from p2pfl_torrent.core.routes import MODES
+from p2pfl_torrent.core.terms.admission_terms import AdmissionTerms
+from p2pfl_torrent.core.terms.genesis import (
     COARSE_CUTS,
     EVEN_CUT,
     THRESHOLDS,
@@ -25,14 +34,6 @@ from p2pfl_torrent.core.genesis import (
     coarse_cut_of,
     uses_thresholds,
 )
-from p2pfl_torrent.core.membership.credentials import AdmissionTerms, merkle_root
-from p2pfl_torrent.core.membership.overlay_topology import hash_first_graphs
-from p2pfl_torrent.core.model.aggregators import make_aggregator
-from p2pfl_torrent.core.model.chunking import Layout
-from p2pfl_torrent.core.model.chunking_by_architecture import Architecture
-from p2pfl_torrent.core.model.codecs import CODECS
-from p2pfl_torrent.core.model.tensors import ModelSpec
-from p2pfl_torrent.core.routes import MODES
 
 
 def swarm_terms(config: Sections, model: ModelSpec, layout: Layout | None = None) -> Terms:

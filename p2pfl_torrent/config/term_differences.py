@@ -14,14 +14,18 @@ from p2pfl_torrent.config.own_values import first_layer, own_value
 from p2pfl_torrent.config.sections import Sections
 from p2pfl_torrent.core.decoding import MALFORMED, prepared
 from p2pfl_torrent.core.errors import shorten
-from p2pfl_torrent.core.genesis import (
+from p2pfl_torrent.core.membership.registered_topologies import is_registered
+from p2pfl_torrent.core.model.codecs import CODECS
+from p2pfl_torrent.core.model.tensor_order import infer_order, reorder_spec
+from p2pfl_torrent.core.model.tensors import FROZEN_HASH, ModelSpec, TensorSpec
+from p2pfl_torrent.core.terms.genesis import (
     EVEN_CUT,
     RoundTerms,
     Terms,
     coarse_cut_of,
     differences,
 )
-from p2pfl_torrent.core.meanings import (
+from p2pfl_torrent.core.terms.meanings import (
     AGREED,
     EXTRA_STATE_OF,
     FROZEN_HINT,
@@ -33,10 +37,6 @@ from p2pfl_torrent.core.meanings import (
     is_meaning,
     other_layers,
 )
-from p2pfl_torrent.core.membership.registered_topologies import is_registered
-from p2pfl_torrent.core.model.codecs import CODECS
-from p2pfl_torrent.core.model.tensor_order import infer_order, reorder_spec
-from p2pfl_torrent.core.model.tensors import FROZEN_HASH, ModelSpec, TensorSpec
 
 MAX_OUTLINE = 4096
 """Most bytes for the list of tensors in a genesis: about 100 tensors, which is enough to find the

@@ -73,7 +73,7 @@ class GenesisMismatchError(P2PFLError):
     """Another peer belongs to a swarm with other settings; the message names the keys that differ.
 
     Attributes:
-        theirs: the other peer's settings (``core.genesis.Terms``).
+        theirs: the other peer's settings (``core.terms.genesis.Terms``).
         where: the other peer's address.
     """
 

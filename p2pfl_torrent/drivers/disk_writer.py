@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from p2pfl_torrent.core.errors import DiskFullError
 from p2pfl_torrent.core.exchange import exchange_events as ev
-from p2pfl_torrent.core.transfer.manifest import UpdateId
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.drivers.interfaces import UpdateStore
 
 RETRY_INTERVAL = 1.0  # seconds between attempts to write to a full disk

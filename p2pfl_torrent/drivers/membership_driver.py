@@ -12,7 +12,6 @@ from typing import Protocol
 import trio
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
-from p2pfl_torrent.core.genesis import Genesis, Terms, decode_genesis, decode_terms, encode_terms
 from p2pfl_torrent.core.membership.activity import Activity
 from p2pfl_torrent.core.membership.member_messages import (
     Alive,
@@ -46,6 +45,13 @@ from p2pfl_torrent.core.membership.membership_effects import (
 from p2pfl_torrent.core.membership.membership_effects import ProbeMember as ProbeEffect
 from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.terms.genesis import (
+    Genesis,
+    Terms,
+    decode_genesis,
+    decode_terms,
+    encode_terms,
+)
 from p2pfl_torrent.core.user_events import MemberChanged
 from p2pfl_torrent.drivers.exchange_driver import TaskStatus
 from p2pfl_torrent.drivers.interfaces import EdgeClosedError

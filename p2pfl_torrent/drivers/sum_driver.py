@@ -8,8 +8,8 @@ from typing import Any, TypeVar
 
 import trio
 
-from p2pfl_torrent.core.backoff import doubling_pauses
 from p2pfl_torrent.core.errors import RemoteProtocolError
+from p2pfl_torrent.core.lifecycle.backoff import doubling_pauses
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.secure_sums.sum_machine import FIRST_PAUSE, MAX_PAUSE, SumMachine
 from p2pfl_torrent.core.secure_sums.sum_member import draw_secrets

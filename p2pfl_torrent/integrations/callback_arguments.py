@@ -11,7 +11,7 @@ from typing import Any
 from p2pfl_torrent.config import ConfigSources, PeerConfig, combine_sources
 from p2pfl_torrent.config.open_keys import FROZEN
 from p2pfl_torrent.core.errors import ConfigError, quoted
-from p2pfl_torrent.core.user_input import is_sequence
+from p2pfl_torrent.core.parsing.user_input import is_sequence
 from p2pfl_torrent.learning.optimizers import Optimizers
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer import DistributedPeer, Peer

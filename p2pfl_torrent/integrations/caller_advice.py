@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from p2pfl_torrent.core.advice import FOR_ROUNDS, Advice
-from p2pfl_torrent.core.step_plan import StepPlan
+from p2pfl_torrent.core.program.advice import FOR_ROUNDS, Advice
+from p2pfl_torrent.core.program.step_plan import StepPlan
 
 FOR_FLOWER = Advice(
     lengthen_training="",

@@ -10,7 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pfl_torrent.core.errors import ConfigError, quoted
-from p2pfl_torrent.core.number_conversion import as_int
+from p2pfl_torrent.core.parsing.number_conversion import as_int
 from p2pfl_torrent.learning.demo.partition import parse_scheme, partition
 
 

@@ -17,13 +17,13 @@ from typing import Any
 
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.config.open_keys import proposes_rounds, with_rounds
-from p2pfl_torrent.core.advice import Advice
 from p2pfl_torrent.core.errors import ConfigError, PeerStoppedError
+from p2pfl_torrent.core.exchange.short_rounds import least_steps
 from p2pfl_torrent.core.lifecycle.ending import Ending
-from p2pfl_torrent.core.resumption import Weights, decide_resumption
-from p2pfl_torrent.core.round.short_rounds import least_steps
+from p2pfl_torrent.core.program.advice import Advice
+from p2pfl_torrent.core.program.resumption import Weights, decide_resumption
+from p2pfl_torrent.core.program.step_plan import PlanHistory, StepPlan
 from p2pfl_torrent.core.round_report import RoundReport
-from p2pfl_torrent.core.step_plan import PlanHistory, StepPlan
 from p2pfl_torrent.core.value_sums.places import TrainerPhase
 from p2pfl_torrent.integrations.program_end import ProgramEnd
 from p2pfl_torrent.integrations.round_counts import how_to_set_rounds

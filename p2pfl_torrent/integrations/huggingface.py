@@ -13,7 +13,7 @@ from transformers import TrainerCallback, TrainerControl, TrainerState, Training
 from p2pfl_torrent.config import ConfigSources
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.lifecycle.ending import Ending
-from p2pfl_torrent.core.step_plan import StepPlan
+from p2pfl_torrent.core.program.step_plan import StepPlan
 from p2pfl_torrent.integrations.callback_arguments import PeerSource
 from p2pfl_torrent.integrations.exchange_schedule import Training
 from p2pfl_torrent.integrations.huggingface_flow import PlannedFlow

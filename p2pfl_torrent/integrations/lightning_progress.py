@@ -14,7 +14,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.utilities.model_helpers import is_overridden
 from lightning.pytorch.utilities.types import LRSchedulerConfig
 
-from p2pfl_torrent.core.step_plan import StepPlan
+from p2pfl_torrent.core.program.step_plan import StepPlan
 from p2pfl_torrent.learning.lr_schedules import advance_scheduler, needs_argument
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from p2pfl_torrent.core.pauses import Forecast, Stops, guess_epoch
-from p2pfl_torrent.core.step_plan import StepPlan
+from p2pfl_torrent.core.program.pauses import Forecast, Stops, guess_epoch
+from p2pfl_torrent.core.program.step_plan import StepPlan
 from p2pfl_torrent.learning.pause_watch import PauseWatch
 from p2pfl_torrent.learning.ranks.rank_group import count_ranks
 from p2pfl_torrent.learning.state import Module

@@ -8,11 +8,11 @@ from functools import partial
 from typing import Any
 
 from p2pfl_torrent.config.open_keys import proposes_rounds
-from p2pfl_torrent.core.advice import Advice
 from p2pfl_torrent.core.errors import ConfigError, P2PFLError
 from p2pfl_torrent.core.lifecycle.ending import Ending
-from p2pfl_torrent.core.pauses import Forecast, Stops, epoch_ends, steps_of
-from p2pfl_torrent.core.step_plan import StepPlan
+from p2pfl_torrent.core.program.advice import Advice
+from p2pfl_torrent.core.program.pauses import Forecast, Stops, epoch_ends, steps_of
+from p2pfl_torrent.core.program.step_plan import StepPlan
 from p2pfl_torrent.core.value_sums.places import TrainerPhase
 from p2pfl_torrent.integrations.caller_advice import advice_for_loop
 from p2pfl_torrent.integrations.exchange_schedule import ExchangeSchedule, Training

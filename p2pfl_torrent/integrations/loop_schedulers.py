@@ -7,8 +7,8 @@ from collections import Counter
 from typing import Any
 
 from p2pfl_torrent.core.errors import ConfigError, quoted
-from p2pfl_torrent.core.round.short_rounds import MIN_STEPS
-from p2pfl_torrent.core.step_plan import StepPlan
+from p2pfl_torrent.core.exchange.short_rounds import MIN_STEPS
+from p2pfl_torrent.core.program.step_plan import StepPlan
 from p2pfl_torrent.learning.lr_schedules import WatchedScheduler
 
 NEEDS_ARGUMENT = (

@@ -8,7 +8,7 @@ from p2pfl_torrent.config import OVERRIDES_VARIABLE
 from p2pfl_torrent.config.config_schema import FederateSection
 from p2pfl_torrent.config.peer_config import keys_from_environment, merge_sources
 from p2pfl_torrent.core.errors import ConfigError
-from p2pfl_torrent.core.step_plan import LEAST_STEPS, StepPlan
+from p2pfl_torrent.core.program.step_plan import LEAST_STEPS, StepPlan
 from p2pfl_torrent.peer.entry_point import PeerPlan
 
 FEW_ROUNDS = FederateSection().total_round_num

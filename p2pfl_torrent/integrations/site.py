@@ -11,7 +11,7 @@ from typing import Any
 
 from p2pfl_torrent.config import ConfigSources
 from p2pfl_torrent.core.errors import ConfigError, PeerStoppedError, SumError, UpdateError, quoted
-from p2pfl_torrent.core.number_conversion import as_float, as_int
+from p2pfl_torrent.core.parsing.number_conversion import as_float, as_int
 from p2pfl_torrent.integrations.exchange_schedule import Training
 from p2pfl_torrent.integrations.loop_schedule import LoopSchedule
 from p2pfl_torrent.integrations.loop_schedulers import list_schedulers

@@ -14,11 +14,11 @@ from typing import Any
 from p2pfl_torrent.config import PeerConfig, SiteNames
 from p2pfl_torrent.config.config_schema import FederateSection
 from p2pfl_torrent.config.open_keys import ROUNDS, is_given
-from p2pfl_torrent.core.advice import Advice
 from p2pfl_torrent.core.errors import ConfigError, PeerStoppedError
-from p2pfl_torrent.core.number_conversion import as_float
-from p2pfl_torrent.core.pauses import steps_of
-from p2pfl_torrent.core.step_plan import StepPlan
+from p2pfl_torrent.core.parsing.number_conversion import as_float
+from p2pfl_torrent.core.program.advice import Advice
+from p2pfl_torrent.core.program.pauses import steps_of
+from p2pfl_torrent.core.program.step_plan import StepPlan
 from p2pfl_torrent.integrations.callback_arguments import CallbackArguments, PeerSource
 from p2pfl_torrent.integrations.caller_advice import advice_for_trainer
 from p2pfl_torrent.integrations.exchange_schedule import ExchangeSchedule, Training

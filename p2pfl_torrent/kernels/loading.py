@@ -12,8 +12,8 @@ from collections.abc import Callable
 from importlib.util import find_spec
 from pathlib import Path
 
-from p2pfl_torrent.core.extras import install_command
 from p2pfl_torrent.core.model.kernels import Replacements, install
+from p2pfl_torrent.extras import install_command
 from p2pfl_torrent.kernels.savings import numpy_timer
 from p2pfl_torrent.system.processes import after_fork_in_child
 

@@ -9,7 +9,6 @@ from typing import Any
 
 import numpy as np
 
-from p2pfl_torrent.core.arithmetic_check import wrong_parts
 from p2pfl_torrent.core.model import (
     averaging,
     importance,
@@ -36,6 +35,7 @@ from p2pfl_torrent.core.model.layered_mean import Sums
 from p2pfl_torrent.core.model.server_optimizers import LARGEST, ServerOptimizer
 from p2pfl_torrent.core.model.tensors import DTYPE_NAMES, HALF_DTYPES, NUMPY_DTYPES, Array
 from p2pfl_torrent.core.model.thresholds import Thresholds, round_by_thresholds
+from p2pfl_torrent.core.round.arithmetic_check import wrong_parts
 from p2pfl_torrent.core.routes.reduce import check_sums
 from p2pfl_torrent.kernels.machine_code import Loops, address_of, link
 

@@ -8,8 +8,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from p2pfl_torrent.core.extras import install_command
 from p2pfl_torrent.core.model.kernels import NUMPY_CODE, Replacements
+from p2pfl_torrent.extras import install_command
 from p2pfl_torrent.system.processes import after_fork_in_child
 
 SAVED_SHARE = 0.6  # of the time that NumPy needs for the kernels

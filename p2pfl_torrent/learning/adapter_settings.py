@@ -8,7 +8,7 @@ from typing import Any
 
 from torch import nn
 
-from p2pfl_torrent.core.meanings import OF_ADAPTER
+from p2pfl_torrent.core.terms.meanings import OF_ADAPTER
 from p2pfl_torrent.learning.wrappers import name_unwrapper
 
 MAX_SETTINGS = 32  # they are in the genesis

@@ -11,7 +11,7 @@ import torch
 from torch import optim
 from torch.utils.hooks import RemovableHandle
 
-from p2pfl_torrent.core.user_input import is_sequence
+from p2pfl_torrent.core.parsing.user_input import is_sequence
 from p2pfl_torrent.learning.wrappers import unwrap_optimizer
 
 Optimizers = optim.Optimizer | Sequence[optim.Optimizer]

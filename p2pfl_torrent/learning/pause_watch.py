@@ -20,7 +20,7 @@ import torch
 from torch import nn
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
-from p2pfl_torrent.core.pauses import EpochLengths, Pause
+from p2pfl_torrent.core.program.pauses import EpochLengths, Pause
 from p2pfl_torrent.learning.forward_passes import ForwardHook, tensors_in
 from p2pfl_torrent.learning.program_watch import WeakObjects, instances_of
 

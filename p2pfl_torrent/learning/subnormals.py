@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TypeVar
 
-from p2pfl_torrent.core.arithmetic_check import flushes_to_zero
+from p2pfl_torrent.core.round.arithmetic_check import flushes_to_zero
 
 T = TypeVar("T")
 

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from p2pfl_torrent.core.errors import P2PFLError
-from p2pfl_torrent.core.extras import install_command
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.user_events import PeerEvent, RoundFinished
+from p2pfl_torrent.extras import install_command
 
 
 class TensorBoardError(P2PFLError):

@@ -15,15 +15,8 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
-from p2pfl_torrent.core.genesis import Genesis, Terms, decode_genesis, decode_terms, encode_terms
 from p2pfl_torrent.core.membership.admission import Admission
-from p2pfl_torrent.core.membership.credentials import (
-    OTHER_SECRET,
-    AdmissionTerms,
-    CredentialError,
-    holds_secret,
-    secret_terms,
-)
+from p2pfl_torrent.core.membership.credentials import OTHER_SECRET, CredentialError, holds_secret
 from p2pfl_torrent.core.membership.member_messages import (
     MAX_REFUSAL,
     Join,
@@ -41,6 +34,14 @@ from p2pfl_torrent.core.membership.member_messages import (
 from p2pfl_torrent.core.membership.member_table import MemberTable
 from p2pfl_torrent.core.membership.statements import LEFT
 from p2pfl_torrent.core.peers import PeerId, Verify
+from p2pfl_torrent.core.terms.admission_terms import AdmissionTerms, secret_terms
+from p2pfl_torrent.core.terms.genesis import (
+    Genesis,
+    Terms,
+    decode_genesis,
+    decode_terms,
+    encode_terms,
+)
 
 MAX_SWARMS = 64  # swarms that one bootstrap node knows
 MAX_CREDENTIALS = 4096  # credentials kept, one per peer; each has some 200 bytes

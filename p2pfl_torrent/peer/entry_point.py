@@ -17,7 +17,7 @@ from p2pfl_torrent.config.plain_names import PLAIN_NAME_OF, PLAIN_NAMES
 from p2pfl_torrent.config.site_settings import name_arguments
 from p2pfl_torrent.config.unknown_keys import similar_key
 from p2pfl_torrent.core.errors import ConfigError, quoted
-from p2pfl_torrent.core.user_input import is_sequence
+from p2pfl_torrent.core.parsing.user_input import is_sequence
 from p2pfl_torrent.learning.gradient_stats import GradientStats
 from p2pfl_torrent.learning.ranks.rank_group import count_ranks
 from p2pfl_torrent.learning.state import Module

@@ -10,7 +10,7 @@ from p2pfl_torrent.core.model.chunking import write_tensors
 from p2pfl_torrent.core.model.control_variates import SHARES, controls_spec
 from p2pfl_torrent.core.model.drift_correction import STEPS
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, TensorSpec
-from p2pfl_torrent.core.resumption import KeptTraining
+from p2pfl_torrent.core.program.resumption import KeptTraining
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.peer.model.local_model import LocalModel
 from p2pfl_torrent.peer.peer_runner import PeerRunner

@@ -8,12 +8,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
-from p2pfl_torrent.core.advice import Advice
 from p2pfl_torrent.core.errors import PeerStoppedError
 from p2pfl_torrent.core.lifecycle.ending import Ending
-from p2pfl_torrent.core.resumption import KeptTraining
+from p2pfl_torrent.core.program.advice import Advice
+from p2pfl_torrent.core.program.resumption import KeptTraining
+from p2pfl_torrent.core.program.step_plan import PlanHistory
 from p2pfl_torrent.core.round_report import RoundReport
-from p2pfl_torrent.core.step_plan import PlanHistory
 from p2pfl_torrent.core.value_sums.places import TrainerPhase
 from p2pfl_torrent.learning.class_labels import has_private_head
 from p2pfl_torrent.learning.corrections.corrected_steps import CorrectedSteps

@@ -15,8 +15,8 @@ import numpy.typing as npt
 
 from p2pfl_torrent.config import PeerConfig, SiteNames
 from p2pfl_torrent.core.errors import SumError, quoted
-from p2pfl_torrent.core.number_conversion import as_float
-from p2pfl_torrent.core.user_input import is_printable_name
+from p2pfl_torrent.core.parsing.number_conversion import as_float
+from p2pfl_torrent.core.parsing.user_input import is_printable_name
 from p2pfl_torrent.core.value_sums.exact import check_size, unpack
 from p2pfl_torrent.core.value_sums.messages import MAX_DIMENSIONS, MAX_NAME, MAX_SHOWN, Result
 from p2pfl_torrent.core.value_sums.places import (

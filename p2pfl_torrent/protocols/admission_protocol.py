@@ -18,7 +18,7 @@ from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.membership.admission import MAX_REVOCATION_BYTES
 from p2pfl_torrent.core.membership.credentials import MAX_CREDENTIAL_BYTES, SwarmName
 from p2pfl_torrent.core.peers import MAX_PEER_ID, PeerId
-from p2pfl_torrent.core.revision import REVISION, Revision, other_revision
+from p2pfl_torrent.core.terms.revision import REVISION, Revision, other_revision
 from p2pfl_torrent.core.transfer.manifest import Hash
 from p2pfl_torrent.drivers.interfaces import ByteStream, EdgeClosedError
 from p2pfl_torrent.protocols.framing import Framing

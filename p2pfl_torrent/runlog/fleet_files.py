@@ -20,7 +20,7 @@ from typing import TypeVar
 import msgspec
 
 from p2pfl_torrent.core.decoding import MALFORMED, prepared
-from p2pfl_torrent.core.user_input import repair_text
+from p2pfl_torrent.core.parsing.user_input import repair_text
 from p2pfl_torrent.runlog import EVENTS, RunLogError, read_statistics
 from p2pfl_torrent.runlog.history.fleet import UNREADABLE_EVENT, FleetEvent, FleetFile, FleetPeer
 from p2pfl_torrent.runlog.log_reader import LineTail, read_json

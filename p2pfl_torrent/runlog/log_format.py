@@ -10,6 +10,7 @@ import msgspec
 
 from p2pfl_torrent.core.decoding import MALFORMED, prepared
 from p2pfl_torrent.core.errors import P2PFLError
+from p2pfl_torrent.core.parsing.user_input import repair_texts
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import (
     AverageRejected,
@@ -22,7 +23,6 @@ from p2pfl_torrent.core.user_events import (
     RoundFinished,
     UpdateRefused,
 )
-from p2pfl_torrent.core.user_input import repair_texts
 from p2pfl_torrent.wording import printable
 
 EVENTS = "events.jsonl"

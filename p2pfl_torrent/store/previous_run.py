@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from p2pfl_torrent.core.genesis import PreviousRun
 from p2pfl_torrent.core.model.tensors import Array, ModelSpec, model_hash
 from p2pfl_torrent.core.record.earlier_runs import close_record, follow_chain
+from p2pfl_torrent.core.terms.genesis import PreviousRun
 from p2pfl_torrent.store.atomic_files import replace_file
 from p2pfl_torrent.store.checkpoints import checkpoint_files, read_checkpoint
 from p2pfl_torrent.store.database import check_format, recorded_hash

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from p2pfl_torrent.core.genesis import Genesis, Terms
+from p2pfl_torrent.core.terms.genesis import Genesis, Terms
 from p2pfl_torrent.store.database import DATABASE_NAME, has_database, quarantine
 from p2pfl_torrent.store.store_errors import storage_error
 from p2pfl_torrent.store.stored_genesis import save_genesis

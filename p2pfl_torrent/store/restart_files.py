@@ -24,7 +24,7 @@ import msgspec
 
 from p2pfl_torrent.core.decoding import MALFORMED, prepared
 from p2pfl_torrent.core.exchange.absences import SavedAbsences
-from p2pfl_torrent.core.step_plan import PlanHistory, StepPlan
+from p2pfl_torrent.core.program.step_plan import PlanHistory, StepPlan
 from p2pfl_torrent.store.atomic_files import replace_file
 from p2pfl_torrent.system.files import read_file
 

@@ -7,7 +7,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
-from p2pfl_torrent.core.genesis import Genesis, decode_genesis
+from p2pfl_torrent.core.terms.genesis import Genesis, decode_genesis
 from p2pfl_torrent.store.atomic_files import replace_file
 from p2pfl_torrent.store.database import DATABASE_NAME, QUARANTINED_NAME, has_database
 from p2pfl_torrent.store.store_errors import StoreError

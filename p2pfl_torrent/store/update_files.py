@@ -33,8 +33,9 @@ from pathlib import Path
 from blake3 import blake3
 
 from p2pfl_torrent.core.errors import LocalProtocolError
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
-from p2pfl_torrent.core.transfer.manifest import ChunkEntry, Manifest, UpdateId, block_hashes
+from p2pfl_torrent.core.transfer.manifest import ChunkEntry, Manifest, block_hashes
 from p2pfl_torrent.store.mapped import map_open_file, write_all
 from p2pfl_torrent.store.store_errors import StoreError, storage_error
 from p2pfl_torrent.system.files import (

@@ -15,9 +15,10 @@ from pathlib import Path
 from p2pfl_torrent.core.errors import DiskFullError, RemoteProtocolError
 from p2pfl_torrent.core.exchange.update_retention import expired
 from p2pfl_torrent.core.model.chunking import Layout
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
-from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
+from p2pfl_torrent.core.transfer.manifest import Manifest
 from p2pfl_torrent.store.database import QUARANTINED_NAME, Database
 from p2pfl_torrent.store.mapped import write_all
 from p2pfl_torrent.store.store_errors import StoreError, storage_error

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from p2pfl_torrent.core.extras import EXTRAS, install_command
+from p2pfl_torrent.extras import EXTRAS, install_command
 from testnet.backends import Backend
 from testnet.plans.plan import Plan
 from testnet.testnet_errors import Unavailable

@@ -8,8 +8,8 @@ from typing import Any, TypeVar
 
 from p2pfl_torrent.config import coerce
 from p2pfl_torrent.core.errors import quoted
-from p2pfl_torrent.core.quantities import SHARE, TIME, parse_quantity
-from p2pfl_torrent.core.user_input import match_word
+from p2pfl_torrent.core.parsing.quantities import SHARE, TIME, parse_quantity
+from p2pfl_torrent.core.parsing.user_input import match_word
 from p2pfl_torrent.wording import suggest
 from testnet.faults.fault_actions import KEYS
 from testnet.testnet_errors import DescriptionError

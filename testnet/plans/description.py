@@ -15,10 +15,10 @@ from typing import Any
 from p2pfl_torrent.config import PeerConfig, coerce
 from p2pfl_torrent.config.open_keys import means_unset
 from p2pfl_torrent.config.plain_names import PLAIN_NAMES
-from p2pfl_torrent.core import quantities
 from p2pfl_torrent.core.errors import ConfigError, quoted
-from p2pfl_torrent.core.topology_names import BUILT_IN
-from p2pfl_torrent.core.user_input import match_word
+from p2pfl_torrent.core.parsing import quantities
+from p2pfl_torrent.core.parsing.user_input import match_word
+from p2pfl_torrent.core.terms.topology_names import BUILT_IN
 from testnet import profiles, units
 from testnet.plans.fleet_schema import FleetTable, read_toml
 from testnet.plans.plan import VIRTUAL, Plan

@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from p2pfl_torrent.config import coerce, read_text
-from p2pfl_torrent.core import quantities
 from p2pfl_torrent.core.errors import ConfigError, quoted
-from p2pfl_torrent.core.quantities import QuantityKind
-from p2pfl_torrent.core.user_input import MAX_DIGITS, match_word
+from p2pfl_torrent.core.parsing import quantities
+from p2pfl_torrent.core.parsing.quantities import QuantityKind
+from p2pfl_torrent.core.parsing.user_input import MAX_DIGITS, match_word
 from p2pfl_torrent.wording import suggest
 from testnet import units
 from testnet.testnet_errors import DescriptionError

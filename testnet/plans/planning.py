@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from p2pfl_torrent.core.extras import install_command
+from p2pfl_torrent.extras import install_command
 from testnet import sites, units
 from testnet.machine import Machine
 from testnet.plans import gpu, placement, run_addresses

@@ -18,7 +18,7 @@ from p2pfl_torrent.core.errors import ConfigError, quoted
 from p2pfl_torrent.core.membership.registered_topologies import topology_names
 from p2pfl_torrent.core.model.aggregators import aggregator_names
 from p2pfl_torrent.core.model.importance import importance_methods
-from p2pfl_torrent.core.user_input import match_word
+from p2pfl_torrent.core.parsing.user_input import match_word
 from p2pfl_torrent.wording import suggest
 from testnet.programs.program_sources import NOT_THE_USERS, imported_packages, source_files
 from testnet.programs.workload import Keys

@@ -14,7 +14,7 @@ from importlib import metadata
 from itertools import islice
 from pathlib import Path
 
-from p2pfl_torrent.core.user_input import repair_text
+from p2pfl_torrent.core.parsing.user_input import repair_text
 from p2pfl_torrent.runlog.fleet_files import runs_root
 from p2pfl_torrent.runlog.run_origin import CHANGING, RunOrigin
 from p2pfl_torrent.version import current_version

@@ -82,8 +82,8 @@ class Server:
 
 def _prepare_arithmetic() -> None:
     """Do once what each peer would do at its start. With many nodes, kernels pay for any model."""
-    from p2pfl_torrent.core.arithmetic_check import check_arithmetic
     from p2pfl_torrent.core.model.kernels import install
+    from p2pfl_torrent.core.round.arithmetic_check import check_arithmetic
     from p2pfl_torrent.kernels import loading
 
     check_arithmetic()

@@ -15,10 +15,10 @@ from msgspec.structs import replace
 from safetensors.numpy import save
 
 from p2pfl_torrent.cli.command_line import main
+from p2pfl_torrent.core.model.shared_metrics import MetricTerms
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec, model_hash
 from p2pfl_torrent.core.record.earlier_runs import close_record
 from p2pfl_torrent.core.record.record_file import VerificationError, seal
-from p2pfl_torrent.core.shared_metrics import MetricTerms
 from p2pfl_torrent.peer.export.model_record import verify_files
 from tests.core.record import signed_runs as run
 from tests.core.record.signed_runs import IDENTITIES, MODEL, PEERS, RECORD, RUN

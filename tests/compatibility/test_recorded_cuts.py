@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-from p2pfl_torrent.core.genesis import decode_terms
+from p2pfl_torrent.core.terms.genesis import decode_terms
 from p2pfl_torrent.peer.joining.swarm_setup import adapt_setup
 from scripts.record_cuts import new_setup, rows_of
 from tests.compatibility.archives import each_recorded

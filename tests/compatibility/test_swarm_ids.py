@@ -8,8 +8,8 @@ import pytest
 
 from p2pfl_torrent.config import combine_sources
 from p2pfl_torrent.config.swarm_terms import swarm_terms
-from p2pfl_torrent.core.genesis import encode_terms
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
+from p2pfl_torrent.core.terms.genesis import encode_terms
 
 RECORDED = json.loads(Path(__file__).with_name("swarm_ids.json").read_text("utf-8"))
 MODEL = ModelSpec(

@@ -22,7 +22,7 @@ from p2pfl_torrent.cli import main
 from p2pfl_torrent.config import DEFAULTS_VARIABLE, OVERRIDES_VARIABLE, combine_sources
 from p2pfl_torrent.config.open_keys import PACE_KEYS, is_given
 from p2pfl_torrent.core.membership import overlay_topology
-from p2pfl_torrent.core.topology_names import BUILT_IN
+from p2pfl_torrent.core.terms.topology_names import BUILT_IN
 from p2pfl_torrent.peer import entry_point
 
 ADDRESS = "/ip4/127.0.0.1/tcp/44973/p2p/12D3KooWGQmdpzHXCqLno4mMxWXKNFQHASBeF99gTm2JR8Vu5Bdc"

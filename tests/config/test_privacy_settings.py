@@ -10,9 +10,9 @@ from p2pfl_torrent import ConfigError, PeerConfig
 from p2pfl_torrent.config import explain_differences, privacy_warnings
 from p2pfl_torrent.config.chunk_plan import plan_layout
 from p2pfl_torrent.config.swarm_terms import swarm_terms
-from p2pfl_torrent.core.genesis import Terms, decode_terms, encode_terms
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from p2pfl_torrent.core.routes.reduce.duties import is_linear
+from p2pfl_torrent.core.terms.genesis import Terms, decode_terms, encode_terms
 
 SPEC = ModelSpec((TensorSpec("w", "F32", (100,)),))
 PEERS = [f"12D3KooW{'a' * (n % 40)}{'bc'[n // 40] * (44 - n % 40)}" for n in range(49)]

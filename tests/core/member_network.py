@@ -13,7 +13,6 @@ import random
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
-from p2pfl_torrent.core.genesis import TopologyTerms
 from p2pfl_torrent.core.membership.member_messages import Sync, answer_sync, first_sync, second_sync
 from p2pfl_torrent.core.membership.membership_effects import (
     GossipStatements,
@@ -26,6 +25,7 @@ from p2pfl_torrent.core.membership.membership_effects import (
 from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.membership.overlay_topology import neighbours
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.terms.genesis import TopologyTerms
 from p2pfl_torrent.core.user_events import MemberChanged
 from simulation.simulated_network import sign_as, verify
 

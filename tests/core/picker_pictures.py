@@ -7,9 +7,10 @@ from dataclasses import dataclass, field
 
 from p2pfl_torrent.core.model.chunking import ChunkLayout, Layout
 from p2pfl_torrent.core.model.tensors import ModelSpec
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
-from p2pfl_torrent.core.transfer.manifest import HASH_BYTES, Manifest, UpdateId, make_manifest
+from p2pfl_torrent.core.transfer.manifest import HASH_BYTES, Manifest, make_manifest
 from p2pfl_torrent.core.transfer.messages import REJECT_CANCELLED
 from p2pfl_torrent.core.transfer.picker import BlockRequest, Picker, PickerPolicy, VerifiedPiece
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import random
 
 from p2pfl_torrent.core.exchange.exchange_state import ExchangePolicy, ExchangeState
-from p2pfl_torrent.core.genesis import RoundTerms, Terms
 from p2pfl_torrent.core.model.chunking import cut_model
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from p2pfl_torrent.core.routes import MODES
 from p2pfl_torrent.core.routes.neighbours import PartialRoute
+from p2pfl_torrent.core.terms.genesis import RoundTerms, Terms
 from simulation.simulated_network import verify
 
 ROUNDS = RoundTerms(9, 2, 2, 1.0, 1.0, 1.0, 0.5, 0.8, 1, 1, 100)

@@ -14,15 +14,16 @@ import numpy as np
 
 import simulation
 from p2pfl_torrent.core.exchange import exchange_events as ev
-from p2pfl_torrent.core.exchange.chunk_sources import chunk_sources
 from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
 from p2pfl_torrent.core.exchange.exchange_state import ExchangePolicy
-from p2pfl_torrent.core.genesis import Genesis, RoundTerms, Terms, TopologyTerms
 from p2pfl_torrent.core.model.aggregation import AggregationPlan
 from p2pfl_torrent.core.model.chunking import Layout, cut_model, encode_plain_chunk
 from p2pfl_torrent.core.model.tensors import Array, ModelHasher, ModelSpec, TensorSpec
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId, block_hashes, make_manifest
+from p2pfl_torrent.core.round.chunk_sources import chunk_sources
+from p2pfl_torrent.core.terms.genesis import Genesis, RoundTerms, Terms, TopologyTerms
+from p2pfl_torrent.core.transfer.manifest import Manifest, block_hashes, make_manifest
 from simulation.simulated_network import sign_as
 
 MODEL = ModelSpec((TensorSpec("a", "F32", (64, 8)), TensorSpec("b", "F32", (8,))))

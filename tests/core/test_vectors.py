@@ -20,7 +20,6 @@ from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.config.swarm_terms import swarm_terms
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.exchange.sampling import draw_members
-from p2pfl_torrent.core.genesis import decode_genesis, decode_terms, encode_terms
 from p2pfl_torrent.core.model.aggregation import staleness_factor
 from p2pfl_torrent.core.model.averaging import average_slice
 from p2pfl_torrent.core.model.chunk_files import decode_chunk_file, encode_chunk_file
@@ -41,6 +40,7 @@ from p2pfl_torrent.core.model.chunking_by_architecture import (
 from p2pfl_torrent.core.model.compression import Compression
 from p2pfl_torrent.core.model.tensors import NUMPY_DTYPES, Array, ModelSpec, TensorSpec, model_hash
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.terms.genesis import decode_genesis, decode_terms, encode_terms
 from p2pfl_torrent.core.transfer import messages as m
 from p2pfl_torrent.core.transfer.manifest import (
     SIGNING_CONTEXT,

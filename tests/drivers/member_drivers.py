@@ -9,7 +9,6 @@ from functools import partial
 import trio
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
-from p2pfl_torrent.core.genesis import Genesis, RoundTerms, Terms, TopologyTerms
 from p2pfl_torrent.core.membership.member_messages import (
     MemberRequest,
     MemberResponse,
@@ -21,6 +20,7 @@ from p2pfl_torrent.core.membership.membership_effects import Member
 from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.membership.overlay_topology import neighbours
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.terms.genesis import Genesis, RoundTerms, Terms, TopologyTerms
 from p2pfl_torrent.core.user_events import MemberChanged
 from p2pfl_torrent.drivers.interfaces import EdgeClosedError
 from p2pfl_torrent.drivers.membership_driver import MembershipDriver

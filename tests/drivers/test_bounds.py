@@ -13,10 +13,10 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.exchange import exchange_events as ev
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peer_statistics import SiteTable
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer import messages as m
-from p2pfl_torrent.core.transfer.manifest import UpdateId
 from p2pfl_torrent.core.transfer.messages import Message
 from p2pfl_torrent.core.transfer.reputation import FIRST_BAN
 from p2pfl_torrent.core.user_events import PeerEvent

@@ -9,7 +9,7 @@ import trio
 
 from p2pfl_torrent.core.errors import DiskFullError
 from p2pfl_torrent.core.exchange import exchange_events as ev
-from p2pfl_torrent.core.transfer.manifest import UpdateId
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.drivers.disk_writer import RETRY_INTERVAL, DiskWriter
 from p2pfl_torrent.drivers.interfaces import UpdateStore
 

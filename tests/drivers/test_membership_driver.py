@@ -10,11 +10,11 @@ import trio
 from trio.testing import MockClock
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
-from p2pfl_torrent.core.genesis import encode_terms
 from p2pfl_torrent.core.membership.member_messages import Join, Mismatch, Refused, Sync, Welcome
 from p2pfl_torrent.core.membership.member_messages import Probe as Question
 from p2pfl_torrent.core.membership.statements import encode_batch, sign_record
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.terms.genesis import encode_terms
 from p2pfl_torrent.overlay.swarm_registry import SwarmRegistry
 from simulation.simulated_network import sign_as, verify
 from tests.drivers.member_drivers import World, genesis, terms

@@ -10,12 +10,12 @@ import msgspec
 
 from p2pfl_torrent.core.membership.admission import Admission
 from p2pfl_torrent.core.membership.credentials import (
-    AdmissionTerms,
     CredentialError,
     invitation_from_text,
     read_invitation,
 )
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.terms.admission_terms import AdmissionTerms
 from p2pfl_torrent.protocols.admission_protocol import (
     AdmissionRequest,
     AdmissionResponse,

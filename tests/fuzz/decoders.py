@@ -23,7 +23,6 @@ from libp2p.pubsub.pb import rpc_pb2
 
 from p2pfl_torrent.config import explain_differences
 from p2pfl_torrent.core.errors import RemoteProtocolError
-from p2pfl_torrent.core.genesis import decode_genesis, decode_terms
 from p2pfl_torrent.core.membership.member_messages import (
     Alive,
     Join,
@@ -46,6 +45,7 @@ from p2pfl_torrent.core.model.tensors import NUMPY_DTYPES, Array, ModelSpec, Ten
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.patches import decode_patch
 from p2pfl_torrent.core.seals.seal import decode_seal
+from p2pfl_torrent.core.terms.genesis import decode_genesis, decode_terms
 from p2pfl_torrent.core.transfer import messages as m
 from p2pfl_torrent.core.transfer.average_manifest import (
     AverageHeader,

@@ -8,9 +8,9 @@ import pytest
 
 from p2pfl_torrent import PeerConfig, attach, join
 from p2pfl_torrent.config import config_warnings
-from p2pfl_torrent.core.advice import FOR_ROUNDS
 from p2pfl_torrent.core.lifecycle.own_activity import OwnActivity
-from p2pfl_torrent.core.step_plan import StepPlan
+from p2pfl_torrent.core.program.advice import FOR_ROUNDS
+from p2pfl_torrent.core.program.step_plan import StepPlan
 from p2pfl_torrent.integrations.caller_advice import FOR_FLOWER, advice_for_loop, advice_for_trainer
 from tests.integrations.test_delivered_model import recorded_warnings
 from tests.integrations.test_site import ALONE, Counter, alone, together

@@ -8,8 +8,8 @@ from torch.optim import lr_scheduler as lr
 
 import p2pfl_torrent
 from p2pfl_torrent import ConfigError, P2PFLWarning, attach
-from p2pfl_torrent.core.round.short_rounds import SwarmProgress
-from p2pfl_torrent.core.step_plan import StepPlan
+from p2pfl_torrent.core.exchange.short_rounds import SwarmProgress
+from p2pfl_torrent.core.program.step_plan import StepPlan
 from p2pfl_torrent.integrations.loop_schedulers import LoopScheduler
 from p2pfl_torrent.peer.member import round_work
 from tests.integrations.test_site import Counter, alone, together

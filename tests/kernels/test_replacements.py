@@ -5,7 +5,6 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from p2pfl_torrent.core.arithmetic_check import DTYPES, wrong_parts
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.model.averaging import average_slice
 from p2pfl_torrent.core.model.codecs import layer_passes
@@ -21,6 +20,7 @@ from p2pfl_torrent.core.model.server_optimizers import ServerOptimizer, step_sli
 from p2pfl_torrent.core.model.tensors import NUMPY_DTYPES
 from p2pfl_torrent.core.model.thresholds import make_thresholds, round_by_thresholds
 from p2pfl_torrent.core.model.tiles import all_finite
+from p2pfl_torrent.core.round.arithmetic_check import DTYPES, wrong_parts
 from p2pfl_torrent.core.routes.reduce.check_sums import sum_columns
 
 CODEC = Progressive()

@@ -26,8 +26,8 @@ from p2pfl_torrent.core.model.codecs.codec import narrow, widen
 from p2pfl_torrent.core.model.compression import PLAIN as PLAIN_FILES
 from p2pfl_torrent.core.model.compression import Compression
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, TensorSpec
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.transfer.manifest import UpdateId
 from p2pfl_torrent.learning.state import describe, snapshot
 from tests.core.small_models import merge_plan, same_bits
 

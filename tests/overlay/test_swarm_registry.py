@@ -8,9 +8,7 @@ import msgspec
 import pytest
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
-from p2pfl_torrent.core.genesis import Genesis, Terms, encode_terms
 from p2pfl_torrent.core.membership.credentials import (
-    AdmissionTerms,
     Invitation,
     Revocation,
     sign_invitation,
@@ -28,6 +26,8 @@ from p2pfl_torrent.core.membership.member_messages import (
 )
 from p2pfl_torrent.core.membership.statements import ACTIVE, LEFT, encode_batch, sign_record
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.terms.admission_terms import AdmissionTerms
+from p2pfl_torrent.core.terms.genesis import Genesis, Terms, encode_terms
 from p2pfl_torrent.overlay.swarm_registry import CONTACT_TIMEOUT, SwarmRegistry
 from simulation.simulated_network import sign_as, verify
 from tests.drivers.member_drivers import genesis

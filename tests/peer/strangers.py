@@ -19,7 +19,7 @@ from p2pfl_torrent.core.membership.member_messages import (
     Sync,
     encode_member_message,
 )
-from p2pfl_torrent.core.revision import REVISION
+from p2pfl_torrent.core.terms.revision import REVISION
 from p2pfl_torrent.core.transfer import messages as m
 from p2pfl_torrent.core.transfer.messages import PROTOCOL_ID as CHUNK
 from p2pfl_torrent.core.transfer.messages import Message

@@ -11,7 +11,7 @@ import torch
 import trio
 
 from p2pfl_torrent import AsyncPeer, JoinError, Peer, PeerConfig
-from p2pfl_torrent.core.arithmetic_check import flushes_to_zero
+from p2pfl_torrent.core.round.arithmetic_check import flushes_to_zero
 from p2pfl_torrent.learning import subnormals
 from tests.peer.sites import SECURE, Sites
 from tests.peer.swarms import LAYERS

@@ -13,7 +13,7 @@ import trio
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.membership.credentials import holds_secret, prove_secret
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.revision import REVISION, other_revision
+from p2pfl_torrent.core.terms.revision import REVISION, other_revision
 from p2pfl_torrent.drivers.interfaces import EdgeClosedError
 from p2pfl_torrent.overlay.identity import verify
 from p2pfl_torrent.peer.node.site_secret import Source, SwarmSecret

@@ -9,10 +9,10 @@ from benchmarks.harness.learning_run import LearningRun
 from p2pfl_torrent.config.chunk_plan import plan_layout
 from p2pfl_torrent.config.swarm_terms import swarm_terms
 from p2pfl_torrent.core.exchange.route import OfferedFiles
-from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec, model_hash
 from p2pfl_torrent.core.routes.everybody import EverybodyRoute
 from p2pfl_torrent.core.routes.reduce.committee_route import CommitteeRoute
+from p2pfl_torrent.core.terms.genesis import Genesis
 from simulation import Link, SharedLinks, SimulatedNetwork
 from simulation.run_settings import configure
 

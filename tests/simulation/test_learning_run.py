@@ -12,7 +12,6 @@ import pytest
 from benchmarks.harness.learning_run import LearningRun, Outcome
 from benchmarks.harness.simulated_learner import Learner
 from p2pfl_torrent.core.exchange import exchange_events as ev
-from p2pfl_torrent.core.genesis import Genesis, RoundTerms, Terms, TopologyTerms
 from p2pfl_torrent.core.membership.overlay_topology import neighbours
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunking import Layout, cut_model
@@ -20,6 +19,7 @@ from p2pfl_torrent.core.model.compression import PLAIN, Compression
 from p2pfl_torrent.core.model.importance import change_scores
 from p2pfl_torrent.core.model.tensors import Arrays, ModelSpec, TensorSpec, model_hash
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.terms.genesis import Genesis, RoundTerms, Terms, TopologyTerms
 from simulation import (
     Link,
     MeasureChanges,

@@ -11,9 +11,9 @@ from benchmarks.harness.learning_run import LearningRun
 from p2pfl_torrent.config.chunk_plan import with_stages
 from p2pfl_torrent.config.swarm_terms import swarm_terms
 from p2pfl_torrent.core.exchange import round_clock, waiting
-from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.model.chunking import cut_evenly
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec, model_hash
+from p2pfl_torrent.core.terms.genesis import Genesis
 from p2pfl_torrent.core.user_events import WaitingForWork
 from p2pfl_torrent.runlog.history.event_text import describe_event
 from simulation import Link, SharedLinks, SimulatedNetwork

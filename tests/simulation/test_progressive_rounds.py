@@ -10,12 +10,12 @@ from p2pfl_torrent.config.chunk_plan import plan_layout
 from p2pfl_torrent.config.swarm_terms import swarm_terms
 from p2pfl_torrent.core.adaptation import rules
 from p2pfl_torrent.core.adaptation.observations import Observations, SpreadSeconds
-from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.model.depths import EXACT, MIN_AVERAGE_DEPTH, USUAL_DEPTH
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec, model_hash
 from p2pfl_torrent.core.round.reports import owner_reports
 from p2pfl_torrent.core.routes.reduce.committee_route import CommitteeRoute
 from p2pfl_torrent.core.routes.reduce.planner import Planner
+from p2pfl_torrent.core.terms.genesis import Genesis
 from p2pfl_torrent.core.user_events import ChunkReceived
 from simulation import Link, SharedLinks, SimulatedNetwork
 from simulation.fault_injector import parse_fault

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl_torrent.core.genesis import Genesis
+from p2pfl_torrent.core.terms.genesis import Genesis
 from p2pfl_torrent.store import StoreError, load_genesis, save_genesis
 from tests.core.swarm_world import World
 

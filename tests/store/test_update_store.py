@@ -19,11 +19,11 @@ from safetensors import deserialize
 from p2pfl_torrent.core.errors import DiskFullError, LocalProtocolError
 from p2pfl_torrent.core.model.chunking import cut_model, decode_plain_chunk, encode_plain_chunk
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk, make_average_manifest
 from p2pfl_torrent.core.transfer.manifest import (
     Manifest,
-    UpdateId,
     block_hashes,
     decode_manifest,
     make_manifest,

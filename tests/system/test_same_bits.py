@@ -7,9 +7,9 @@ import json
 import pytest
 from blake3 import blake3
 
-from p2pfl_torrent.core import arithmetic_check
-from p2pfl_torrent.core.arithmetic_hashes import HASHES
 from p2pfl_torrent.core.model import zstd_frames
+from p2pfl_torrent.core.round import arithmetic_check
+from p2pfl_torrent.core.round.arithmetic_hashes import HASHES
 from tests.system.whole_runs import RECORD, RUNS, hash_of_run
 
 ADVICE = "if the arithmetic was changed on purpose, run python scripts/record_hashes.py"

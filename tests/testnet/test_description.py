@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import testnet
-from p2pfl_torrent.core.quantities import (
+from p2pfl_torrent.core.parsing.quantities import (
     NUMBER,
     RATE,
     SHARE,

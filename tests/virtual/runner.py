@@ -66,7 +66,7 @@ def serve(prepare: Callable[[], None] = lambda: None) -> None:
     gc.disable()  # a collection would run the handlers of killed tasks, at any time
     warnings.simplefilter("ignore")  # the log has them
     world.install()
-    from p2pfl_torrent.core.arithmetic_check import check_arithmetic
+    from p2pfl_torrent.core.round.arithmetic_check import check_arithmetic
     from tests import arithmetic_once
     from tests.virtual.swarm import load_program, write_files
 

@@ -15,7 +15,6 @@ from benchmarks.learning.pooled.site_loop import SiteLearner
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.config.chunk_plan import plan_layout
 from p2pfl_torrent.config.swarm_terms import swarm_terms
-from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.model.adam_correction import SIZES, ScaledWeights, sizes_to_send
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunking import Layout, TensorSlice, slice_of
@@ -26,6 +25,7 @@ from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, model_has
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.privacy.private_change import privatize
 from p2pfl_torrent.core.secure_sums.fixed_point import FixedPoint
+from p2pfl_torrent.core.terms.genesis import Genesis
 from simulation import Link, SimulatedNetwork
 
 Updates = Sequence[tuple[Arrays, int]]

@@ -8,7 +8,7 @@ from argparse import Namespace
 from pathlib import Path
 
 from p2pfl_torrent.cli.command_output import print_lines
-from p2pfl_torrent.core.poll import Poll
+from p2pfl_torrent.core.membership.poll import Poll
 from p2pfl_torrent.peer.export.model_export import export_model
 from p2pfl_torrent.runlog.fleet_files import FLEET, NoRunError, find_run
 from p2pfl_torrent.runlog.run_reader import load_run

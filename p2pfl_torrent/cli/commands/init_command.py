@@ -31,8 +31,8 @@ from p2pfl_torrent.config.open_keys import ROUNDS, is_given
 from p2pfl_torrent.config.stages import ADAM_KEY, DRIFT_KEY, conflicting_setting
 from p2pfl_torrent.config.swarm_secret import new_secret, without_secret
 from p2pfl_torrent.core.errors import ConfigError, P2PFLError
+from p2pfl_torrent.core.parsing.user_input import repair_text
 from p2pfl_torrent.core.secure_sums.sum_group import MIN_SUM_MEMBERS
-from p2pfl_torrent.core.user_input import repair_text
 from p2pfl_torrent.learning.demo.recipes import RECIPES
 
 

@@ -27,8 +27,8 @@ from p2pfl_torrent.config.swarm_secret import new_secret, without_secret
 from p2pfl_torrent.config.swarm_terms import admission_terms
 from p2pfl_torrent.core.errors import ConfigError, quoted
 from p2pfl_torrent.core.membership.credentials import invitation_from_text, read_invitation
+from p2pfl_torrent.core.parsing.user_input import match_word
 from p2pfl_torrent.core.secure_sums.sum_group import MIN_SUM_MEMBERS
-from p2pfl_torrent.core.user_input import match_word
 from p2pfl_torrent.peer.node.admission_controller import MAX_INVITATION_FILE
 from p2pfl_torrent.peer.peer_identity import identity_of
 from p2pfl_torrent.wording import joined, some_of

@@ -20,7 +20,6 @@ from p2pfl_torrent.cli.exchange_estimate import (
 from p2pfl_torrent.cli.needed_link import NeededLink, estimate_needed_link
 from p2pfl_torrent.config import PeerConfig, SiteNames
 from p2pfl_torrent.core.errors import P2PFLError
-from p2pfl_torrent.core.extras import install_command
 from p2pfl_torrent.core.membership.overlay_topology import (
     diameter,
     neighbours,
@@ -31,6 +30,7 @@ from p2pfl_torrent.core.membership.registered_topologies import is_registered
 from p2pfl_torrent.core.membership.roster import first_roster
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.routes import MODES
+from p2pfl_torrent.extras import install_command
 from p2pfl_torrent.runlog.graph_layout import Edge, Point
 from p2pfl_torrent.runlog.view.display import create_console
 from p2pfl_torrent.runlog.view.drawing import Canvas, node_positions

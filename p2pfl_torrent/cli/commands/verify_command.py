@@ -10,10 +10,10 @@ from dataclasses import asdict
 from pathlib import Path
 
 from p2pfl_torrent.core.errors import quoted
-from p2pfl_torrent.core.genesis import Terms
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.record.history import RecordedRun
 from p2pfl_torrent.core.record.record_file import VerificationError, Verified
+from p2pfl_torrent.core.terms.genesis import Terms
 from p2pfl_torrent.peer.export.model_record import SUFFIX, record_path, verify_files
 from p2pfl_torrent.peer.peer_identity import is_peer_id, is_virtual_key
 from p2pfl_torrent.wording import counted, in_rounds, joined, printable, some_of

@@ -10,10 +10,10 @@ import msgspec
 import numpy as np
 
 from p2pfl_torrent.core.decoding import decode_remote, prepared
-from p2pfl_torrent.core.genesis import RoundTerms, Terms, TopologyTerms
-from p2pfl_torrent.core.membership.credentials import OPEN_ADMISSION, AdmissionTerms
 from p2pfl_torrent.core.peers import MAX_PEER_ID, PeerId
 from p2pfl_torrent.core.secure_sums.sum_group import MAX_SUM_MEMBERS
+from p2pfl_torrent.core.terms.admission_terms import OPEN_ADMISSION, AdmissionTerms
+from p2pfl_torrent.core.terms.genesis import RoundTerms, Terms, TopologyTerms
 from p2pfl_torrent.core.value_sums.messages import (
     MAX_OWNERS,
     Fields,

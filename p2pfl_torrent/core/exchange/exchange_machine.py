@@ -20,10 +20,10 @@ from p2pfl_torrent.core.exchange.round_clock import DeadlineChange, RoundClock
 from p2pfl_torrent.core.exchange.round_closing import expired_updates, predicted_miss
 from p2pfl_torrent.core.exchange.route import Handlers, Route
 from p2pfl_torrent.core.exchange.sampling import draw_members
-from p2pfl_torrent.core.genesis import Genesis, RoundTerms, TopologyTerms
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.peers import PeerId, Verify
 from p2pfl_torrent.core.round_report import ClosedBy
+from p2pfl_torrent.core.terms.genesis import Genesis, RoundTerms, TopologyTerms
 from p2pfl_torrent.core.transfer import messages as m
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.pubsub_announcer import PubsubAnnouncer

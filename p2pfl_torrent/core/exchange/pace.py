@@ -26,9 +26,9 @@ from p2pfl_torrent.core.exchange.waiting import (
     training_ends_at,
     wait_for_needed_member,
 )
-from p2pfl_torrent.core.genesis import RoundTerms
 from p2pfl_torrent.core.membership.activity import Activity, Stance, Task
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.terms.genesis import RoundTerms
 
 NO_PATIENCE = Patience(0.0, 0.0, 0.0, is_members_set=True, away=0.0)
 

@@ -12,8 +12,8 @@ from collections.abc import Collection, Set
 from dataclasses import dataclass
 
 from p2pfl_torrent.core.exchange.waiting import Reason, planning_seconds, stops_clock
-from p2pfl_torrent.core.genesis import RoundTerms
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.terms.genesis import RoundTerms
 
 EXTENSION_SHARE = 0.5  # of the exchange timeout: enough for updates that are nearly complete
 # without doubling the wait

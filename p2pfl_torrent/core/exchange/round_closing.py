@@ -9,10 +9,10 @@ from typing import Protocol
 
 from p2pfl_torrent.core.exchange.exchange_events import Contribution, Substitute
 from p2pfl_torrent.core.exchange.round_clock import quorum
-from p2pfl_torrent.core.genesis import RoundTerms
 from p2pfl_torrent.core.model.aggregation import staleness_factor
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.transfer.manifest import UpdateId
+from p2pfl_torrent.core.terms.genesis import RoundTerms
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate, UpdateRegistry
 
 MIN_FILL_FACTOR = 2.0**-40  # negligible beside fresh values, yet above zero, so that substitutes

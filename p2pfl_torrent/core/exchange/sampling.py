@@ -8,8 +8,8 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 
 from p2pfl_torrent.core.exchange.round_clock import MIN_QUORUM
-from p2pfl_torrent.core.genesis import Terms
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.terms.genesis import Terms
 
 RUNNERS_UP = 4  # members after the drawn ones, which peers with another roster may have drawn
 

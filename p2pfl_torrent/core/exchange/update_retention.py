@@ -6,8 +6,9 @@ from collections import defaultdict
 from collections.abc import Iterable
 
 from p2pfl_torrent.core.exchange.exchange_events import CloseRound
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
+from p2pfl_torrent.core.transfer.manifest import Manifest
 from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry
 
 

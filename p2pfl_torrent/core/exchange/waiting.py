@@ -15,9 +15,9 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import NamedTuple
 
-from p2pfl_torrent.core.genesis import RoundTerms
 from p2pfl_torrent.core.membership.activity import Activity, Task
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.terms.genesis import RoundTerms
 
 LONG_ROUND = 60.0  # seconds, a tenth of the default time-out; shorter rounds need no announcements
 MAX_WAIT = 86_400.0  # seconds for which announced work is trusted

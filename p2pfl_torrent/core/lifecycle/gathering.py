@@ -12,13 +12,17 @@ from dataclasses import dataclass
 from enum import Enum, auto
 
 from p2pfl_torrent.core.exchange.pace import Pace
-from p2pfl_torrent.core.exchange.state_votes import ASK_PATIENCE, MAX_EXTENSIONS
-from p2pfl_torrent.core.genesis import RoundTerms
+from p2pfl_torrent.core.lifecycle.model_votes import (
+    ASK_PATIENCE,
+    MAX_ASKED,
+    MAX_EXTENSIONS,
+    quorum_round,
+)
 from p2pfl_torrent.core.lifecycle.runtime import Runtime
 from p2pfl_torrent.core.lifecycle.wait_reports import MISSED_THE_END, ModelWaitNotice
 from p2pfl_torrent.core.membership.membership_machine import Membership
-from p2pfl_torrent.core.model_votes import MAX_ASKED, quorum_round
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.terms.genesis import RoundTerms
 from p2pfl_torrent.core.user_events import WaitingForMembers
 
 PAUSE = 0.2  # seconds between two checks of the members

@@ -6,10 +6,10 @@ from collections.abc import Callable
 
 from p2pfl_torrent.core.errors import JoinError, P2PFLError
 from p2pfl_torrent.core.exchange.sampling import draw_members
-from p2pfl_torrent.core.exchange.state_votes import ASK_PATIENCE
 from p2pfl_torrent.core.exchange.waiting import REUNION_SECONDS, Reason
 from p2pfl_torrent.core.lifecycle.gathering import PAUSE, REMINDER, Gatherer, Gathering, Step
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
+from p2pfl_torrent.core.lifecycle.model_votes import ASK_PATIENCE
 from p2pfl_torrent.core.lifecycle.readiness import Ready, Resumed, TookOver
 from p2pfl_torrent.core.lifecycle.runtime import OwnState
 

@@ -11,10 +11,10 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
-from p2pfl_torrent.core.genesis import RoundTerms
 from p2pfl_torrent.core.lifecycle.runtime import Runtime
 from p2pfl_torrent.core.membership.activity import Stance
 from p2pfl_torrent.core.membership.membership_machine import Membership
+from p2pfl_torrent.core.terms.genesis import RoundTerms
 
 
 class Ready(NamedTuple):

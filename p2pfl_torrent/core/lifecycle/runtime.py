@@ -13,9 +13,9 @@ from p2pfl_torrent.core.exchange.exchange_events import (
     MissedRound,
     RoundOpened,
 )
+from p2pfl_torrent.core.lifecycle.model_votes import Claim
 from p2pfl_torrent.core.membership.activity import Activity
 from p2pfl_torrent.core.model.tensors import Array
-from p2pfl_torrent.core.model_votes import Claim
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import PeerEvent
 

@@ -18,7 +18,6 @@ from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.membership.credentials import (
     MAX_CREDENTIAL_BYTES,
     MAX_DATE,
-    AdmissionTerms,
     CredentialError,
     SignedRevocation,
     VerifiedCredential,
@@ -27,6 +26,7 @@ from p2pfl_torrent.core.membership.credentials import (
     verify_credential,
 )
 from p2pfl_torrent.core.peers import PeerId, Verify
+from p2pfl_torrent.core.terms.admission_terms import AdmissionTerms
 
 CLOCK_TOLERANCE = 300
 """Seconds for which an invitation is still accepted after its end, because clocks differ.

@@ -11,21 +11,21 @@ import base64
 import hashlib
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
-from typing import Annotated, Literal
+from typing import Annotated
 
 import msgspec
 import numpy as np
 
 from p2pfl_torrent.core.decoding import MALFORMED, prepared
 from p2pfl_torrent.core.errors import P2PFLError, RemoteProtocolError
-from p2pfl_torrent.core.peers import MAX_PEER_ID, PeerId, Sign, Verify
+from p2pfl_torrent.core.parsing.user_input import normalize_name
+from p2pfl_torrent.core.peers import PeerId, Sign, Verify
+from p2pfl_torrent.core.terms.admission_terms import AdmissionTerms, Name
 from p2pfl_torrent.core.transfer.manifest import MAX_SIGNATURE_BYTES, Hash
-from p2pfl_torrent.core.user_input import normalize_name
 
 VERSION = 1
 SIGNING_CONTEXT = b"p2pfl-torrent admission v1\x00"
 TEXT_PREFIX = "p2pfl-invitation-"
-MAX_AUTHORITIES = 16  # holders of keys that may invite; each is named in the genesis
 MAX_SWARM_NAME = 128  # characters, as in the genesis
 MAX_STATEMENT_BYTES = 1024  # an invitation whose swarm name has 128 four-byte characters takes 700
 MAX_CREDENTIAL_BYTES = MAX_STATEMENT_BYTES + MAX_SIGNATURE_BYTES + 16
@@ -34,39 +34,8 @@ MAX_DEPTH = 16  # of the allowlist's Merkle tree: 65,536 peers
 MAX_DATE = 253402300799  # the last second of the year 9999, in Unix time
 DAY = 86400  # seconds
 
-Name = Annotated[str, msgspec.Meta(min_length=1, max_length=MAX_PEER_ID)]
 SwarmName = Annotated[str, msgspec.Meta(min_length=1, max_length=MAX_SWARM_NAME)]
 Date = Annotated[int, msgspec.Meta(ge=0, le=MAX_DATE)]
-Policy = Literal["secret", "allowlist", "invitation", "open"]
-
-
-class AdmissionTerms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """Which peers may take part in a swarm; a part of the genesis.
-
-    Attributes:
-        policy: "secret", "allowlist", "invitation" or "open".
-        authorities: peers whose invitations and revocations count. They need no invitation
-            themselves. A genesis has none with a secret, so that it reveals nothing of that;
-            see ``secret_terms``.
-        allowed: the Merkle root of the allowlist in hex; empty without an allowlist.
-    """
-
-    policy: Policy = "open"
-    authorities: Annotated[tuple[Name, ...], msgspec.Meta(max_length=MAX_AUTHORITIES)] = ()
-    allowed: Annotated[str, msgspec.Meta(pattern="^([0-9a-f]{64})?$")] = ""
-
-    @property
-    def admits_new_keys(self) -> bool:
-        """Whether a site can come back with a new key, since nobody lists or invites the keys."""
-        return self.policy in ("secret", "open")
-
-
-OPEN_ADMISSION = AdmissionTerms()
-
-
-def secret_terms(authority: str) -> AdmissionTerms:
-    """Return the terms by which peers are checked, given the key that a secret has seeded."""
-    return AdmissionTerms("secret", (authority,))
 
 
 class Invitation(msgspec.Struct, frozen=True, array_like=True, tag=1):

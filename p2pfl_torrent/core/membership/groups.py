@@ -12,8 +12,8 @@ from collections.abc import Iterator, Sequence
 from functools import lru_cache, partial
 from itertools import combinations, cycle
 
-from p2pfl_torrent.core.genesis import TopologyTerms
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.terms.genesis import TopologyTerms
 
 
 def count_groups(members: int, group_size: int) -> tuple[int, int]:

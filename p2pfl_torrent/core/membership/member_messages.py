@@ -13,13 +13,6 @@ import msgspec
 
 from p2pfl_torrent.core.decoding import decode_remote, prepared
 from p2pfl_torrent.core.errors import RemoteProtocolError
-from p2pfl_torrent.core.genesis import (
-    MAX_GENESIS_BYTES,
-    Genesis,
-    Terms,
-    decode_terms,
-    encode_terms,
-)
 from p2pfl_torrent.core.membership.member_table import MAX_MEMBERS, MAX_WITNESSES, MemberTable
 from p2pfl_torrent.core.membership.statements import (
     ACTIVE,
@@ -28,7 +21,14 @@ from p2pfl_torrent.core.membership.statements import (
     MAX_BATCH_BYTES,
 )
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.revision import REVISION
+from p2pfl_torrent.core.terms.genesis import (
+    MAX_GENESIS_BYTES,
+    Genesis,
+    Terms,
+    decode_terms,
+    encode_terms,
+)
+from p2pfl_torrent.core.terms.revision import REVISION
 from p2pfl_torrent.core.transfer.manifest import Hash
 from p2pfl_torrent.core.transfer.messages import MAX_RECORD_BYTES
 

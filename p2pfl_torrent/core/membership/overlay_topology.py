@@ -17,7 +17,6 @@ from functools import lru_cache
 from msgspec.structs import replace
 
 from p2pfl_torrent.core.errors import ConfigError
-from p2pfl_torrent.core.genesis import Terms, TopologyTerms
 from p2pfl_torrent.core.membership.groups import form_groups
 from p2pfl_torrent.core.membership.member_table import MAX_MEMBERS
 from p2pfl_torrent.core.membership.registered_topologies import (
@@ -29,6 +28,7 @@ from p2pfl_torrent.core.membership.registered_topologies import (
     misordered_nodes,
 )
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.terms.genesis import Terms, TopologyTerms
 from p2pfl_torrent.wording import suggest
 
 MESH_WINDOW = 8  # positions on a hash ring searched for a missing edge: nearly always enough

@@ -14,8 +14,8 @@ from functools import lru_cache
 from typing import Any, Protocol, runtime_checkable
 
 from p2pfl_torrent.core.errors import ConfigError, quoted
-from p2pfl_torrent.core.topology_names import BUILT_IN
-from p2pfl_torrent.core.user_input import match_word
+from p2pfl_torrent.core.parsing.user_input import match_word
+from p2pfl_torrent.core.terms.topology_names import BUILT_IN
 
 MAX_NAME = 64  # characters of a topology's name, which appears in the genesis and in logs
 

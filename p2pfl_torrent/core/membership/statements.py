@@ -19,8 +19,9 @@ import msgspec
 
 from p2pfl_torrent.core.decoding import MALFORMED, prepared
 from p2pfl_torrent.core.errors import LocalProtocolError, RemoteProtocolError
-from p2pfl_torrent.core.membership.credentials import MAX_CREDENTIAL_BYTES, Name
+from p2pfl_torrent.core.membership.credentials import MAX_CREDENTIAL_BYTES
 from p2pfl_torrent.core.peers import PeerId, Sign, Verify
+from p2pfl_torrent.core.terms.admission_terms import Name
 from p2pfl_torrent.core.transfer.manifest import MAX_ROUND, MAX_SIGNATURE_BYTES, Hash
 from p2pfl_torrent.core.transfer.messages import MAX_RECORD_BYTES
 

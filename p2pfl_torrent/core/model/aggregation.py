@@ -46,7 +46,7 @@ from p2pfl_torrent.core.model.tiles import (
     map_tiles,
     write_rounded,
 )
-from p2pfl_torrent.core.transfer.manifest import UpdateId
+from p2pfl_torrent.core.model.update_id import UpdateId
 
 MATRIX = 1 << 21  # elements given to ``Aggregator.combine`` at a time: 16 MiB of float64
 MAX_WEIGHT = float(1 << 53)  # largest num_samples; its product with any float32 fits into float64

@@ -15,8 +15,8 @@ from p2pfl_torrent.core.model.chunking import ChunkLayout, Layout
 from p2pfl_torrent.core.model.slice_files import Prefixes
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, Role, TensorSpec
 from p2pfl_torrent.core.model.tiles import TILE, all_finite, as_floats, map_tiles, widened
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.transfer.manifest import UpdateId
 
 ChunkReader = Callable[[UpdateId, int], bytes | memoryview]
 """(update, chunk) -> the chunk's file, mapped into memory."""

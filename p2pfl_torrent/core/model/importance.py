@@ -347,3 +347,12 @@ class TrainingPhaseDetector:
         is_late = self.phase == "late"
         change = f"less than {self._slow:.1%}" if is_late else f"more than {2 * self._slow:.1%}"
         return f"the loss fell by {change} a round, {self._patience} times in a row"
+
+
+def importance_factor(rank: int, total: int) -> float:
+    """The factor on a chunk's weight: 2 (rank + 1) / (total + 1).
+
+    Rank 0 is the least important of ``total`` chunks. The factors of an update are 1 on average, so
+    no owner gains weight over the whole model.
+    """
+    return 2.0 * (rank + 1) / (total + 1)

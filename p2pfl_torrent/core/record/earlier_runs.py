@@ -10,8 +10,8 @@ import msgspec
 
 from p2pfl_torrent.core.decoding import MALFORMED, prepared
 from p2pfl_torrent.core.errors import RemoteProtocolError
-from p2pfl_torrent.core.genesis import Genesis, PreviousRun, decode_genesis
 from p2pfl_torrent.core.record.entries import SignedEntry
+from p2pfl_torrent.core.terms.genesis import Genesis, PreviousRun, decode_genesis
 
 PROTOCOL_ID = "/p2pfl-torrent/earlier-runs/1.0.0"
 PART_BYTES = 1 << 18  # of a record in one response

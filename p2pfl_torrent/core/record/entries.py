@@ -11,9 +11,9 @@ from p2pfl_torrent.core.membership.member_table import MAX_MEMBERS
 from p2pfl_torrent.core.model.adam_correction import SIZES
 from p2pfl_torrent.core.model.control_variates import CONTROL_SUFFIX, SHARES
 from p2pfl_torrent.core.model.server_optimizers import STATE_SUFFIXES
+from p2pfl_torrent.core.model.shared_metrics import MAX_METRIC_NAME, MAX_METRICS, METRIC_TENSORS
 from p2pfl_torrent.core.model.tensors import ModelSpec
 from p2pfl_torrent.core.peers import MAX_PEER_ID, PeerId
-from p2pfl_torrent.core.shared_metrics import MAX_METRIC_NAME, MAX_METRICS, METRIC_TENSORS
 from p2pfl_torrent.core.transfer.manifest import MAX_ROUND, Hash
 
 DOMAIN = b"p2pfl-torrent record v1\x00"

@@ -7,12 +7,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
-from p2pfl_torrent.core.genesis import Genesis
+from p2pfl_torrent.core.membership.poll import Poll
 from p2pfl_torrent.core.model.aggregators import AVERAGING
 from p2pfl_torrent.core.peers import PeerId, Verify
-from p2pfl_torrent.core.poll import Poll
 from p2pfl_torrent.core.record.entries import SignedEntry, signed_bytes
 from p2pfl_torrent.core.record.record import check_entry
+from p2pfl_torrent.core.terms.genesis import Genesis
 
 
 @dataclass(frozen=True, slots=True)

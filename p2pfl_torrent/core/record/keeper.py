@@ -11,9 +11,11 @@ import msgspec
 from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.core.exchange.exchange_events import CloseRound
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
+from p2pfl_torrent.core.lifecycle.model_votes import MAX_ASKED
 from p2pfl_torrent.core.membership.member_table import MAX_MEMBERS
+from p2pfl_torrent.core.membership.requests import Requests
+from p2pfl_torrent.core.model.shared_metrics import read_standing
 from p2pfl_torrent.core.model.tensors import model_hash
-from p2pfl_torrent.core.model_votes import MAX_ASKED
 from p2pfl_torrent.core.peers import PeerId, Verify
 from p2pfl_torrent.core.record.entries import (
     Entry,
@@ -24,12 +26,10 @@ from p2pfl_torrent.core.record.entries import (
 )
 from p2pfl_torrent.core.record.record import Archive, Record
 from p2pfl_torrent.core.record.sync import Sync, decode_sync, first_request, reply_to
-from p2pfl_torrent.core.requests import Requests
 from p2pfl_torrent.core.round.context import Context
 from p2pfl_torrent.core.round.round_merger import MergedRound
 from p2pfl_torrent.core.round_report import RoundReport, account_of
 from p2pfl_torrent.core.routes.reduce.forwarding import followers
-from p2pfl_torrent.core.shared_metrics import read_standing
 
 FIRST_PAUSE, MAX_PAUSE = 10.0, 120.0  # seconds between two merges; it doubles while nothing is new
 REQUEST_SECONDS = 60.0  # for one response, which shares a slow link with chunks

@@ -11,7 +11,6 @@ import msgspec
 
 from p2pfl_torrent.core.decoding import MALFORMED, prepared
 from p2pfl_torrent.core.errors import P2PFLError, RemoteProtocolError, quoted
-from p2pfl_torrent.core.genesis import Genesis, decode_genesis
 from p2pfl_torrent.core.model.tensors import (
     DTYPE_NAMES,
     Arrays,
@@ -29,6 +28,7 @@ from p2pfl_torrent.core.record.entries import (
     SignedEntry,
 )
 from p2pfl_torrent.core.record.history import RecordedRun, read_history, signers_of
+from p2pfl_torrent.core.terms.genesis import Genesis, decode_genesis
 from p2pfl_torrent.core.transfer.manifest import Hash
 
 MAGIC = b"p2pfl-torrent record 1\n"

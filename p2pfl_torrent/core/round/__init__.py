@@ -8,10 +8,10 @@
     overlapped_rounds  trains the next round during the exchange
     update_maker       protect: clips and adds noise; then has the update encoded, and signs it
     encoders           encode: makes the files of an update, with the codec or with masks
+    chunk_sources      which versions of each chunk are averaged, and with what weights
     round_merger       combine and step: averages what the route has delivered
-    hand_in            keeps weights that are too late for a later round
-    hand_in_ahead      publishes them in that round, if its start cannot be downloaded in time
     carry_over         carries changes that missed the average into the next round
+    arithmetic_check   checks that this machine computes the same bits as all others
     arithmetic_faults  reports another result than the other members have got from a seal
     reports            the report of a round
     plan               what the swarm's settings mean for these stages

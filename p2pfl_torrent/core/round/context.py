@@ -10,11 +10,12 @@ from typing import Protocol, TypeVar
 from p2pfl_torrent.core.model.chunking import TensorSlice
 from p2pfl_torrent.core.model.server_optimizers import SliceWriter
 from p2pfl_torrent.core.model.tensors import Arrays, ModelSpec
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId, Sign
 from p2pfl_torrent.core.round.plan import Plan
 from p2pfl_torrent.core.secure_sums.secure_rounds import SecureRounds
 from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk
-from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
+from p2pfl_torrent.core.transfer.manifest import Manifest
 from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry
 from p2pfl_torrent.core.user_events import PeerEvent
 

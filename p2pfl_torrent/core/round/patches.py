@@ -18,10 +18,10 @@ from p2pfl_torrent.core.model.aggregation import AggregationPlan
 from p2pfl_torrent.core.model.aggregators import FEDAVG
 from p2pfl_torrent.core.model.server_optimizers import SliceWriter
 from p2pfl_torrent.core.model.tensors import Arrays
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.context import File
 from p2pfl_torrent.core.round.plan import Plan
-from p2pfl_torrent.core.transfer.manifest import UpdateId
 
 MAX_PATCHES = 64  # that a peer keeps, and that one response lists
 HEADER = struct.Struct("!8s32s32s")  # _MAGIC, the hash of the start, the hash of the result

@@ -7,13 +7,13 @@ from dataclasses import dataclass, replace
 
 import msgspec
 
-from p2pfl_torrent.core.genesis import Genesis, Terms
 from p2pfl_torrent.core.model.aggregators import Aggregator, make_aggregator
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.control_variates import without_controls
 from p2pfl_torrent.core.model.server_optimizers import state_spec
 from p2pfl_torrent.core.model.tensors import ModelSpec
 from p2pfl_torrent.core.routes import MODES
+from p2pfl_torrent.core.terms.genesis import Genesis, Terms
 
 KEPT_CHECKPOINTS = 3  # the current start weights, and two more that others may be fetching
 
@@ -84,6 +84,15 @@ class Plan:
             or self.steps_from_start
             or bool(self.layout.spec.frozen)
         )
+
+    @property
+    def can_publish_ahead(self) -> bool:
+        """Whether a peer can add to the common model in a round whose start it lacks.
+
+        Noise, metrics and control variates are made from the start of their own round.
+        """
+        has_only_weights = self.layout.spec == self.model and self.terms.metrics is None
+        return has_only_weights and self.has_common_model and not self.hides_updates
 
     @property
     def kept_checkpoints(self) -> int:

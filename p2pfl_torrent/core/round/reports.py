@@ -12,12 +12,12 @@ from p2pfl_torrent.core.lifecycle.runtime import TakenState
 from p2pfl_torrent.core.model.chunk_files import files_of
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.depths import EXACT
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.context import Context
 from p2pfl_torrent.core.round.round_merger import MergedRound, is_exact
 from p2pfl_torrent.core.round_account import OwnerReport
 from p2pfl_torrent.core.round_report import TAKEN, RoundReport, report_without_merging
-from p2pfl_torrent.core.transfer.manifest import UpdateId
 
 
 class RoundReporter:

@@ -6,12 +6,12 @@ Each implements ``core.exchange.route.Route``. To add one, see docs/contributing
 from __future__ import annotations
 
 from p2pfl_torrent.core.exchange.route import Route
-from p2pfl_torrent.core.genesis import Terms
 from p2pfl_torrent.core.routes.everybody import EverybodyRoute
 from p2pfl_torrent.core.routes.neighbours import FragmentRoute, NeighbourRoute
 from p2pfl_torrent.core.routes.reduce.committee_route import CommitteeRoute
 from p2pfl_torrent.core.routes.reduce.group_route import GroupRoute
 from p2pfl_torrent.core.routes.swarm import SwarmRoute
+from p2pfl_torrent.core.terms.genesis import Terms
 
 MODES: dict[str, type[Route]] = {
     "swarm": SwarmRoute,

@@ -23,10 +23,11 @@ from p2pfl_torrent.core.membership.overlay_topology import (
     connected_neighbours,
     round_overlay,
 )
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.chunk_order import Stripes
-from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
+from p2pfl_torrent.core.transfer.manifest import Manifest
 from p2pfl_torrent.core.transfer.messages import ManifestData
 from p2pfl_torrent.core.transfer.picker import Picker
 from p2pfl_torrent.core.transfer.transfer_effects import TransferEffect

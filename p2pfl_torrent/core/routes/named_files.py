@@ -7,10 +7,10 @@ from functools import partial
 from p2pfl_torrent.core.exchange.exchange_events import Contribution
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
 from p2pfl_torrent.core.membership.activity import short_id
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.seals.seal import SignedSeal
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
-from p2pfl_torrent.core.transfer.manifest import UpdateId
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
 
 

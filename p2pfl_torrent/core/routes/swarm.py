@@ -9,7 +9,6 @@ from dataclasses import replace
 import msgspec
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
-from p2pfl_torrent.core.exchange.delivery_times import DeliveryTimes
 from p2pfl_torrent.core.exchange.exchange_events import ExchangeEffect
 from p2pfl_torrent.core.exchange.exchange_state import KEPT_ROUNDS, ExchangeState
 from p2pfl_torrent.core.exchange.round_closing import RoundProgress
@@ -17,6 +16,7 @@ from p2pfl_torrent.core.exchange.route import OfferedFiles
 from p2pfl_torrent.core.exchange.sealing import Sealing
 from p2pfl_torrent.core.membership.activity import short_id
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.routes.delivery_times import DeliveryTimes
 from p2pfl_torrent.core.routes.everybody import EverybodyRoute
 from p2pfl_torrent.core.routes.named_files import NamedFiles
 from p2pfl_torrent.core.routes.naming import Naming

@@ -10,8 +10,8 @@ from enum import Enum
 from msgspec.structs import replace
 
 from p2pfl_torrent.core.membership.activity import short_id
+from p2pfl_torrent.core.membership.poll import Poll
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.poll import Poll
 from p2pfl_torrent.core.seals.forks import supporters
 from p2pfl_torrent.core.seals.known_seals import NEAR_ROUNDS, KnownSeals
 from p2pfl_torrent.core.seals.seal import NO_SEAL, NamedUpdate, Reason, Seal, SignedSeal, make_seal

@@ -16,9 +16,10 @@ from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import NamedTuple
 
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
-from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
+from p2pfl_torrent.core.transfer.manifest import Manifest
 from p2pfl_torrent.core.transfer.messages import (
     MAX_HAVE,
     Availability,

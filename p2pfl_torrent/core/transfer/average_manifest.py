@@ -16,6 +16,7 @@ from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.depths import EXACT, MIN_AVERAGE_DEPTH, shallowest_depth
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId, Sign, Verify
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import (
@@ -31,7 +32,6 @@ from p2pfl_torrent.core.transfer.manifest import (
     ManifestHeader,
     SignedHeader,
     SparseEntries,
-    UpdateId,
     block_hashes,
     decode_canonical,
     decode_manifest,

@@ -22,9 +22,10 @@ from enum import Enum, auto
 from heapq import heapify, heappop, heappush, heapreplace
 from typing import NamedTuple
 
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
-from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
+from p2pfl_torrent.core.transfer.manifest import Manifest
 from p2pfl_torrent.core.transfer.missing_chunks import MissingChunks
 from p2pfl_torrent.core.transfer.request_pipeline import ChunkKey, PickerPolicy
 

@@ -15,7 +15,7 @@ from enum import IntEnum
 from functools import cached_property
 from itertools import cycle
 from types import MappingProxyType
-from typing import Annotated, NamedTuple, NewType, Protocol, TypeVar, overload
+from typing import Annotated, NamedTuple, Protocol, TypeVar, overload
 
 import msgspec
 from blake3 import blake3
@@ -24,6 +24,7 @@ from p2pfl_torrent.core.decoding import MALFORMED, decode_remote, prepared
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.model.chunking import Layout, TensorSlice
 from p2pfl_torrent.core.model.depths import EXACT
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import MAX_PEER_ID, PeerId, Sign, Verify
 
 VERSION = 2
@@ -33,9 +34,6 @@ MAX_HEADER_BYTES = 512  # a header has about 220
 MAX_COMPRESSION = 64  # the longest name has some 30 characters
 MAX_SIGNATURE_BYTES = 512  # Ed25519 needs 64, RSA-4096 would need 512
 SIGNING_CONTEXT = b"p2pfl-torrent manifest v2\x00"
-
-UpdateId = NewType("UpdateId", bytes)
-"""Identifies an update: the SHA-256 of its manifest's header."""
 
 Depths = Mapping[UpdateId, int]
 """The depths with which updates count in the average of a chunk; those left out are exact."""

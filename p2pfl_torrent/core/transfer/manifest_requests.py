@@ -13,9 +13,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
-from p2pfl_torrent.core.transfer.manifest import UpdateId
 
 MAX_OFFERS = 4096  # unknown updates announced by one peer: those of 1024 members in 4 rounds. Since
 # a peer announces each chunk once, what exceeds this is unknown until it connects again

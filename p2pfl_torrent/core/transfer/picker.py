@@ -26,11 +26,12 @@ from dataclasses import dataclass, field
 from functools import partial as bind
 
 from p2pfl_torrent.core.model.chunking import Layout
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.chunk_order import ChunkHeaps, ChunkOrder, Risk, Stripes
 from p2pfl_torrent.core.transfer.endgame import Endgame
-from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
+from p2pfl_torrent.core.transfer.manifest import Manifest
 from p2pfl_torrent.core.transfer.messages import (
     REJECT_BUSY,
     REJECT_MISSING,

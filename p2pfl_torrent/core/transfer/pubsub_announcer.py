@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable, Set
 
 from msgspec.structs import replace
 
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.announcer import (
     FLUSH_INTERVAL,
@@ -27,7 +28,7 @@ from p2pfl_torrent.core.transfer.announcer import (
     held_chunks,
 )
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
-from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId, encode_header_gossip
+from p2pfl_torrent.core.transfer.manifest import Manifest, encode_header_gossip
 from p2pfl_torrent.core.transfer.messages import Availability, encode_availability_gossip
 from p2pfl_torrent.core.transfer.transfer_effects import (
     PublishAvailability,

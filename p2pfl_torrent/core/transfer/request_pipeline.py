@@ -9,8 +9,8 @@ from dataclasses import dataclass
 import msgspec
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.transfer.manifest import UpdateId
 from p2pfl_torrent.core.transfer.messages import MAX_REQUEST_BYTES, REQUEST_NUMBERS
 
 ChunkKey = tuple[UpdateId, int]

@@ -11,9 +11,10 @@ import math
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
-from p2pfl_torrent.core.transfer.manifest import Manifest, SignedHeader, UpdateId
+from p2pfl_torrent.core.transfer.manifest import Manifest, SignedHeader
 
 
 @dataclass(slots=True)

@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.lifecycle.wait_reports import Pending
+from p2pfl_torrent.core.membership.requests import Requests
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.requests import Requests
 from p2pfl_torrent.core.value_sums import exact
 from p2pfl_torrent.core.value_sums import messages as m
 from p2pfl_torrent.core.value_sums.attendance import MAX_PAUSE, SumAttendance

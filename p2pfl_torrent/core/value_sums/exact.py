@@ -14,7 +14,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pfl_torrent.core.errors import SumError, quoted
-from p2pfl_torrent.core.user_input import is_printable_name
+from p2pfl_torrent.core.parsing.user_input import is_printable_name
 from p2pfl_torrent.core.value_sums.messages import (
     MAX_DIMENSIONS,
     MAX_NAME,

@@ -8,8 +8,8 @@ from collections.abc import Mapping
 
 import msgspec
 
+from p2pfl_torrent.core.membership.poll import Poll
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.poll import Poll
 from p2pfl_torrent.core.value_sums import exact
 from p2pfl_torrent.core.value_sums import messages as m
 from p2pfl_torrent.core.value_sums.places import HASH_BYTES, Fingerprint, Origin, Place

@@ -14,8 +14,8 @@ from p2pfl_torrent.core.errors import RemoteProtocolError, SumError, shorten
 from p2pfl_torrent.core.exchange.waiting import Goal, transfer_seconds
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.membership.activity import Task
+from p2pfl_torrent.core.membership.requests import Requests
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.requests import Requests
 from p2pfl_torrent.core.user_events import ScoresShown, WarningIssued
 from p2pfl_torrent.core.value_sums import exact
 from p2pfl_torrent.core.value_sums import messages as m

@@ -13,7 +13,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pfl_torrent.core.errors import ConfigError, quoted
-from p2pfl_torrent.core.user_input import match_word
+from p2pfl_torrent.core.parsing.user_input import match_word
 
 Indices = npt.NDArray[np.int64]
 

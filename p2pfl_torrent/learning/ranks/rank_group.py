@@ -18,8 +18,8 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
-from p2pfl_torrent.core.backoff import doubling_pauses
 from p2pfl_torrent.core.errors import ConfigError, P2PFLError, shorten
+from p2pfl_torrent.core.lifecycle.backoff import doubling_pauses
 from p2pfl_torrent.core.model.tensors import Array
 
 # The swarm has deadlines of its own, and a rank that dies closes its connections.

@@ -25,8 +25,8 @@ from p2pfl_torrent.core.agreement.messages import Name, Result
 from p2pfl_torrent.core.agreement.names import in_order
 from p2pfl_torrent.core.agreement.table import Statistics
 from p2pfl_torrent.core.errors import ConfigError, P2PFLError, SumError, quoted
+from p2pfl_torrent.core.parsing.user_input import is_sequence
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.user_input import is_sequence
 from p2pfl_torrent.core.value_sums.exact import unpack
 from p2pfl_torrent.learning.ranks.rank_group import RankGroup, count_ranks
 from p2pfl_torrent.learning.state import Module

@@ -17,13 +17,6 @@ from msgspec.structs import replace
 from p2pfl_torrent.config.swarm_terms import admission_terms
 from p2pfl_torrent.core.agreement.messages import meeting_terms
 from p2pfl_torrent.core.errors import JoinError, RemoteProtocolError
-from p2pfl_torrent.core.genesis import (
-    Genesis,
-    Terms,
-    decode_terms,
-    encode_terms,
-)
-from p2pfl_torrent.core.meanings import AGREED
 from p2pfl_torrent.core.membership.member_messages import (
     Join,
     MemberRequest,
@@ -36,6 +29,13 @@ from p2pfl_torrent.core.membership.member_messages import (
 from p2pfl_torrent.core.membership.member_table import MemberTable
 from p2pfl_torrent.core.membership.statements import LEFT
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.terms.genesis import (
+    Genesis,
+    Terms,
+    decode_terms,
+    encode_terms,
+)
+from p2pfl_torrent.core.terms.meanings import AGREED
 from p2pfl_torrent.drivers.interfaces import EdgeClosedError
 from p2pfl_torrent.peer.joining.earlier_swarm import joining_request, read_members
 from p2pfl_torrent.peer.node.local_peer import LocalPeer

@@ -10,13 +10,13 @@ import trio
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.agreement import messages
 from p2pfl_torrent.core.agreement.messages import Ask, Declined, Present, Result, Status, is_meeting
-from p2pfl_torrent.core.backoff import doubling_pauses
 from p2pfl_torrent.core.errors import JoinError, P2PFLError, SumError
-from p2pfl_torrent.core.genesis import decode_terms
+from p2pfl_torrent.core.lifecycle.backoff import doubling_pauses
 from p2pfl_torrent.core.lifecycle.gathering import LATER_REMINDER
 from p2pfl_torrent.core.membership import member_messages
 from p2pfl_torrent.core.membership.member_table import MAX_MEMBERS
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.terms.genesis import decode_terms
 from p2pfl_torrent.overlay.identity import is_peer_id
 from p2pfl_torrent.peer.agreement.collecting import Attempt, Contribution
 from p2pfl_torrent.peer.agreement.directory import CALL_AGREE, Directory

@@ -7,9 +7,9 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 
 from p2pfl_torrent.core.errors import P2PFLError
+from p2pfl_torrent.core.membership.site_table import SiteFacts
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.site_table import SiteFacts
 from p2pfl_torrent.core.user_events import Left
 from p2pfl_torrent.peer.node.local_peer import LocalPeer
 from p2pfl_torrent.peer.outputs.run_outputs import export_metrics, record_run

@@ -16,8 +16,8 @@ from p2pfl_torrent.core.agreement.mistakes import table_warnings
 from p2pfl_torrent.core.agreement.names import are_similar
 from p2pfl_torrent.core.agreement.table import Statistics
 from p2pfl_torrent.core.errors import ConfigError, SumError, quoted
-from p2pfl_torrent.core.meanings import AGREED, START_AGAIN
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.terms.meanings import AGREED, START_AGAIN
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.peer.agreement.collecting import Contribution
 from p2pfl_torrent.peer.agreement.meeting import Meeting

@@ -12,10 +12,10 @@ import msgspec
 from blake3 import blake3
 
 from p2pfl_torrent.core.errors import ConfigError, P2PFLError
-from p2pfl_torrent.core.genesis import Terms
 from p2pfl_torrent.core.model.chunking import safetensors_header
+from p2pfl_torrent.core.model.shared_metrics import Standing, read_standing, sites_without_score
 from p2pfl_torrent.core.model.tensors import FILE_DTYPES, FROZEN_HASH, Arrays, array_bytes
-from p2pfl_torrent.core.shared_metrics import Standing, read_standing, sites_without_score
+from p2pfl_torrent.core.terms.genesis import Terms
 from p2pfl_torrent.learning.export.base_files import WHOLE_FILE, BaseFiles
 from p2pfl_torrent.peer.export.exported_tensors import (
     ADAPTER_FILE,

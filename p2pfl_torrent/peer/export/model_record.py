@@ -13,7 +13,6 @@ from blake3 import blake3
 from safetensors import SafetensorError, deserialize
 
 from p2pfl_torrent.core.errors import P2PFLError
-from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.model.tensors import FILE_DTYPES, Array, Arrays, ModelSpec, model_hash
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.record.earlier_runs import follow_chain
@@ -28,6 +27,7 @@ from p2pfl_torrent.core.record.record_file import (
     seal,
     verify_model,
 )
+from p2pfl_torrent.core.terms.genesis import Genesis
 from p2pfl_torrent.overlay.identity import Identity, is_signed_by
 from p2pfl_torrent.peer.node.site_key import KEY_FILE
 from p2pfl_torrent.store.record_files import EarlierRecords, RecordLog

@@ -9,9 +9,9 @@ from msgspec.structs import replace
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.agreement.messages import Declined, Fetch, Request, Response, Result
 from p2pfl_torrent.core.errors import ConfigError
-from p2pfl_torrent.core.meanings import AGREED
 from p2pfl_torrent.core.model.tensors import ModelSpec
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.terms.meanings import AGREED
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.peer.node.agreement_requests import serve
 from p2pfl_torrent.peer.node.local_peer import LocalPeer

@@ -12,7 +12,6 @@ from contextlib import suppress
 import trio
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
-from p2pfl_torrent.core.genesis import Genesis, decode_genesis, encode_terms
 from p2pfl_torrent.core.membership.member_messages import (
     PROTOCOL_ID,
     Alive,
@@ -26,6 +25,7 @@ from p2pfl_torrent.core.membership.member_messages import (
 from p2pfl_torrent.core.membership.member_table import MemberTable
 from p2pfl_torrent.core.membership.statements import JOINING, encode_batch, sign_record
 from p2pfl_torrent.core.peers import PeerId, is_hidden
+from p2pfl_torrent.core.terms.genesis import Genesis, decode_genesis, encode_terms
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.drivers.interfaces import EdgeClosedError, NotAdmittedError
 from p2pfl_torrent.overlay.addresses import is_loopback

@@ -9,8 +9,8 @@ import trio
 from p2pfl_torrent.config import PeerConfig, SiteNames
 from p2pfl_torrent.config.open_keys import is_given
 from p2pfl_torrent.core.errors import JoinError
-from p2pfl_torrent.core.genesis import RoundTerms
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.terms.genesis import RoundTerms
 from p2pfl_torrent.core.user_events import PeerEvent, WaitingForMembers
 from p2pfl_torrent.peer.node.swarm_discovery import (
     LONGEST_PAUSE,

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import trio
 
-from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.peers import CIRCUIT, is_hidden, relays_in
+from p2pfl_torrent.core.terms.genesis import Genesis
 from p2pfl_torrent.overlay.addresses import ip_of, is_loopback, local_interfaces
 from p2pfl_torrent.overlay.connection.dialing import MAX_ADDRESSES, OTHER_KEY, DialError
 from p2pfl_torrent.overlay.host import Host, open_host

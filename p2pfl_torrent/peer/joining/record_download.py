@@ -7,8 +7,8 @@ from contextlib import suppress
 
 import trio
 
-from p2pfl_torrent.core.backoff import doubling_pauses
-from p2pfl_torrent.core.genesis import Genesis
+from p2pfl_torrent.core.lifecycle.backoff import doubling_pauses
+from p2pfl_torrent.core.membership.requests import Requests
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.record.earlier_runs import (
     MAX_CHAIN_BYTES,
@@ -20,7 +20,7 @@ from p2pfl_torrent.core.record.earlier_runs import (
     follow_chain,
 )
 from p2pfl_torrent.core.record.keeper import FIRST_PAUSE, REQUEST_SECONDS
-from p2pfl_torrent.core.requests import Requests
+from p2pfl_torrent.core.terms.genesis import Genesis
 from p2pfl_torrent.store import StoreError
 from p2pfl_torrent.store.record_files import EarlierRecords
 

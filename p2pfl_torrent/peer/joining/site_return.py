@@ -16,7 +16,7 @@ import msgspec
 
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.errors import ConfigError
-from p2pfl_torrent.core.genesis import Genesis
+from p2pfl_torrent.core.terms.genesis import Genesis
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.overlay.identity import Identity, IdentityError
 from p2pfl_torrent.peer.joining.earlier_swarm import EarlierSwarm

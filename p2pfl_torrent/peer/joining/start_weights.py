@@ -10,10 +10,10 @@ from msgspec.structs import replace
 
 from p2pfl_torrent.config import PeerConfig, SiteNames
 from p2pfl_torrent.core.errors import ConfigError, JoinError
-from p2pfl_torrent.core.genesis import Genesis, PreviousRun
 from p2pfl_torrent.core.model.chunking_by_architecture import Architecture
+from p2pfl_torrent.core.model.shared_metrics import BEST_ROUND, BEST_VALUE, MEANS
 from p2pfl_torrent.core.model.tensors import Array, ModelSpec, model_hash
-from p2pfl_torrent.core.shared_metrics import BEST_ROUND, BEST_VALUE, MEANS
+from p2pfl_torrent.core.terms.genesis import Genesis, PreviousRun
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.peer.joining.swarm_setup import SwarmSetup
 from p2pfl_torrent.peer.node.local_peer import LocalPeer

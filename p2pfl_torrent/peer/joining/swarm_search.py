@@ -23,15 +23,6 @@ from p2pfl_torrent.config.stored_runs import adopt_join_timeout
 from p2pfl_torrent.config.swarm_terms import swarm_terms
 from p2pfl_torrent.config.term_differences import explain_stored_differences
 from p2pfl_torrent.core.errors import GenesisMismatchError, JoinError, RemoteProtocolError
-from p2pfl_torrent.core.genesis import (
-    Genesis,
-    PreviousRun,
-    Terms,
-    decode_genesis,
-    decode_terms,
-    encode_terms,
-)
-from p2pfl_torrent.core.meanings import not_compared, without_extra_state
 from p2pfl_torrent.core.membership.member_messages import (
     Join,
     MemberRequest,
@@ -43,6 +34,15 @@ from p2pfl_torrent.core.membership.member_messages import (
 from p2pfl_torrent.core.model.tensors import ModelSpec
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.plan import frozen_bits
+from p2pfl_torrent.core.terms.genesis import (
+    Genesis,
+    PreviousRun,
+    Terms,
+    decode_genesis,
+    decode_terms,
+    encode_terms,
+)
+from p2pfl_torrent.core.terms.meanings import not_compared, without_extra_state
 from p2pfl_torrent.core.user_events import StorageChanged, WarningIssued
 from p2pfl_torrent.drivers.interfaces import EdgeClosedError
 from p2pfl_torrent.overlay.host import Host

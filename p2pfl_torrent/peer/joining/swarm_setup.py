@@ -11,17 +11,17 @@ from p2pfl_torrent.config.auto_mode import adopt_choice
 from p2pfl_torrent.config.chunk_plan import NEW_RUN, RunRules, plan_layout
 from p2pfl_torrent.config.metric_settings import with_direction_of
 from p2pfl_torrent.config.swarm_terms import rules_of, swarm_terms
-from p2pfl_torrent.core.genesis import Terms, coarse_cut_of, uses_thresholds
-from p2pfl_torrent.core.meanings import adopt_meanings
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.chunking_by_architecture import Architecture
 from p2pfl_torrent.core.model.codecs import CODECS
 from p2pfl_torrent.core.model.server_optimizers import first_state, state_spec
+from p2pfl_torrent.core.model.shared_metrics import without_scorers
 from p2pfl_torrent.core.model.tensor_order import reorder_architecture, reorder_spec
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, model_hash
-from p2pfl_torrent.core.shared_metrics import without_scorers
-from p2pfl_torrent.core.user_input import normalize_name
+from p2pfl_torrent.core.parsing.user_input import normalize_name
+from p2pfl_torrent.core.terms.genesis import Terms, coarse_cut_of, uses_thresholds
+from p2pfl_torrent.core.terms.meanings import adopt_meanings
 
 
 @dataclass(frozen=True, slots=True)

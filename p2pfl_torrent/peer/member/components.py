@@ -18,7 +18,6 @@ from p2pfl_torrent.config.stored_runs import defaults_in_use
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
 from p2pfl_torrent.core.exchange.exchange_state import ExchangePolicy
-from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.lifecycle.gathering import RECENT_ROUNDS
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.lifecycle.own_activity import WorkSensor
@@ -28,6 +27,7 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.plan import needs_only_own_start
 from p2pfl_torrent.core.routes import MODES, route_of
 from p2pfl_torrent.core.secure_sums.secure_rounds import SecureRounds
+from p2pfl_torrent.core.terms.genesis import Genesis
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import Manifest
 from p2pfl_torrent.core.transfer.picker import PickerPolicy

@@ -11,8 +11,8 @@ from typing import ParamSpec, cast
 from p2pfl_torrent.config import ConfigSource, ConfigSources, PeerConfig, combine_sources
 from p2pfl_torrent.config.plain_names import PLAIN_NAMES
 from p2pfl_torrent.core.errors import ConfigError, UpdateError, quoted
-from p2pfl_torrent.core.number_conversion import as_float, as_int
-from p2pfl_torrent.core.user_input import is_sequence
+from p2pfl_torrent.core.parsing.number_conversion import as_float, as_int
+from p2pfl_torrent.core.parsing.user_input import is_sequence
 from p2pfl_torrent.peer.node.stored_settings import with_stored_settings
 from p2pfl_torrent.peer.outputs.error_output import print_errors_briefly
 from p2pfl_torrent.peer.outputs.event_logging import log

@@ -6,12 +6,8 @@ import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 
-from p2pfl_torrent.core.advice import FOR_ROUNDS
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
-from p2pfl_torrent.core.model.tensors import Array
-from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.round_report import RoundReport
-from p2pfl_torrent.core.shared_metrics import (
+from p2pfl_torrent.core.model.shared_metrics import (
     GRACE,
     MEANS,
     MIN_MASKED_SHARE,
@@ -23,6 +19,10 @@ from p2pfl_torrent.core.shared_metrics import (
     round_scorers,
     sites_without_score,
 )
+from p2pfl_torrent.core.model.tensors import Array
+from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.program.advice import FOR_ROUNDS
+from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.store import Checkpoints
 from p2pfl_torrent.wording import describe_unscored, named

@@ -10,13 +10,13 @@ import trio
 from msgspec.structs import replace
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
-from p2pfl_torrent.core.genesis import Genesis
+from p2pfl_torrent.core.lifecycle.model_votes import Claim
 from p2pfl_torrent.core.lifecycle.runtime import OwnState, TakenState
 from p2pfl_torrent.core.membership.activity import Activity
 from p2pfl_torrent.core.model.tensors import Array
-from p2pfl_torrent.core.model_votes import Claim
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round_report import TAKEN
+from p2pfl_torrent.core.terms.genesis import Genesis
 from p2pfl_torrent.core.user_events import PeerEvent, RoundStarted
 from p2pfl_torrent.peer.joining.swarm_setup import StartWeights
 from p2pfl_torrent.peer.network.swarm_connection import SwarmConnection

@@ -18,13 +18,14 @@ from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.waiting import transfer_seconds
 from p2pfl_torrent.core.model.server_optimizers import SliceWriter
 from p2pfl_torrent.core.model.tensors import Arrays, ModelSpec
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.context import File, FileParts
 from p2pfl_torrent.core.round.plan import Plan
 from p2pfl_torrent.core.round.round_merger import MergedRound
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk
-from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
+from p2pfl_torrent.core.transfer.manifest import Manifest
 from p2pfl_torrent.core.user_events import PeerEvent, WarningIssued
 from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver
 from p2pfl_torrent.learning.subnormals import call_with_subnormals

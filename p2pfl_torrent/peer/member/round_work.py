@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-from p2pfl_torrent.core.round.short_rounds import (
+from p2pfl_torrent.core.exchange.short_rounds import (
     Steps,
     SwarmProgress,
     is_due,

@@ -7,7 +7,6 @@ from dataclasses import replace
 from functools import partial
 
 from p2pfl_torrent.core.errors import ConfigError, RemoteProtocolError
-from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round_report import RoundReport
@@ -21,6 +20,7 @@ from p2pfl_torrent.core.secure_sums.sum_messages import (
     SumResponse,
     max_sum_message,
 )
+from p2pfl_torrent.core.terms.genesis import Genesis
 from p2pfl_torrent.drivers.interfaces import ByteStream, EdgeClosedError
 from p2pfl_torrent.drivers.sum_driver import SumDriver
 from p2pfl_torrent.learning.subnormals import call_with_subnormals

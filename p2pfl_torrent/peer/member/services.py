@@ -11,13 +11,13 @@ from p2pfl_torrent.config import SiteNames
 from p2pfl_torrent.core.errors import quoted, shorten
 from p2pfl_torrent.core.exchange.exchange_events import Tick
 from p2pfl_torrent.core.exchange.waiting import Reason
-from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.record import earlier_runs
 from p2pfl_torrent.core.record.keeper import RecordKeeper
 from p2pfl_torrent.core.record.sync import MAX_MESSAGE, PROTOCOL_ID
 from p2pfl_torrent.core.round.context import Context
+from p2pfl_torrent.core.terms.genesis import Genesis
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.core.value_sums import messages as sum_messages
 from p2pfl_torrent.core.value_sums.masking import Masking

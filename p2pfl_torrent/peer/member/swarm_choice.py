@@ -7,10 +7,10 @@ from collections.abc import Callable, Sequence
 import trio
 
 from p2pfl_torrent.core.errors import JoinError, RemoteProtocolError
-from p2pfl_torrent.core.genesis import Genesis
 from p2pfl_torrent.core.membership.member_messages import Welcome
 from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.terms.genesis import Genesis
 from p2pfl_torrent.core.user_events import (
     PeerDropped,
 )

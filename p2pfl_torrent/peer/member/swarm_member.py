@@ -12,6 +12,7 @@ from p2pfl_torrent.config.auto_mode import describe_choice
 from p2pfl_torrent.core.errors import JoinError
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.exchange_events import Tick
+from p2pfl_torrent.core.exchange.short_rounds import Steps, raised_weight
 from p2pfl_torrent.core.lifecycle.ending import CANCELLED, Ending
 from p2pfl_torrent.core.lifecycle.final_handover import FINAL_MODEL
 from p2pfl_torrent.core.lifecycle.join_procedure import JoinProcedure
@@ -27,7 +28,6 @@ from p2pfl_torrent.core.round.overlapped_rounds import OverlappedRounds, choose_
 from p2pfl_torrent.core.round.plan import make_plan
 from p2pfl_torrent.core.round.round_merger import MergedRound
 from p2pfl_torrent.core.round.round_runner import ExchangeResult, RoundRunner
-from p2pfl_torrent.core.round.short_rounds import Steps, raised_weight
 from p2pfl_torrent.core.round_report import RoundReport, with_context, with_scores_after
 from p2pfl_torrent.core.user_events import (
     Joined,

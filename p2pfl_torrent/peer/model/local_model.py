@@ -13,15 +13,15 @@ import msgspec
 import numpy as np
 
 from p2pfl_torrent.config import ChunkSection, PeerConfig, config_warnings
-from p2pfl_torrent.core.advice import FOR_ROUNDS
 from p2pfl_torrent.core.errors import ConfigError, P2PFLError, UpdateError, quoted, shorten
-from p2pfl_torrent.core.meanings import DATA_CLASSES, INHERITED, Compared
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunking_by_architecture import Architecture
 from p2pfl_torrent.core.model.own_tensors import own_part
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, model_hash
+from p2pfl_torrent.core.program.advice import FOR_ROUNDS
 from p2pfl_torrent.core.round.round_runner import ExchangeResult
 from p2pfl_torrent.core.round_report import RoundReport, with_scores_after
+from p2pfl_torrent.core.terms.meanings import DATA_CLASSES, INHERITED, Compared
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.learning.adapter_settings import adapter_kinds
 from p2pfl_torrent.learning.architecture import architecture_of

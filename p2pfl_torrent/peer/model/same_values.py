@@ -13,8 +13,8 @@ from typing import Any
 
 from p2pfl_torrent.config.own_values import remember
 from p2pfl_torrent.core.errors import ConfigError, quoted
-from p2pfl_torrent.core.meanings import DECLARED, FROM_MODEL, Compared
-from p2pfl_torrent.core.user_input import is_printable_name
+from p2pfl_torrent.core.parsing.user_input import is_printable_name
+from p2pfl_torrent.core.terms.meanings import DECLARED, FROM_MODEL, Compared
 
 MAX_ENTRIES, MAX_NAME = 16, 48
 MAX_TEXT = 72  # characters; a longer value is replaced by its hash

@@ -13,7 +13,8 @@ from typing import Any
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.config.own_values import remember_layer
 from p2pfl_torrent.core.errors import UpdateError
-from p2pfl_torrent.core.meanings import (
+from p2pfl_torrent.core.model.tensors import FROZEN_HASH, Array, ModelSpec
+from p2pfl_torrent.core.terms.meanings import (
     EXTRA_STATE_OF,
     FROZEN_HINT,
     INHERITED,
@@ -21,7 +22,6 @@ from p2pfl_torrent.core.meanings import (
     Compared,
     settings_of_other_adapters,
 )
-from p2pfl_torrent.core.model.tensors import FROZEN_HASH, Array, ModelSpec
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.learning.adapter_settings import adapter_settings, inactive_names
 from p2pfl_torrent.learning.export.peft_adapters import AdapterFile, adapter_files

@@ -8,8 +8,8 @@ from contextlib import suppress
 import trio
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
+from p2pfl_torrent.core.membership.requests import Answer, OnResponse
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.requests import Answer, OnResponse
 from p2pfl_torrent.drivers.interfaces import ByteStream, EdgeClosedError
 from p2pfl_torrent.overlay.host import Host
 from p2pfl_torrent.overlay.stream import Stream
@@ -19,7 +19,7 @@ from p2pfl_torrent.protocols.request_protocol import send_request, serve_request
 
 
 class MemberRequests:
-    """Implements ``core.requests.Requests``; see there for the methods.
+    """Implements ``core.membership.requests.Requests``; see there for the methods.
 
     Args:
         max_bytes: of a message.

@@ -37,9 +37,9 @@ from p2pfl_torrent.core.membership.credentials import (
     invitation_from_text,
     prove_listed,
     prove_secret,
-    secret_terms,
 )
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.terms.admission_terms import secret_terms
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.drivers.interfaces import EdgeClosedError, NotAdmittedError
 from p2pfl_torrent.overlay.host import Host, StreamHandler

@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 
 from p2pfl_torrent.config import PeerConfig, SiteNames
-from p2pfl_torrent.core.advice import FOR_ROUNDS
+from p2pfl_torrent.core.program.advice import FOR_ROUNDS
 from p2pfl_torrent.core.user_events import PeerEvent, RoundStarted, StorageChanged, WarningIssued
 from p2pfl_torrent.peer.outputs.event_logging import log_event
 from p2pfl_torrent.peer.outputs.user_warnings import UserWarnings

@@ -14,10 +14,10 @@ from p2pfl_torrent.config.term_differences import (
 )
 from p2pfl_torrent.core.agreement.messages import is_meeting
 from p2pfl_torrent.core.errors import RemoteProtocolError, shorten
-from p2pfl_torrent.core.genesis import Genesis, Terms, decode_genesis, decode_terms
-from p2pfl_torrent.core.meanings import AGREED
 from p2pfl_torrent.core.membership.member_messages import Join
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.terms.genesis import Genesis, Terms, decode_genesis, decode_terms
+from p2pfl_torrent.core.terms.meanings import AGREED
 from p2pfl_torrent.core.user_events import JoinRefused, PeerEvent, WaitingForMembers, WarningIssued
 from p2pfl_torrent.overlay.connection.dialing import OTHER_KEY
 from p2pfl_torrent.peer.node.event_feed import EventFeed

@@ -9,9 +9,9 @@ from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.config.stored_runs import defaults_in_use, with_defaults_of_run
 from p2pfl_torrent.config.swarm_secret import SECRET_VARIABLE, users_secret_in_variable
 from p2pfl_torrent.core.errors import ConfigError
-from p2pfl_torrent.core.genesis import Terms
-from p2pfl_torrent.core.step_plan import StepPlan
-from p2pfl_torrent.core.user_input import normalize_name
+from p2pfl_torrent.core.parsing.user_input import normalize_name
+from p2pfl_torrent.core.program.step_plan import StepPlan
+from p2pfl_torrent.core.terms.genesis import Terms
 from p2pfl_torrent.store import StoreError, load_genesis
 from p2pfl_torrent.store.restart_files import load_defaults, load_plans
 from p2pfl_torrent.store.stored_genesis import holds_open_run

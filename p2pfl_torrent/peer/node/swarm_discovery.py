@@ -13,7 +13,6 @@ from multiaddr import Multiaddr
 from p2pfl_torrent.config import explain_differences
 from p2pfl_torrent.config.swarm_secret import without_secret
 from p2pfl_torrent.config.term_differences import advise
-from p2pfl_torrent.core.backoff import doubling_pauses
 from p2pfl_torrent.core.errors import (
     ConfigError,
     GenesisMismatchError,
@@ -21,14 +20,8 @@ from p2pfl_torrent.core.errors import (
     RemoteProtocolError,
     quoted,
 )
-from p2pfl_torrent.core.genesis import (
-    Genesis,
-    Terms,
-    decode_genesis,
-    decode_terms,
-    encode_terms,
-)
-from p2pfl_torrent.core.meanings import AGREED
+from p2pfl_torrent.core.lifecycle.backoff import doubling_pauses
+from p2pfl_torrent.core.lifecycle.model_votes import MAX_ASKED
 from p2pfl_torrent.core.membership.member_messages import (
     MAX_REFUSAL,
     Join,
@@ -44,8 +37,15 @@ from p2pfl_torrent.core.membership.member_messages import (
 )
 from p2pfl_torrent.core.membership.member_table import MemberTable
 from p2pfl_torrent.core.membership.statements import LEFT
-from p2pfl_torrent.core.model_votes import MAX_ASKED
 from p2pfl_torrent.core.peers import CIRCUIT, PeerId
+from p2pfl_torrent.core.terms.genesis import (
+    Genesis,
+    Terms,
+    decode_genesis,
+    decode_terms,
+    encode_terms,
+)
+from p2pfl_torrent.core.terms.meanings import AGREED
 from p2pfl_torrent.drivers.interfaces import EdgeClosedError, NotAdmittedError
 from p2pfl_torrent.overlay.addresses import group_by_peer
 from p2pfl_torrent.overlay.connection.websocket_transport import with_tls

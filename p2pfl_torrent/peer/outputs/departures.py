@@ -8,12 +8,12 @@ from pathlib import Path
 import trio
 
 from p2pfl_torrent.config import PeerConfig
-from p2pfl_torrent.core.advice import FOR_ROUNDS, Advice
 from p2pfl_torrent.core.errors import ConfigError, UpdateError
 from p2pfl_torrent.core.lifecycle.ending import Ending
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.membership.statements import Farewell, read_farewell
 from p2pfl_torrent.core.peers import PeerId, is_hidden, lacks_relay
+from p2pfl_torrent.core.program.advice import FOR_ROUNDS, Advice
 from p2pfl_torrent.core.user_events import MemberChanged, WarningIssued
 from p2pfl_torrent.wording import duration
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 
-from p2pfl_torrent.core.advice import FOR_ROUNDS
-from p2pfl_torrent.core.genesis import RoundTerms
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.program.advice import FOR_ROUNDS
 from p2pfl_torrent.core.record.record import Record
 from p2pfl_torrent.core.round_account import Outcome, RoundAccount, combine
+from p2pfl_torrent.core.terms.genesis import RoundTerms
 from p2pfl_torrent.core.user_events import Participation, WarningIssued
 from p2pfl_torrent.wording import named
 

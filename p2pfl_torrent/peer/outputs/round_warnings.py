@@ -6,13 +6,13 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import replace
 
 from p2pfl_torrent.core.exchange.former_keys import FORMER_KEY
-from p2pfl_torrent.core.genesis import RoundTerms, Terms
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round_account import Outcome
 from p2pfl_torrent.core.round_report import TAKEN, RoundReport, account_of
 from p2pfl_torrent.core.routes import MODES
 from p2pfl_torrent.core.secure_sums.fixed_point import Rounding
+from p2pfl_torrent.core.terms.genesis import RoundTerms, Terms
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.wording import describe_unsummed, named, some_of
 

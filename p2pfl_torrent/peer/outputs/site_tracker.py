@@ -10,15 +10,15 @@ from dataclasses import replace
 
 from p2pfl_torrent.config import PeerConfig, SiteNames
 from p2pfl_torrent.core.adaptation.rules import SPREAD_SHARE
+from p2pfl_torrent.core.exchange.short_rounds import other_trainers
 from p2pfl_torrent.core.exchange.waiting import ABSENT, Goal, planning_seconds
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
+from p2pfl_torrent.core.membership.site_table import SiteFacts, site_rows, work_left
 from p2pfl_torrent.core.membership.statements import read_name
 from p2pfl_torrent.core.peer_statistics import SiteRow, SiteTable
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.record.record import Record
-from p2pfl_torrent.core.round.short_rounds import other_trainers
 from p2pfl_torrent.core.round_report import RoundReport
-from p2pfl_torrent.core.site_table import SiteFacts, site_rows, work_left
 from p2pfl_torrent.core.user_events import PeerEvent, SitesChanged
 from p2pfl_torrent.peer.outputs.participation import RoundCounts
 from p2pfl_torrent.wording import mean

@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
 from p2pfl_torrent.core.exchange.route import Route
+from p2pfl_torrent.core.exchange.short_rounds import MIN_STEPS, allowed_delay, other_trainers
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.round.short_rounds import MIN_STEPS, allowed_delay, other_trainers
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.user_events import SlowTraining, WarningIssued
 

@@ -12,8 +12,8 @@ from typing import Any, TypeVar
 from p2pfl_torrent.config import ConfigSources, PeerConfig
 from p2pfl_torrent.config.open_keys import with_rounds
 from p2pfl_torrent.core.errors import ConfigError, PeerStoppedError, SumError
+from p2pfl_torrent.core.exchange.short_rounds import Steps
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
-from p2pfl_torrent.core.round.short_rounds import Steps
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.value_sums.messages import Result
 from p2pfl_torrent.learning.optimizers import Optimizers

@@ -25,8 +25,8 @@ from p2pfl_torrent.core.membership.credentials import (
     sign_invitation,
     sign_revocation,
 )
+from p2pfl_torrent.core.parsing.user_input import normalize_name
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.user_input import normalize_name
 from p2pfl_torrent.drivers.interfaces import EdgeClosedError
 from p2pfl_torrent.overlay.connection.dialing import DialError
 from p2pfl_torrent.overlay.host import Host, open_host

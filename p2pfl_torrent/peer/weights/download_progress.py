@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 import trio
 
-from p2pfl_torrent.core.exchange.state_votes import MAX_EXTENSIONS
+from p2pfl_torrent.core.lifecycle.model_votes import MAX_EXTENSIONS
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.checkpoint_pieces import PIECE_UNIT
 from p2pfl_torrent.core.user_events import PeerEvent, StateProgress

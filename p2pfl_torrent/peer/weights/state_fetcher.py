@@ -22,15 +22,15 @@ from typing import TypeVar
 import trio
 
 from p2pfl_torrent.core.errors import DiskFullError, RemoteProtocolError
-from p2pfl_torrent.core.exchange.state_votes import (
+from p2pfl_torrent.core.lifecycle.model_votes import (
     ASK_PATIENCE,
     FINAL_PATIENCE,
+    MAX_ASKED,
     MAX_EXTENSIONS,
 )
 from p2pfl_torrent.core.model.chunking import Layout, checkpoint_layout, decode_plain_chunk
 from p2pfl_torrent.core.model.server_optimizers import SliceWriter
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, array_bytes, model_hash
-from p2pfl_torrent.core.model_votes import MAX_ASKED
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.patches import Patch
 from p2pfl_torrent.core.user_events import PeerEvent, StorageChanged

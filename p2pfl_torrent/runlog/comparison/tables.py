@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import astuple, replace
 
 from p2pfl_torrent import wording
-from p2pfl_torrent.core.user_input import parse_float
+from p2pfl_torrent.core.parsing.user_input import parse_float
 from p2pfl_torrent.runlog.comparison.site_scores import (
     OTHER,
     SiteScore,

@@ -11,7 +11,7 @@ from pathlib import Path
 from statistics import fmean, stdev
 
 from p2pfl_torrent.core.errors import ConfigError, quoted
-from p2pfl_torrent.core.user_input import match_word, parse_float, repair_text
+from p2pfl_torrent.core.parsing.user_input import match_word, parse_float, repair_text
 from p2pfl_torrent.runlog.fleet_files import NoRunError, read_run, read_varied
 from p2pfl_torrent.runlog.history.fleet import (
     ALONE,

@@ -9,9 +9,9 @@ from itertools import islice
 from statistics import fmean, median, median_low
 
 from p2pfl_torrent import wording
+from p2pfl_torrent.core.membership.site_table import FAULT_STATES
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round_account import Outcome, RoundAccount
-from p2pfl_torrent.core.site_table import FAULT_STATES
 from p2pfl_torrent.runlog.history.fleet import SERVER, describe_congestion
 from p2pfl_torrent.runlog.history.round_costs import phase_seconds
 from p2pfl_torrent.runlog.history.round_history import direction

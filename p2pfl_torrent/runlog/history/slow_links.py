@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from statistics import median, median_low
 
 from p2pfl_torrent import wording
-from p2pfl_torrent.core.exchange.exchange_time import least_timeout, round_seconds
+from p2pfl_torrent.core.adaptation.exchange_time import least_timeout, round_seconds
 from p2pfl_torrent.runlog.history.peer_history import PeerHistory
 from p2pfl_torrent.runlog.history.run_history import RunHistory
 from p2pfl_torrent.runlog.history.transfers import PeerRound

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from p2pfl_torrent import wording
+from p2pfl_torrent.core.membership.site_table import FAULT_STATES
 from p2pfl_torrent.core.peer_statistics import SiteRow, SiteTable
 from p2pfl_torrent.core.round_account import IN_AVERAGE, Outcome, RoundAccount
-from p2pfl_torrent.core.site_table import FAULT_STATES
 from p2pfl_torrent.runlog.history.round_history import RoundHistory
 from p2pfl_torrent.runlog.history.run_history import RunHistory
 

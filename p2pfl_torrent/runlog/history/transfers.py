@@ -9,10 +9,10 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 
 from p2pfl_torrent.core import user_events as events
+from p2pfl_torrent.core.membership.site_table import FAULT_STATES, STARTING_STATES
 from p2pfl_torrent.core.peer_statistics import SiteTable
 from p2pfl_torrent.core.round_account import Outcome, RoundAccount
 from p2pfl_torrent.core.round_report import RoundReport
-from p2pfl_torrent.core.site_table import FAULT_STATES, STARTING_STATES
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import jinja2
 
 from p2pfl_torrent.core.errors import P2PFLError
-from p2pfl_torrent.core.extras import install_command
+from p2pfl_torrent.extras import install_command
 from p2pfl_torrent.wording import size
 
 if TYPE_CHECKING:

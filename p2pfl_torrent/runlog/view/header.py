@@ -6,8 +6,8 @@ import time
 from collections import Counter, defaultdict
 
 from p2pfl_torrent import wording
+from p2pfl_torrent.core.membership.site_table import FAULT_STATES
 from p2pfl_torrent.core.peer_statistics import SiteTable
-from p2pfl_torrent.core.site_table import FAULT_STATES
 from p2pfl_torrent.runlog.history.live_run import LiveRun
 from p2pfl_torrent.runlog.history.peer_history import PeerHistory
 from p2pfl_torrent.runlog.history.tables import describe_wait, describe_work_left

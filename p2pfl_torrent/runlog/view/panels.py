@@ -8,7 +8,7 @@ from statistics import fmean
 
 from rich.cells import cell_len
 
-from p2pfl_torrent.core.site_table import FAULT_STATES
+from p2pfl_torrent.core.membership.site_table import FAULT_STATES
 from p2pfl_torrent.runlog.graph_layout import Edge
 from p2pfl_torrent.runlog.history.live_run import LiveRun
 from p2pfl_torrent.runlog.history.tables import site_cells

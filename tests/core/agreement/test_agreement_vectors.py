@@ -11,8 +11,8 @@ from p2pfl_torrent.core.agreement import messages
 from p2pfl_torrent.core.agreement.combining import combine
 from p2pfl_torrent.core.agreement.messages import meeting_terms
 from p2pfl_torrent.core.agreement.names import Unions
-from p2pfl_torrent.core.genesis import encode_terms
-from p2pfl_torrent.core.membership.credentials import OPEN_ADMISSION
+from p2pfl_torrent.core.terms.admission_terms import OPEN_ADMISSION
+from p2pfl_torrent.core.terms.genesis import encode_terms
 from p2pfl_torrent.core.value_sums.exact import to_digits
 from p2pfl_torrent.store.stored_agreement import load_agreement
 

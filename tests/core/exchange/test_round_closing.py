@@ -21,8 +21,9 @@ from p2pfl_torrent.core.exchange.round_closing import (
     select_contributions,
 )
 from p2pfl_torrent.core.model.aggregation import staleness_factor
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
+from p2pfl_torrent.core.transfer.manifest import Manifest
 from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry
 from tests.core.small_registries import make_registry, update
 from tests.core.swarm_world import terms

@@ -10,9 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pfl_torrent.core.exchange.route import Route
-from p2pfl_torrent.core.genesis import TopologyTerms
 from p2pfl_torrent.core.membership.overlay_topology import neighbours, overlay_seed
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.terms.genesis import TopologyTerms
 from tests.core.small_routes import make_route
 
 RING = TopologyTerms("ring", 3, 2, (), ())

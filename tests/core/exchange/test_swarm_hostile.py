@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
 from p2pfl_torrent.core.exchange.inbox import MAX_PARKED_MANIFESTS
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer import messages as m
-from p2pfl_torrent.core.transfer.manifest import UpdateId
 from p2pfl_torrent.core.transfer.manifest_requests import HEDGE_AFTER
 from tests.core.swarm_world import World, exchanging
 from tests.example_counts import scaled

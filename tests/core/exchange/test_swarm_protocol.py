@@ -8,9 +8,9 @@ from p2pfl_torrent.core.errors import LocalProtocolError
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
 from p2pfl_torrent.core.exchange.exchange_state import ExchangePolicy
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer import messages as m
-from p2pfl_torrent.core.transfer.manifest import UpdateId
 from p2pfl_torrent.core.transfer.upload_queue import UploadPolicy
 from p2pfl_torrent.core.transfer.uploader import Upload
 from tests.core.swarm_world import World, exchanging

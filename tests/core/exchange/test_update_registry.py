@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.transfer.manifest import UpdateId
 from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry
 from tests.core.small_registries import bits, make_registry, update
 

@@ -11,7 +11,6 @@ from msgspec import structs
 from p2pfl_torrent.core.exchange.exchange_events import RosterUpdated
 from p2pfl_torrent.core.exchange.pace import Pace
 from p2pfl_torrent.core.exchange.waiting import Goal, Patience, Reason
-from p2pfl_torrent.core.genesis import RoundTerms
 from p2pfl_torrent.core.membership.activity import (
     MAX_STANCES,
     STANCES,
@@ -21,6 +20,7 @@ from p2pfl_torrent.core.membership.activity import (
     read_activity,
 )
 from p2pfl_torrent.core.membership.statements import MAX_ADDR
+from p2pfl_torrent.core.terms.genesis import RoundTerms
 
 DAY = 86_400
 TERMS = RoundTerms(10, 3, 2, 120.0, 3600.0, 600.0, 0.5, 0.8, 1, 1, 1000)

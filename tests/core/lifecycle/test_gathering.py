@@ -5,8 +5,8 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from p2pfl_torrent.core.genesis import RoundTerms
 from p2pfl_torrent.core.lifecycle.gathering import Gathering, Step, members_needed, next_step
+from p2pfl_torrent.core.terms.genesis import RoundTerms
 from tests.drivers.member_drivers import genesis
 
 TERMS: RoundTerms = msgspec.structs.replace(

@@ -22,10 +22,10 @@ from p2pfl_torrent.core.exchange.waiting import Patience
 from p2pfl_torrent.core.lifecycle.gathering import Step
 from p2pfl_torrent.core.lifecycle.join_procedure import JoinProcedure
 from p2pfl_torrent.core.lifecycle.lifecycle import MAX_PAUSE, Lifecycle
+from p2pfl_torrent.core.lifecycle.model_votes import Claim
 from p2pfl_torrent.core.lifecycle.phases import TRANSITIONS, PeerPhase, PhaseEvent
 from p2pfl_torrent.core.lifecycle.runtime import OwnState
 from p2pfl_torrent.core.model.tensors import Array
-from p2pfl_torrent.core.model_votes import Claim
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import PeerEvent
 from p2pfl_torrent.runlog.history.event_text import describe_event

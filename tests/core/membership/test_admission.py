@@ -18,7 +18,6 @@ from p2pfl_torrent.core.membership.admission import (
     ShareRevocations,
 )
 from p2pfl_torrent.core.membership.credentials import (
-    AdmissionTerms,
     CredentialError,
     Invitation,
     Revocation,
@@ -28,6 +27,7 @@ from p2pfl_torrent.core.membership.credentials import (
     sign_revocation,
 )
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.terms.admission_terms import AdmissionTerms
 from simulation.simulated_network import sign_as, verify
 from tests.example_counts import scaled
 

@@ -18,7 +18,6 @@ from p2pfl_torrent.core.membership.credentials import (
     MAX_CREDENTIAL_BYTES,
     MAX_DATE,
     SIGNING_CONTEXT,
-    AdmissionTerms,
     CredentialError,
     Invitation,
     Revocation,
@@ -34,6 +33,7 @@ from p2pfl_torrent.core.membership.credentials import (
     verify_credential,
 )
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.terms.admission_terms import AdmissionTerms
 from p2pfl_torrent.overlay.identity import Identity, verify
 
 VECTORS: dict[str, Any] = json.loads(

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from p2pfl_torrent.core.genesis import TopologyTerms
 from p2pfl_torrent.core.membership.groups import Groups, count_groups
 from p2pfl_torrent.core.membership.overlay_topology import diameter, neighbours
+from p2pfl_torrent.core.terms.genesis import TopologyTerms
 
 
 def swarm(size):

@@ -8,8 +8,8 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
-from p2pfl_torrent.core.genesis import TopologyTerms
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.terms.genesis import TopologyTerms
 from tests.core.member_network import MemberNetwork, Node, mesh, star
 from tests.example_counts import scaled
 

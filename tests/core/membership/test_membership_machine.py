@@ -10,7 +10,7 @@ import pytest
 
 from p2pfl_torrent.core.errors import LocalProtocolError, RemoteProtocolError
 from p2pfl_torrent.core.membership.admission import CLOCK_TOLERANCE, Admission
-from p2pfl_torrent.core.membership.credentials import AdmissionTerms, Invitation, sign_invitation
+from p2pfl_torrent.core.membership.credentials import Invitation, sign_invitation
 from p2pfl_torrent.core.membership.failure_detector import FailureDetectorPolicy
 from p2pfl_torrent.core.membership.membership_effects import (
     GossipStatements,
@@ -36,6 +36,7 @@ from p2pfl_torrent.core.membership.statements import (
     sign_statement,
 )
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.terms.admission_terms import AdmissionTerms
 from p2pfl_torrent.core.transfer.messages import MAX_RECORD_BYTES
 from p2pfl_torrent.core.user_events import MemberChanged
 from simulation.simulated_network import sign_as, verify

@@ -6,9 +6,9 @@ from collections.abc import Callable
 
 import pytest
 
-from p2pfl_torrent.core.genesis import TopologyTerms
 from p2pfl_torrent.core.membership.overlay_topology import seeded_hash
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.terms.genesis import TopologyTerms
 from tests.core.member_network import MemberNetwork, mesh, star
 
 Topology = Callable[[], TopologyTerms]

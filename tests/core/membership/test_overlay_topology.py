@@ -10,7 +10,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from p2pfl_torrent.core.errors import ConfigError
-from p2pfl_torrent.core.genesis import TopologyTerms
 from p2pfl_torrent.core.membership.overlay_topology import (
     _BUILDERS,
     MAX_ADDED_EDGES,
@@ -21,6 +20,7 @@ from p2pfl_torrent.core.membership.overlay_topology import (
     validate_topology,
 )
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.terms.genesis import TopologyTerms
 from tests.example_counts import scaled
 
 SEED_GRAPH = ((1, (2, 3, 4)), (2, (1, 5)), (3, (1, 4, 5)), (4, (1, 3)), (5, (2, 3)))

@@ -9,9 +9,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from p2pfl_torrent.core.genesis import TopologyTerms
 from p2pfl_torrent.core.membership.overlay_topology import neighbours, overlay_seed
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.terms.genesis import TopologyTerms
 from tests.core.small_routes import make_route
 
 VECTORS = json.loads((Path(__file__).parents[2] / "vectors" / "overlay.json").read_text("utf-8"))

@@ -40,8 +40,8 @@ from p2pfl_torrent.core.model.tensors import (
     bfloat16_to_float32,
 )
 from p2pfl_torrent.core.model.tiles import TILE
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.transfer.manifest import UpdateId
 from tests.core.small_models import finite_arrays, same_bits, specs
 from tests.example_counts import scaled
 

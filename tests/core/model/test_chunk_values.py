@@ -13,7 +13,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from p2pfl_torrent.core.exchange.chunk_sources import chunk_sources
 from p2pfl_torrent.core.exchange.exchange_events import CloseRound
 from p2pfl_torrent.core.exchange.round_closing import select_contributions
 from p2pfl_torrent.core.model.aggregation import AggregateResult, AggregationPlan
@@ -28,8 +27,9 @@ from p2pfl_torrent.core.model.chunk_values import ChunkSource, has_diverged
 from p2pfl_torrent.core.model.chunking import Layout, cut_model, encode_plain_chunk
 from p2pfl_torrent.core.model.compression import Compression
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, TensorSpec
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.transfer.manifest import UpdateId
+from p2pfl_torrent.core.round.chunk_sources import chunk_sources
 from tests.core.small_models import finite_arrays, merge_plan, same_bits, specs
 from tests.core.small_registries import WORLD, make_registry, update
 from tests.example_counts import scaled

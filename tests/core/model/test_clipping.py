@@ -13,8 +13,8 @@ from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunk_values import ChunkSource
 from p2pfl_torrent.core.model.chunking import cut_model, encode_plain_chunk
 from p2pfl_torrent.core.model.tensors import NUMPY_DTYPES, Array, ModelSpec, TensorSpec
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.transfer.manifest import UpdateId
 from tests.core.small_models import merge_plan, same_bits
 
 SHAPE = (12, 5)

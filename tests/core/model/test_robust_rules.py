@@ -13,7 +13,6 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from p2pfl_torrent.core.errors import ConfigError, LocalProtocolError
-from p2pfl_torrent.core.exchange.chunk_sources import chunk_sources, importance_factor
 from p2pfl_torrent.core.exchange.exchange_events import CloseRound, Contribution, Substitute
 from p2pfl_torrent.core.model.aggregation import AggregateResult, AggregationPlan
 from p2pfl_torrent.core.model.aggregators import (
@@ -24,10 +23,12 @@ from p2pfl_torrent.core.model.aggregators import (
 )
 from p2pfl_torrent.core.model.chunk_values import ChunkSource
 from p2pfl_torrent.core.model.chunking import cut_model, encode_plain_chunk
+from p2pfl_torrent.core.model.importance import importance_factor
 from p2pfl_torrent.core.model.robust_rules import UpdateDistances, squared_distance, trimmed_mean
 from p2pfl_torrent.core.model.tensors import Array, ModelSpec, TensorSpec
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.transfer.manifest import UpdateId
+from p2pfl_torrent.core.round.chunk_sources import chunk_sources
 from tests.core.small_models import merge_plan, same_bits
 from tests.core.small_registries import WORLD, update
 from tests.example_counts import scaled

@@ -21,8 +21,8 @@ from p2pfl_torrent.core.model.chunking import cut_model, encode_plain_chunk
 from p2pfl_torrent.core.model.compression import Compression
 from p2pfl_torrent.core.model.server_optimizers import ServerOptimizer, step_slice
 from p2pfl_torrent.core.model.tensors import Array, ModelSpec, TensorSpec
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.transfer.manifest import UpdateId
 from tests.core.small_models import merge_plan, same_bits
 from tests.example_counts import scaled
 

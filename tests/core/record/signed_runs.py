@@ -7,12 +7,12 @@ import numpy as np
 from blake3 import blake3
 from safetensors.numpy import save
 
-from p2pfl_torrent.core.genesis import Genesis, Terms, TopologyTerms
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec, model_hash
 from p2pfl_torrent.core.record.entries import Entry, Signature, SignedEntry, signed_bytes
 from p2pfl_torrent.core.record.record import Record
 from p2pfl_torrent.core.record.record_file import Contents, seal
 from p2pfl_torrent.core.record.sync import decode_sync, first_request, reply_to
+from p2pfl_torrent.core.terms.genesis import Genesis, Terms, TopologyTerms
 from p2pfl_torrent.overlay.identity import verify
 from tests.core.value_sums.sum_owners import IDENTITIES, PEERS, TERMS
 

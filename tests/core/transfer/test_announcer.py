@@ -8,6 +8,7 @@ from itertools import pairwise, permutations
 import pytest
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.announcer import (
     BY_DURATION,
@@ -19,7 +20,7 @@ from p2pfl_torrent.core.transfer.announcer import (
     Announcer,
 )
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
-from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
+from p2pfl_torrent.core.transfer.manifest import Manifest
 from p2pfl_torrent.core.transfer.messages import (
     Availability,
     Delivery,

@@ -10,11 +10,11 @@ import pytest
 
 from p2pfl_torrent.core.adaptation.rules import rate_candidates
 from p2pfl_torrent.core.errors import RemoteProtocolError
-from p2pfl_torrent.core.genesis import TopologyTerms
 from p2pfl_torrent.core.membership.groups import Groups
 from p2pfl_torrent.core.model.chunking import decode_plain_chunk
 from p2pfl_torrent.core.routes.reduce.check_sums import RandomSums
 from p2pfl_torrent.core.routes.reduce.committees import Committees
+from p2pfl_torrent.core.terms.genesis import TopologyTerms
 from p2pfl_torrent.core.transfer.average_manifest import (
     AveragedChunk,
     decode_update_or_average,

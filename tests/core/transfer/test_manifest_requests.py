@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 
 from p2pfl_torrent.core.membership.member_table import MAX_MEMBERS
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.transfer.manifest import UpdateId
 from p2pfl_torrent.core.transfer.manifest_requests import (
     HEDGE_AFTER,
     MANIFEST_TIMEOUT,

@@ -10,9 +10,10 @@ import pytest
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.model.chunking import ChunkLayout, Layout
 from p2pfl_torrent.core.model.tensors import ModelSpec
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
-from p2pfl_torrent.core.transfer.manifest import HASH_BYTES, UpdateId, make_manifest
+from p2pfl_torrent.core.transfer.manifest import HASH_BYTES, make_manifest
 from p2pfl_torrent.core.transfer.messages import (
     MAX_REQUEST_BYTES,
     REJECT_BUSY,

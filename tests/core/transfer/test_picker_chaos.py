@@ -11,8 +11,9 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
+from p2pfl_torrent.core.transfer.manifest import Manifest
 from p2pfl_torrent.core.transfer.messages import (
     REJECT_BUSY,
     REJECT_CANCELLED,

@@ -6,8 +6,8 @@ from heapq import heappop, heappush
 
 import pytest
 
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.transfer.manifest import UpdateId
 from p2pfl_torrent.core.transfer.request_pipeline import PickerPolicy, RequestPipeline
 
 BLOCK = 64 << 10

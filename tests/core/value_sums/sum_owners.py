@@ -7,7 +7,7 @@ import random
 import numpy as np
 
 from p2pfl_torrent.core.exchange.pace import Pace
-from p2pfl_torrent.core.genesis import RoundTerms
+from p2pfl_torrent.core.terms.genesis import RoundTerms
 from p2pfl_torrent.core.value_sums import exact
 from p2pfl_torrent.core.value_sums import messages as m
 from p2pfl_torrent.core.value_sums.attendance import SumAttendance

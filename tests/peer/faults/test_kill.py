@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from p2pfl_torrent.config import PeerConfig
-from p2pfl_torrent.core.genesis import TopologyTerms
 from p2pfl_torrent.core.membership.overlay_topology import neighbours
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.terms.genesis import TopologyTerms
 from tests.peer.processes import Member, Swarm, bootstrap_node, swarm, until
 from tests.peer.swarms import LAYERS
 

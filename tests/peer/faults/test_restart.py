@@ -12,10 +12,10 @@ from torch import nn
 from p2pfl_torrent import AsyncPeer
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.config.chunk_plan import plan_layout
-from p2pfl_torrent.core.genesis import decode_genesis
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.model.chunking import encode_plain_chunk
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.terms.genesis import decode_genesis
 from p2pfl_torrent.core.transfer.manifest import (
     Manifest,
     block_hashes,

@@ -9,7 +9,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from p2pfl_torrent.core.round import hand_in
+from p2pfl_torrent.core.lifecycle import hand_in
 from p2pfl_torrent.core.routes.swarm import SwarmRoute
 from p2pfl_torrent.core.user_events import RoundStarted
 from tests.peer.round.test_straggler import TIMEOUT, Straggler

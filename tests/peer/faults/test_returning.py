@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 import trio
 
+from p2pfl_torrent.core.lifecycle import hand_in
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.round import hand_in
 from p2pfl_torrent.core.routes.everybody import EverybodyRoute
 from tests.peer.swarms import TEST_TIMEOUT, Member, all_done, swarm, until
 

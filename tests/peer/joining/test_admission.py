@@ -15,7 +15,6 @@ import pytest
 import trio
 
 from p2pfl_torrent.core.errors import P2PFLError
-from p2pfl_torrent.core.genesis import encode_terms
 from p2pfl_torrent.core.membership.admission import CLOCK_TOLERANCE, NO_REVOCATIONS
 from p2pfl_torrent.core.membership.credentials import (
     CredentialError,
@@ -32,7 +31,8 @@ from p2pfl_torrent.core.membership.member_messages import PROTOCOL_ID as MEMBERS
 from p2pfl_torrent.core.membership.member_messages import Join, Probe, Sync, encode_member_message
 from p2pfl_torrent.core.membership.statements import ACTIVE, encode_batch, sign_record
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.revision import REVISION
+from p2pfl_torrent.core.terms.genesis import encode_terms
+from p2pfl_torrent.core.terms.revision import REVISION
 from p2pfl_torrent.core.transfer import messages as m
 from p2pfl_torrent.core.transfer.messages import PROTOCOL_ID as CHUNK
 from p2pfl_torrent.core.user_events import Joined, WarningIssued

@@ -13,8 +13,8 @@ from p2pfl_torrent import AsyncPeer, ConfigError, GenesisMismatchError, PeerConf
 from p2pfl_torrent.cli import main
 from p2pfl_torrent.config import explain_differences
 from p2pfl_torrent.config.swarm_terms import swarm_terms
-from p2pfl_torrent.core.genesis import encode_terms
-from p2pfl_torrent.core.meanings import adopt_meanings
+from p2pfl_torrent.core.terms.genesis import encode_terms
+from p2pfl_torrent.core.terms.meanings import adopt_meanings
 from p2pfl_torrent.integrations.exchange_schedule import Training
 from p2pfl_torrent.integrations.trainer_schedule import TrainerSchedule
 from p2pfl_torrent.peer.joining import swarm_search

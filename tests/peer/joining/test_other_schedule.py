@@ -11,10 +11,10 @@ import trio
 from msgspec.structs import replace
 
 from p2pfl_torrent.core.errors import JoinError
-from p2pfl_torrent.core.genesis import Genesis, Terms, encode_terms
 from p2pfl_torrent.core.membership.member_messages import Join, MemberResponse, Welcome, check_terms
 from p2pfl_torrent.core.membership.statements import ACTIVE, encode_batch, sign_record
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.terms.genesis import Genesis, Terms, encode_terms
 from p2pfl_torrent.drivers.interfaces import EdgeClosedError
 from p2pfl_torrent.overlay.host import Host
 from p2pfl_torrent.overlay.identity import Identity, verify

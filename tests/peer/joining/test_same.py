@@ -23,8 +23,8 @@ from p2pfl_torrent import (
 from p2pfl_torrent.config import PeerConfig, explain_differences
 from p2pfl_torrent.config.own_values import own_value
 from p2pfl_torrent.config.swarm_terms import swarm_terms
-from p2pfl_torrent.core.genesis import encode_terms
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
+from p2pfl_torrent.core.terms.genesis import encode_terms
 from p2pfl_torrent.peer.model.same_values import meanings
 from tests.peer.sites import Sites, are_equal, merged, nudge
 

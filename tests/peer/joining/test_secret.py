@@ -34,7 +34,7 @@ from p2pfl_torrent.config.swarm_secret import (
     without_secret,
 )
 from p2pfl_torrent.core.membership.credentials import OTHER_SECRET
-from p2pfl_torrent.core.user_input import MAX_COMPOSED
+from p2pfl_torrent.core.parsing.user_input import MAX_COMPOSED
 from p2pfl_torrent.overlay.host import open_host
 from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.overlay.parallel.messages import PROTOCOL_ID as PARALLEL

@@ -14,10 +14,10 @@ from torch import nn
 from p2pfl_torrent import AsyncPeer, PeerConfig
 from p2pfl_torrent.config.swarm_terms import swarm_terms
 from p2pfl_torrent.core.errors import JoinError
-from p2pfl_torrent.core.genesis import Genesis, Terms
 from p2pfl_torrent.core.membership.statements import ACTIVE, encode_batch, sign_record
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round_report import RoundReport
+from p2pfl_torrent.core.terms.genesis import Genesis, Terms
 from p2pfl_torrent.core.user_events import Joined
 from p2pfl_torrent.learning.state import describe
 from p2pfl_torrent.overlay.host import Host, open_host

@@ -12,7 +12,7 @@ import trio
 from torch import nn
 
 from p2pfl_torrent import AsyncPeer, PeerConfig
-from p2pfl_torrent.core.genesis import Genesis
+from p2pfl_torrent.core.terms.genesis import Genesis
 from p2pfl_torrent.peer.peer_identity import identity_of
 from p2pfl_torrent.store import save_genesis
 

@@ -12,8 +12,8 @@ from torch import nn
 from p2pfl_torrent import AsyncPeer, PeerConfig
 from p2pfl_torrent.config import explain_differences
 from p2pfl_torrent.config.swarm_terms import swarm_terms
-from p2pfl_torrent.core.genesis import MAX_GENESIS_BYTES, encode_terms
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
+from p2pfl_torrent.core.terms.genesis import MAX_GENESIS_BYTES, encode_terms
 from tests.peer.swarms import all_done, identities, swarm
 
 BASE58 = "123456789ABCDEFGHJKLMNPQRSTUVWXYZabcdefghijkmnopqrstuvwxyz"

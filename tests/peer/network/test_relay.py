@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 import trio
 
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.transfer.manifest import UpdateId
 from p2pfl_torrent.core.transfer.messages import Reject
 from p2pfl_torrent.core.transfer.reputation import ALTERED_BLOCK, FIRST_BAN
 from p2pfl_torrent.core.transfer.uploader import Upload

@@ -7,8 +7,8 @@ import pytest
 import torch
 import trio
 
+from p2pfl_torrent.core.lifecycle import hand_in
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.round import hand_in
 from p2pfl_torrent.core.user_events import ChunkReceived, EdgeChanged, RoundStarted
 from p2pfl_torrent.store import Store
 from tests.peer.round.test_straggler import Straggler

@@ -12,9 +12,9 @@ from torch import nn
 from trio.testing import MockClock
 
 from p2pfl_torrent import AsyncPeer, PeerConfig
+from p2pfl_torrent.core.lifecycle import hand_in
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.tensors import model_hash
-from p2pfl_torrent.core.round import hand_in
 from p2pfl_torrent.core.routes.swarm import SwarmRoute
 from p2pfl_torrent.learning.state import describe, to_arrays
 from p2pfl_torrent.peer.peer_runner import PeerRunner

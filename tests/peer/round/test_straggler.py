@@ -8,9 +8,9 @@ import pytest
 import trio
 
 from p2pfl_torrent import OwnerReport, RoundReport
+from p2pfl_torrent.core.lifecycle import hand_in
 from p2pfl_torrent.core.model.aggregation import staleness_factor
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.round import hand_in
 from tests.peer.swarms import NUM_CHUNKS, Member, all_done, swarm, until
 
 TIMEOUT = 3.0  # seconds, which is longer than anything else takes here

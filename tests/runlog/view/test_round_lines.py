@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
+from p2pfl_torrent.core.membership.site_table import work_left
 from p2pfl_torrent.core.round_report import PrivacyLoss, with_context
-from p2pfl_torrent.core.site_table import work_left
 from p2pfl_torrent.core.user_events import RoundFinished, TrainingProgress
 from p2pfl_torrent.runlog.history.own_site import OwnSite
 from tests.runlog.view.swarms import IDS, owners, report

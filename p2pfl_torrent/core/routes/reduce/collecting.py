@@ -15,13 +15,14 @@ from p2pfl_torrent.core.adaptation.choice_log import describe_depth
 from p2pfl_torrent.core.adaptation.observations import Arrival, ChunkArrivals
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.depths import EXACT, shallowest_depth
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.routes.reduce.planner import (
     affordable_depth,
     slowest_downlink,
     timeout_if_set,
 )
 from p2pfl_torrent.core.routes.reduce.round_state import RoundState
-from p2pfl_torrent.core.transfer.manifest import Level, UpdateId
+from p2pfl_torrent.core.transfer.manifest import Level
 
 
 class Collector:

@@ -7,9 +7,10 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from p2pfl_torrent.core.adaptation import rules
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.routes.reduce.committees import Committees
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
-from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
+from p2pfl_torrent.core.transfer.manifest import Manifest
 from p2pfl_torrent.core.transfer.transfer_effects import TransferEffect
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
 

@@ -20,17 +20,18 @@ from dataclasses import dataclass, field
 from enum import Enum
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
-from p2pfl_torrent.core.genesis import Terms
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunk_values import ChunkSource
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.depths import EXACT
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.routes.reduce.collecting import Collector, collector_type
 from p2pfl_torrent.core.routes.reduce.round_state import GIVE_UP_AFTER, RoundState
 from p2pfl_torrent.core.routes.reduce.tally import Average
+from p2pfl_torrent.core.terms.genesis import Terms
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
-from p2pfl_torrent.core.transfer.manifest import Depths, Level, Manifest, UpdateId
+from p2pfl_torrent.core.transfer.manifest import Depths, Level, Manifest
 from p2pfl_torrent.core.transfer.messages import SEED_BYTES, GetSums, Have, HeldChunks, Sums
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
 

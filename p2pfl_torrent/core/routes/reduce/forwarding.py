@@ -10,9 +10,10 @@ from itertools import product
 from p2pfl_torrent.core.exchange.exchange_events import AverageChunks, ToFetcher
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
 from p2pfl_torrent.core.model.depths import EXACT
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.routes.reduce.round_state import RoundState
-from p2pfl_torrent.core.transfer.manifest import Level, Manifest, UpdateId
+from p2pfl_torrent.core.transfer.manifest import Level, Manifest
 from p2pfl_torrent.core.transfer.messages import MAX_HAVE, Have
 from p2pfl_torrent.core.transfer.transfer_effects import TransferEffect
 

@@ -25,6 +25,7 @@ from p2pfl_torrent.core.exchange.attendance import Attendance
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
 from p2pfl_torrent.core.membership.groups import Groups, form_groups
 from p2pfl_torrent.core.model.chunking import Layout
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.routes.reduce.committee_route import CommitteeRoute
 from p2pfl_torrent.core.routes.reduce.committees import choose_committees
@@ -40,7 +41,7 @@ from p2pfl_torrent.core.routes.reduce.round_state import (
 from p2pfl_torrent.core.routes.reduce.tally import SIGNATURES_NEEDED, Average
 from p2pfl_torrent.core.seals.seal import NamedUpdate, SignedSeal, name_update
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
-from p2pfl_torrent.core.transfer.manifest import Depths, Level, Manifest, UpdateId
+from p2pfl_torrent.core.transfer.manifest import Depths, Level, Manifest
 from p2pfl_torrent.core.transfer.transfer_effects import TransferEffect
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
 

@@ -9,7 +9,6 @@ from dataclasses import dataclass, field, replace
 
 from p2pfl_torrent.core.errors import CompressionError, RemoteProtocolError
 from p2pfl_torrent.core.exchange import exchange_events as ev
-from p2pfl_torrent.core.genesis import Terms
 from p2pfl_torrent.core.model.aggregation import AggregationPlan, Combiner, suits_threads
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunk_files import decode_chunk_file, encode_average
@@ -17,17 +16,12 @@ from p2pfl_torrent.core.model.chunk_values import ChunkReader, RefusedChunk
 from p2pfl_torrent.core.model.chunking import Layout, MapChunks
 from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.model.tensors import Array, Arrays
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.routes.reduce.check_sums import RandomSums
 from p2pfl_torrent.core.secure_sums.secure_rounds import OpenedAverage, SecureRounds
+from p2pfl_torrent.core.terms.genesis import Terms
 from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk, layout_at
-from p2pfl_torrent.core.transfer.manifest import (
-    ALL_EXACT,
-    Depths,
-    Level,
-    Manifest,
-    UpdateId,
-    block_hashes,
-)
+from p2pfl_torrent.core.transfer.manifest import ALL_EXACT, Depths, Level, Manifest, block_hashes
 from p2pfl_torrent.core.transfer.messages import Sums
 
 

@@ -12,9 +12,10 @@ from statistics import median_low
 from p2pfl_torrent.core.adaptation import rules
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
 from p2pfl_torrent.core.model.depths import EXACT
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.seals.seal import Seal
-from p2pfl_torrent.core.transfer.manifest import Level, Manifest, UpdateId
+from p2pfl_torrent.core.transfer.manifest import Level, Manifest
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate, UpdateRegistry
 
 

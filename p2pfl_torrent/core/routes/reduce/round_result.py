@@ -11,12 +11,13 @@ from p2pfl_torrent.core.exchange.round_closing import RoundProgress
 from p2pfl_torrent.core.model.chunk_values import ChunkSource
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.depths import EXACT
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.routes.reduce.round_state import RoundState
 from p2pfl_torrent.core.routes.reduce.tally import Average
 from p2pfl_torrent.core.seals.seal import NamedUpdate, SignedSeal, name_update
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
-from p2pfl_torrent.core.transfer.manifest import Depths, Level, UpdateId
+from p2pfl_torrent.core.transfer.manifest import Depths, Level
 from p2pfl_torrent.core.user_events import AverageRejected
 
 STALLED_AFTER = 0.5  # grace periods in which no average has arrived

@@ -25,10 +25,11 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
 from p2pfl_torrent.core.exchange.round_clock import RoundClock
 from p2pfl_torrent.core.model.depths import EXACT
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.routes.reduce.committees import Signers
 from p2pfl_torrent.core.routes.reduce.tally import Average, Tally
-from p2pfl_torrent.core.transfer.manifest import Manifest, UpdateId
+from p2pfl_torrent.core.transfer.manifest import Manifest
 
 GRACE_PERIODS_AFTER_COLLECTING = 5  # two remain to spread an average that had to be computed anew
 GIVE_UP_AFTER = 2  # grace periods in which an average could not be checked

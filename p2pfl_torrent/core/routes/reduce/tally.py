@@ -7,9 +7,10 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
+from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.routes.reduce.committees import Signers
-from p2pfl_torrent.core.transfer.manifest import Depths, Manifest, UpdateId
+from p2pfl_torrent.core.transfer.manifest import Depths, Manifest
 
 SIGNATURES_NEEDED = 2  # so that no member decides alone, and no single death loses an average
 

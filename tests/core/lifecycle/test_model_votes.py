@@ -8,7 +8,7 @@ from itertools import permutations, product
 
 import pytest
 
-from p2pfl_torrent.core.model_votes import (
+from p2pfl_torrent.core.lifecycle.model_votes import (
     Claim,
     Verdict,
     leading_model,

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pfl_torrent.core.step_plan import PlanHistory, StepPlan
+from p2pfl_torrent.core.program.step_plan import PlanHistory, StepPlan
 
 OLD = StepPlan(300, 20, 15, samples=300)
 

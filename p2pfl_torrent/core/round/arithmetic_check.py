@@ -16,7 +16,6 @@ from typing import get_args
 import numpy as np
 from blake3 import blake3
 
-from p2pfl_torrent.core.arithmetic_hashes import HASHES
 from p2pfl_torrent.core.errors import JoinError
 from p2pfl_torrent.core.model.averaging import average_slice
 from p2pfl_torrent.core.model.chunking import cut_model
@@ -40,6 +39,7 @@ from p2pfl_torrent.core.model.server_optimizers import Kind, ServerOptimizer, st
 from p2pfl_torrent.core.model.tensors import HALF_DTYPES, Array, ModelSpec, TensorSpec
 from p2pfl_torrent.core.model.thresholds import make_thresholds, round_by_thresholds
 from p2pfl_torrent.core.model.tiles import all_finite
+from p2pfl_torrent.core.round.arithmetic_hashes import HASHES
 from p2pfl_torrent.core.routes.reduce.check_sums import COLUMNS, NUM_SUMS, sum_columns
 from p2pfl_torrent.core.secure_sums.fixed_point import FixedPoint
 from p2pfl_torrent.core.secure_sums.masks import apply_mask

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from itertools import permutations
 
-from p2pfl_torrent.core.poll import Poll
+from p2pfl_torrent.core.membership.poll import Poll
 
 
 def test_the_most_common_value_wins():

@@ -9,10 +9,9 @@ from __future__ import annotations
 
 import math
 
-from p2pfl_torrent.core.exchange.state_votes import ASK_PATIENCE
 from p2pfl_torrent.core.exchange.waiting import TRAININGS
 from p2pfl_torrent.core.lifecycle.lifecycle import CATCH_UP_PATIENCE, Lifecycle
-from p2pfl_torrent.core.model_votes import MAX_ASKED, quorum_round
+from p2pfl_torrent.core.lifecycle.model_votes import ASK_PATIENCE, MAX_ASKED, quorum_round
 
 MAX_FIRST_ROUNDS = 64  # a first training that takes more rounds of the others has probably hung
 UNSEEN_LEAD = 2  # rounds that the others can be ahead before their updates show it

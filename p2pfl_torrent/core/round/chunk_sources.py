@@ -5,11 +5,12 @@ from __future__ import annotations
 from dataclasses import replace
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
-from p2pfl_torrent.core.genesis import Terms
 from p2pfl_torrent.core.model.aggregation import AggregationPlan
 from p2pfl_torrent.core.model.aggregators import FEDAVG, make_aggregator
 from p2pfl_torrent.core.model.chunk_values import ChunkSource
 from p2pfl_torrent.core.model.chunking import Layout
+from p2pfl_torrent.core.model.importance import importance_factor
+from p2pfl_torrent.core.terms.genesis import Terms
 
 
 def plan_merge(
@@ -57,12 +58,3 @@ def chunk_sources(
                 factor = importance_factor(manifest.entries[chunk].rank, total)
             chunks[chunk].append((owner, update, weight * factor))
     return chunks
-
-
-def importance_factor(rank: int, total: int) -> float:
-    """The factor on a chunk's weight: 2 (rank + 1) / (total + 1).
-
-    Rank 0 is the least important of ``total`` chunks. The factors of an update are 1 on average, so
-    no owner gains weight over the whole model.
-    """
-    return 2.0 * (rank + 1) / (total + 1)

@@ -20,10 +20,13 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from enum import Enum, auto
 
+from p2pfl_torrent.core.membership.poll import Poll
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.poll import Poll
 
 MAX_ASKED = 8  # members asked at once, a sufficient sample of a swarm of any size
+MAX_EXTENSIONS = 100  # how many times its time-out a download of weights may take, if it progresses
+FINAL_PATIENCE = 120.0  # seconds for which the final model may pause: two pieces at 9 kbit/s
+ASK_PATIENCE = 10.0  # seconds to wait for a claim
 
 Models = Mapping[PeerId, bytes]
 """For each member that has voted, the hash of the weights that it claims to have."""

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from p2pfl_torrent.core.membership.activity import Activity, Task, read_activity
-from p2pfl_torrent.core.site_table import SiteFacts, site_rows, work_left
+from p2pfl_torrent.core.membership.site_table import SiteFacts, site_rows, work_left
 
 FACTS = SiteFacts(
     local="a",

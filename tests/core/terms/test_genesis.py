@@ -11,7 +11,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from p2pfl_torrent.core.errors import LocalProtocolError, RemoteProtocolError
-from p2pfl_torrent.core.genesis import (
+from p2pfl_torrent.core.model.aggregators import AggregationTerms
+from p2pfl_torrent.core.terms.genesis import (
     MAX_GENESIS_BYTES,
     Genesis,
     RoundTerms,
@@ -22,7 +23,6 @@ from p2pfl_torrent.core.genesis import (
     differences,
     encode_terms,
 )
-from p2pfl_torrent.core.model.aggregators import AggregationTerms
 from tests.example_counts import scaled
 
 TOPOLOGY = TopologyTerms("mesh", 3, 2, (), ())

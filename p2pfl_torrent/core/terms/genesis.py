@@ -17,11 +17,11 @@ import msgspec
 
 from p2pfl_torrent.core.decoding import MALFORMED, prepared
 from p2pfl_torrent.core.errors import LocalProtocolError, RemoteProtocolError
-from p2pfl_torrent.core.membership.credentials import OPEN_ADMISSION, AdmissionTerms
 from p2pfl_torrent.core.model.aggregators import DEFAULT_TERMS, AggregationTerms, make_aggregator
+from p2pfl_torrent.core.model.shared_metrics import MetricTerms
 from p2pfl_torrent.core.privacy.private_change import PrivacyTerms
 from p2pfl_torrent.core.secure_sums.sum_group import SecureSumTerms
-from p2pfl_torrent.core.shared_metrics import MetricTerms
+from p2pfl_torrent.core.terms.admission_terms import OPEN_ADMISSION, AdmissionTerms
 
 MAX_GENESIS_BYTES = 32768  # bytes of a genesis
 _FOUNDING_BYTES = 256  # of a genesis without its terms: run id, creator and hash

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 import torch
 
-from p2pfl_torrent.core.number_conversion import as_float, as_int
+from p2pfl_torrent.core.parsing.number_conversion import as_float, as_int
 
 
 @pytest.mark.parametrize(

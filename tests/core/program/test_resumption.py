@@ -2,8 +2,13 @@
 
 import pytest
 
-from p2pfl_torrent.core.resumption import KeptTraining, Resumption, Weights, decide_resumption
-from p2pfl_torrent.core.step_plan import StepPlan
+from p2pfl_torrent.core.program.resumption import (
+    KeptTraining,
+    Resumption,
+    Weights,
+    decide_resumption,
+)
+from p2pfl_torrent.core.program.step_plan import StepPlan
 
 PLAN = StepPlan(total=40, rounds=4, steps_per_round=10, samples=1)
 NOTHING = KeptTraining()

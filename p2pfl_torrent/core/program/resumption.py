@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import Enum
 
-from p2pfl_torrent.core.step_plan import StepPlan
+from p2pfl_torrent.core.program.step_plan import StepPlan
 
 
 @dataclass(frozen=True, slots=True)

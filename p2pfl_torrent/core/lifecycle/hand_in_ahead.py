@@ -10,10 +10,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
-from p2pfl_torrent.core.exchange.state_votes import ASK_PATIENCE
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
-from p2pfl_torrent.core.model_votes import Claim, rank_states
-from p2pfl_torrent.core.round.plan import Plan
+from p2pfl_torrent.core.lifecycle.model_votes import ASK_PATIENCE, Claim, rank_states
 from p2pfl_torrent.core.transfer.manifest import Manifest
 
 ASKING_SHARE = 0.25  # of the deadline, between two requests for the members' round
@@ -23,15 +21,17 @@ MakeUpdate = Callable[[int, bytes], Awaitable[Manifest | None]]
 
 
 class HandInAhead:
-    """Publishes a peer's weights in a round that it has not begun."""
+    """Publishes a peer's weights in a round that it has not begun.
 
-    def __init__(self, life: Lifecycle, plan: Plan) -> None:
+    Args:
+        is_possible: whether an update can be made without the start of its round.
+    """
+
+    def __init__(self, life: Lifecycle, *, is_possible: bool) -> None:
         self._life = life
         self._trained_in = 0  # the round whose training was last published in this way
-        # Noise, metrics and control variates are made from the start of their own round.
-        has_only_weights = plan.layout.spec == plan.model and plan.terms.metrics is None
-        is_allowed = has_only_weights and not (plan.hides_updates or life.round_terms.sample)
-        self._is_allowed = is_allowed and plan.has_common_model and life.round_terms.has_deadline
+        terms = life.round_terms
+        self._is_allowed = is_possible and terms.has_deadline and not terms.sample
 
     @property
     def is_done(self) -> bool:

@@ -2,8 +2,8 @@
 
 import pytest
 
-from p2pfl_torrent.core.pauses import EpochLengths, guess_epoch
-from p2pfl_torrent.core.step_plan import StepPlan
+from p2pfl_torrent.core.program.pauses import EpochLengths, guess_epoch
+from p2pfl_torrent.core.program.step_plan import StepPlan
 
 
 @pytest.mark.parametrize(

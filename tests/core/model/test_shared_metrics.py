@@ -5,7 +5,7 @@ import math
 import numpy as np
 import pytest
 
-from p2pfl_torrent.core.shared_metrics import (
+from p2pfl_torrent.core.model.shared_metrics import (
     BEST_ROUND,
     SCORERS,
     MetricTerms,

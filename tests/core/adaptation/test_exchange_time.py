@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from p2pfl_torrent.core.exchange.exchange_time import exchange_seconds, least_timeout
+from p2pfl_torrent.core.adaptation.exchange_time import exchange_seconds, least_timeout
 
 
 def test_a_link_receives_all_updates_one_after_the_other() -> None:

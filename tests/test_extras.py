@@ -4,15 +4,15 @@ import sys
 from pathlib import Path
 from types import SimpleNamespace
 
-from p2pfl_torrent.core import extras
-from p2pfl_torrent.core.extras import EXTRAS, NEWEST_PYTHON, install_command
+from p2pfl_torrent import extras
+from p2pfl_torrent.extras import EXTRAS, NEWEST_PYTHON, install_command
 
 if sys.version_info >= (3, 11):
     import tomllib
 else:
     import tomli as tomllib
 
-PYPROJECT = Path(__file__).resolve().parents[2] / "pyproject.toml"
+PYPROJECT = Path(__file__).resolve().parents[1] / "pyproject.toml"
 
 
 def test_extras_match_pyproject() -> None:

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from p2pfl_torrent.core.errors import quoted
-from p2pfl_torrent.core.user_input import match_word
+from p2pfl_torrent.core.parsing.user_input import match_word
 
 MAX_TIME_LENGTH = 100  # characters; searching a far longer text would take long
 

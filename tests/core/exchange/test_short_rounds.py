@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from p2pfl_torrent.core.round.short_rounds import Steps, SwarmProgress, is_due, raised_weight
+from p2pfl_torrent.core.exchange.short_rounds import Steps, SwarmProgress, is_due, raised_weight
 
 NOW = 1000.0
 

@@ -1,0 +1,1 @@
+"""Turns what users type or pass into names, numbers and quantities."""

@@ -1,0 +1,1 @@
+"""What all peers of a swarm must have in common: its settings, and the wire revision."""
