@@ -1,13 +1,13 @@
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from typing import get_args
 
 import msgspec
 import pytest
 
 from p2pfl_torrent.config import PeerConfig, explain_differences
 from p2pfl_torrent.config.chunk_plan import plan_layout
-from p2pfl_torrent.config.config_schema import FederateSection, shared_key
+from p2pfl_torrent.config.config_schema import terms_by_key
 from p2pfl_torrent.config.sections import Sections
 from p2pfl_torrent.config.swarm_terms import swarm_terms
 from p2pfl_torrent.config.term_differences import MAX_OUTLINE, advise, model_term
@@ -202,24 +202,10 @@ def test_an_empty_text_is_called_unset() -> None:
     assert found == "federate.best_metric is unset here and auc there"
 
 
-@dataclass(frozen=True, slots=True)
-class FederateWithNewKey(FederateSection):
-    warm_up: int = shared_key(0, "rounds without an average", "none")
-
-
-@dataclass(frozen=True, slots=True)
-class ConfigWithNewKey(Sections):
-    federate: FederateWithNewKey = field(default_factory=FederateWithNewKey)
-
-
-def test_its_declaration_is_all_that_a_new_shared_key_needs() -> None:
-    def terms_with(**values):
-        return swarm_terms(
-            ConfigWithNewKey(federate=FederateWithNewKey(mode="swarm", **values)), LARGE
-        )
-
-    before = swarm_terms(Sections(federate=FederateSection(mode="swarm")), LARGE)
-    assert encode_terms(terms_with()) == encode_terms(before)
-    theirs = decode_terms(encode_terms(terms_with(warm_up=3)))
-    assert dict(theirs.keys) == {"federate.warm_up": 3}
-    assert explain_differences(terms_with(), theirs) == "federate.warm_up is unset here and 3 there"
+def test_every_shared_key_names_a_term() -> None:
+    for key, term in terms_by_key(Sections).items():
+        kind = Terms
+        for name in term.split("."):
+            fields = {field.name: field.type for field in msgspec.structs.fields(kind)}
+            assert name in fields, key
+            kind = next(iter(get_args(fields[name])), fields[name])  # of an optional part

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from operator import attrgetter
-from typing import Any
 
 import msgspec
 
 from p2pfl_torrent.config.chunk_plan import RunRules, plan_layout
-from p2pfl_torrent.config.config_schema import OWN_NAME, terms_by_key
 from p2pfl_torrent.config.metric_settings import metric_terms
 from p2pfl_torrent.config.open_keys import timings_set_to_defaults
 from p2pfl_torrent.config.privacy_settings import privacy_terms, secure_sum_terms
@@ -65,7 +62,6 @@ def swarm_terms(config: Sections, model: ModelSpec, layout: Layout | None = None
         "metrics": metric_terms(config),
         "drift_correction": is_in_force(config, DRIFT_KEY),
         "adam_correction": is_in_force(config, ADAM_KEY),
-        "keys": _keys_by_name(config),
     }
     if federate.mode == "distributed":
         terms["mode"] = "swarm"
@@ -119,14 +115,6 @@ def _round_terms(config: Sections) -> RoundTerms:
     if config.federate.sample == 1:
         del terms["sample"]
     return RoundTerms(**terms)
-
-
-def _keys_by_name(config: Sections) -> tuple[tuple[str, Any], ...]:
-    """Return ``Terms.keys``: the keys without a term of their own that differ from the default."""
-    defaults = type(config)()
-    keys = sorted(key for key, term in terms_by_key(type(config)).items() if term == OWN_NAME)
-    values = ((key, attrgetter(key)(config)) for key in keys)
-    return tuple((key, value) for key, value in values if value != attrgetter(key)(defaults))
 
 
 def _compression_label(layout: Layout) -> str:

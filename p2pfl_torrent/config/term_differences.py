@@ -8,7 +8,7 @@ import re
 import msgspec
 from msgspec.structs import replace
 
-from p2pfl_torrent.config.config_schema import OWN_NAME, terms_by_key
+from p2pfl_torrent.config.config_schema import terms_by_key
 from p2pfl_torrent.config.open_keys import TIMING_KEYS
 from p2pfl_torrent.config.own_values import first_layer, own_value
 from p2pfl_torrent.config.sections import Sections
@@ -183,7 +183,7 @@ def explain_stored_differences(ours: Terms, stored: Terms) -> str:
 def _key_of(path: str) -> str:
     """Return the configuration key that sets a term."""
     keys = (key for key, term in terms_by_key(Sections).items() if term == path)
-    return _DERIVED_TERMS.get(path) or next(keys, path.removeprefix(f"{OWN_NAME}."))
+    return _DERIVED_TERMS.get(path) or next(keys, path)
 
 
 def _switched_features(ours: Terms, theirs: Terms) -> list[str]:

@@ -52,7 +52,6 @@ This text and the labels above are hashed into the ids of stored swarms, so they
 Count = Annotated[int, msgspec.Meta(ge=1, le=1 << 31)]
 Seconds = Annotated[float, msgspec.Meta(gt=0, le=7 * 86400)]
 Share = Annotated[float, msgspec.Meta(ge=0, le=1)]
-KeyName = Annotated[str, msgspec.Meta(pattern=r"^[a-z0-9_.]{1,64}\Z")]
 
 
 class TopologyTerms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -183,8 +182,6 @@ class Terms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
             peer sends them, is not encoded. For "listed", see ``Genesis.preferred``.
         drift_correction: whether updates have mean gradients; False is not encoded.
         adam_correction: whether updates have the sizes of gradients; False is not encoded.
-        keys: the shared keys that have no field here, sorted by their dotted names, with their
-            values. Keys with their default value are left out.
     """
 
     name: Annotated[str, msgspec.Meta(min_length=1, max_length=128)]
@@ -210,7 +207,6 @@ class Terms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
     metrics: MetricTerms | None = None
     drift_correction: bool = False
     adam_correction: bool = False
-    keys: tuple[tuple[KeyName, bool | int | float | str], ...] = ()
 
     def with_schedule(self, rounds: RoundTerms) -> Terms:
         """Return a copy with the number of rounds and the time-outs of ``rounds``."""
@@ -412,8 +408,7 @@ def differences(ours: Terms, theirs: Terms) -> dict[str, str]:
         elif a != b:
             found[path] = f"{_abbreviate(a)} here and {_abbreviate(b)} there"
 
-    here, there = (_to_mapping(terms) | {"keys": dict(terms.keys)} for terms in (ours, theirs))
-    compare("", here, there)
+    compare("", _to_mapping(ours), _to_mapping(theirs))
     return found
 
 
