@@ -11,7 +11,6 @@ peer_config       PeerConfig, and how its sources are combined
 chunk_plan        cuts a model into chunks, by the rules of its run
 swarm_terms       derives the terms that all peers share, and reads the rules of a stored run
 stages            what each setting needs, prevents and reads; refusals follow from that
-stored_runs       lets a stored run keep the defaults with which it began
 privacy_settings  checks the keys about privacy, and derives their terms
 site_settings     checks the keys about sites, and gives PeerIds their names
 term_differences  lists the keys in which two peers' configurations differ

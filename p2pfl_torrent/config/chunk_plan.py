@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from importlib.util import find_spec
-
-import msgspec
 
 from p2pfl_torrent.config.config_schema import ChunkSection
 from p2pfl_torrent.config.open_keys import TIMING_KEYS, is_given
@@ -38,38 +36,10 @@ from p2pfl_torrent.core.routes.reduce.committees import (
     least_chunks,
     most_chunks,
 )
-from p2pfl_torrent.core.terms.genesis import COARSE_CUTS
+from p2pfl_torrent.core.terms.run_rules import COARSE_CUTS, NEW_RUN, RunRules
 from p2pfl_torrent.extras import install_command
 
 CHUNKS_OF_A_ROUND = 32  # of all small updates together; in the mode swarm, a peer handles each
-
-
-@dataclass(frozen=True, slots=True)
-class RunRules:
-    """The rules that a run keeps from the release that began it. A new run has the defaults.
-
-    Attributes:
-        knows_buffers: if False, buffers count as weights, and ``int8`` has one scale for a vector
-            of any length.
-        has_chunk_limit: whether uniform chunks have a largest size.
-        is_even: whether the mode ``reduce`` gives all leads equal shares; see ``cut_evenly``.
-        coarse_cut: the version of the rule that gives a small model fewer chunks; 0 for none,
-            and None for the latest that suits the settings.
-        has_thresholds: whether parameters of half precision are rounded by thresholds.
-    """
-
-    knows_buffers: bool = True
-    has_chunk_limit: bool = True
-    is_even: bool = True
-    coarse_cut: int | None = None
-    has_thresholds: bool = True
-
-    def exchanged(self, model: ModelSpec) -> ModelSpec:
-        """Return a model as a run with these rules sees it."""
-        return model if self.knows_buffers else msgspec.structs.replace(model, buffers=frozenset())
-
-
-NEW_RUN = RunRules()
 
 
 def plan_layout(

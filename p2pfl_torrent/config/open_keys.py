@@ -189,6 +189,11 @@ def fill(config: Config, settings: Settings) -> Config:
     return replace(with_settings(config, new), _origin=replace(origin, filled=filled))
 
 
+def defaults_in_use(config: Sections) -> Settings:
+    """Return the values that a new run records: those of ``KEPT_KEYS`` that were not set."""
+    return {key: attrgetter(key)(config) for key in KEPT_KEYS if key not in config._origin.given}
+
+
 def dependent_defaults(config: Sections) -> Settings:
     """Return the defaults that follow from other keys, except those that ``auto`` chooses."""
     defaults = dict(aggregator_defaults(config.federate.aggregator))

@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import msgspec
 
-from p2pfl_torrent.config.chunk_plan import RunRules, plan_layout
+from p2pfl_torrent.config.chunk_plan import plan_layout
 from p2pfl_torrent.config.metric_settings import metric_terms
-from p2pfl_torrent.config.open_keys import timings_set_to_defaults
+from p2pfl_torrent.config.open_keys import JOIN_TIMEOUT, timings_set_to_defaults
 from p2pfl_torrent.config.privacy_settings import privacy_terms, secure_sum_terms
 from p2pfl_torrent.config.sections import Sections, aggregation_terms, declared_terms
 from p2pfl_torrent.config.stages import ADAM_KEY, DRIFT_KEY, is_in_force
@@ -22,12 +22,13 @@ from p2pfl_torrent.core.model.codecs import CODECS
 from p2pfl_torrent.core.model.tensors import ModelSpec
 from p2pfl_torrent.core.routes import MODES
 from p2pfl_torrent.core.terms.admission_terms import AdmissionTerms
-from p2pfl_torrent.core.terms.genesis import (
+from p2pfl_torrent.core.terms.genesis import RoundTerms, Terms
+from p2pfl_torrent.core.terms.run_rules import (
     COARSE_CUTS,
     EVEN_CUT,
+    SHORT_JOIN_TIMEOUT,
     THRESHOLDS,
-    RoundTerms,
-    Terms,
+    RunRules,
     coarse_cut_of,
     uses_thresholds,
 )
@@ -104,6 +105,16 @@ def rules_of(
         rules = replace(rules, knows_buffers=False)
         layout = plan_layout(config, model, architecture, rules)
     return replace(rules, has_chunk_limit=layout.digest == theirs.layout)
+
+
+def adopt_join_timeout(config: Sections, ours: Terms, theirs: Terms) -> Terms:
+    """Return our terms with the ``join_timeout`` that a stored run has kept, unless ours is set.
+
+    So a site that has stored nothing can join that run with the same program as its members.
+    """
+    if JOIN_TIMEOUT in config._origin.given or theirs.rounds.join_timeout != SHORT_JOIN_TIMEOUT:
+        return ours
+    return ours.with_schedule(msgspec.structs.replace(ours.rounds, join_timeout=SHORT_JOIN_TIMEOUT))
 
 
 def _round_terms(config: Sections) -> RoundTerms:

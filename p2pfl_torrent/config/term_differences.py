@@ -18,13 +18,7 @@ from p2pfl_torrent.core.membership.registered_topologies import is_registered
 from p2pfl_torrent.core.model.codecs import CODECS
 from p2pfl_torrent.core.model.tensor_order import infer_order, reorder_spec
 from p2pfl_torrent.core.model.tensors import FROZEN_HASH, ModelSpec, TensorSpec
-from p2pfl_torrent.core.terms.genesis import (
-    EVEN_CUT,
-    RoundTerms,
-    Terms,
-    coarse_cut_of,
-    differences,
-)
+from p2pfl_torrent.core.terms.genesis import RoundTerms, Terms, differences
 from p2pfl_torrent.core.terms.meanings import (
     AGREED,
     EXTRA_STATE_OF,
@@ -37,6 +31,7 @@ from p2pfl_torrent.core.terms.meanings import (
     is_meaning,
     other_layers,
 )
+from p2pfl_torrent.core.terms.run_rules import EVEN_CUT, coarse_cut_of
 
 MAX_OUTLINE = 4096
 """Most bytes for the list of tensors in a genesis: about 100 tensors, which is enough to find the

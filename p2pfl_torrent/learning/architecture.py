@@ -52,7 +52,7 @@ _HEAD_NAMES = ("lm_head", "classifier", "head", "fc", "cls")
 
 
 def architecture_of(
-    model: nn.Module, spec: ModelSpec, *, is_earlier_run: bool = False
+    model: nn.Module, spec: ModelSpec, *, inspects_layers: bool = True
 ) -> Architecture:
     """Return the groups of a model's tensors, and its family.
 
@@ -63,9 +63,9 @@ def architecture_of(
 
     Args:
         spec: what ``state.describe`` returns for this model.
-        is_earlier_run: ignore the structure inside checkpoint wrappers, as earlier versions did.
+        inspects_layers: if False, ignore what is inside checkpoint wrappers; see ``RunRules``.
     """
-    reader = _Reader(name_unwrapper(model, hidden="") if is_earlier_run else name_unwrapper(model))
+    reader = _Reader(name_unwrapper(model) if inspects_layers else name_unwrapper(model, hidden=""))
     rest = reader.members(model, "")
     groups = [
         TensorGroup("position", tuple(reader.positions)),

@@ -31,13 +31,13 @@ _UNUSED = ".original_module."  # PEFT's frozen copy of a module that it trains, 
 _LORA_FACTOR = re.compile(r"(\.lora(?:_embedding)?_)([AB])(?=\.)")
 
 
-def frozen_names(model: nn.Module, *, is_earlier_run: bool = False) -> list[str]:
+def frozen_names(model: nn.Module, *, inspects_layers: bool = True) -> list[str]:
     """Return the names of the parameters that need no gradient, and of quantised layers' tensors.
 
     Args:
-        is_earlier_run: take only those layers' parameters, as earlier versions did.
+        inspects_layers: if False, take only those layers' parameters; see ``RunRules``.
     """
-    layers = set() if is_earlier_run else _packed_layers(model)
+    layers = _packed_layers(model) if inspects_layers else set()
     unwrapped = name_unwrapper(model)
     frozen = {
         unwrapped(name)
@@ -71,19 +71,19 @@ def _is_packed(name: str, tensor: torch.Tensor) -> bool:
     return "weight" in name and is_narrow and tensor.dtype != torch.bool and tensor.dim() > 1
 
 
-def hash_tensors(model: nn.Module, names: Iterable[str], *, is_earlier_run: bool = False) -> str:
+def hash_tensors(model: nn.Module, names: Iterable[str], *, inspects_layers: bool = True) -> str:
     """Return a hex hash of these tensors, without those that have no effect on the model.
 
     If the model is sharded, every rank must call this.
 
     Args:
-        is_earlier_run: skip offloaded values and cover idle adapters, as earlier versions did.
+        inspects_layers: if False, skip offloaded values and cover idle adapters; see ``RunRules``.
     """
     tensors, hasher, offloaded = named_tensors(model), hashlib.sha256(), OffloadedTensors(model)
     used = _used(names)
-    idle = set() if is_earlier_run else _idle_factors(model, used, tensors)
+    idle = _idle_factors(model, used, tensors) if inspects_layers else set()
     for name in used:
-        tensor = tensors[name] if is_earlier_run else offloaded.load(name, tensors[name])
+        tensor = offloaded.load(name, tensors[name]) if inspects_layers else tensors[name]
         hasher.update(f"{name} {tensor.dtype} {list(tensor.shape)}".encode())
         if not tensor.is_meta and name not in idle:
             for part in byte_parts(whole_tensor(tensor)):
@@ -212,7 +212,7 @@ def frozen_tasks(model: nn.Module) -> dict[str, Callable[[Sequence[str]], Any]]:
     watch = FrozenWatch(model)
     return {
         "hash": partial(hash_tensors, model),
-        "earlier hash": partial(hash_tensors, model, is_earlier_run=True),
+        "plain hash": partial(hash_tensors, model, inspects_layers=False),
         "effective": partial(effective_names, model),
         "watch": watch.watch,
         "changed": watch.changed,

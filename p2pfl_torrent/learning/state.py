@@ -158,9 +158,9 @@ def describe(
 def describe_by_storage(
     model: nn.Module, spec: ModelSpec, stored_ties: Iterable[tuple[str, str]] = ()
 ) -> ModelSpec:
-    """Return a spec as earlier versions made it, for the swarms that they have started.
+    """Return the spec of a model in a run with ``RunRules.ties_by_storage``.
 
-    They tied all buffers with the same memory, and took every tensor in a parameter's storage for a
+    All buffers with the same memory are tied, and every tensor in a parameter's storage counts as a
     parameter.
 
     Args:

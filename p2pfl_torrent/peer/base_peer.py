@@ -92,7 +92,7 @@ class BasePeer(ABC):
             self._model.architecture,
             feed,
             ProgramSensor(),
-            self._model.earlier_spec,
+            self._model.spec_by_storage,
             weakly(self._model.as_heir),
         )
         self._restart = Restart(self._model, self._runner, has_controls=controls is not None)
@@ -167,8 +167,7 @@ class BasePeer(ABC):
         runner = self._runner
         member = self._member
         model = self._model
-        if runner.uses_earlier_spec and model.earlier_spec is not None:
-            model.use_spec(model.earlier_spec)
+        model.follow(member.plan.rules)
         model.inherit(member.genesis.terms.compared)
         model.use_state_dir(runner.local.state_dir)
         start = member.start_weights()

@@ -97,7 +97,7 @@ async def test_a_recorded_swarm_gets_line_scales_after_its_open_round(path, tmp_
     encode = LayeredFiles.encode_average
 
     def note_scales(files, slices, bases, depth):
-        rounds[files._round > files.layout.unscaled_rounds].add(files._round)
+        rounds[files.layout.has_line_scales].add(files._round)
         return encode(files, slices, bases, depth)
 
     monkeypatch.setattr(LayeredFiles, "encode_average", note_scales)

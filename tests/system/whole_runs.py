@@ -13,7 +13,7 @@ from blake3 import blake3
 
 from benchmarks.harness.learning_run import LearningRun
 from p2pfl_torrent.config import PeerConfig
-from p2pfl_torrent.config.chunk_plan import RunRules, with_stages
+from p2pfl_torrent.config.chunk_plan import with_stages
 from p2pfl_torrent.config.swarm_terms import swarm_terms
 from p2pfl_torrent.core.model.aggregators import aggregator_names, make_aggregator
 from p2pfl_torrent.core.model.chunking import cut_model
@@ -22,6 +22,7 @@ from p2pfl_torrent.core.model.codecs.codec import narrow, widen
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec, model_hash
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.terms.genesis import Genesis
+from p2pfl_torrent.core.terms.run_rules import RunRules
 from simulation import Link, SharedLinks, SimulatedNetwork
 
 RECORD = Path(__file__).parents[1] / "vectors" / "whole-runs.json"

@@ -74,7 +74,7 @@ def encode_average(
         layout: of averages.
         slices: None for the average of no updates, which has the same bytes at all members.
         depth: of the file, if the codec has layers.
-        round: of the average, if the layout has thresholds or unscaled rounds.
+        round: of the average, if the layout has thresholds.
 
     Raises:
         CompressionError: the codec cannot represent a value.

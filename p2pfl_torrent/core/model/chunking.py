@@ -118,8 +118,8 @@ class Layout:
         has_wide_means: whether averages of half-precision parameters reach all members as float32,
             because a server optimizer takes its step from them, or the state has rounding errors.
         threshold_seed: from which the ``thresholds`` of these parameters are derived. None if there
-            are no such parameters, or if the swarm was started without thresholds.
-        unscaled_rounds: the first rounds, whose averages this peer codes without line scales.
+            are no such parameters, or if the run has no thresholds.
+        has_line_scales: whether averages are coded with ``line_scales``. Both forms can be read.
         has_groups: whether the averages of groups are combined to totals.
         is_even: whether the chunks are those of ``cut_evenly``.
         coarse_cut: the version of the rule by which it has fewer chunks than it would have without
@@ -139,7 +139,7 @@ class Layout:
     coarse_cut: int = 0
     threshold_seed: int | None = None
     has_groups: bool = False
-    unscaled_rounds: int = 0
+    has_line_scales: bool = True
 
     @property
     def has_thresholds(self) -> bool:
@@ -148,7 +148,7 @@ class Layout:
 
     @property
     def has_rounding_errors(self) -> bool:
-        """Whether the state keeps what rounding to half precision loses, as in older swarms."""
+        """Whether the state keeps what rounding to half precision loses."""
         return self.compression.is_layered and not self.has_thresholds
 
     @property
@@ -187,7 +187,7 @@ class Layout:
         )
         compression = self.compression.for_averages()
         return Layout(
-            spec, chunks, self.block_size, compression, unscaled_rounds=self.unscaled_rounds
+            spec, chunks, self.block_size, compression, has_line_scales=self.has_line_scales
         )
 
     def _widened(self, tensor: TensorSpec) -> TensorSpec:

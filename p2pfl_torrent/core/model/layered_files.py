@@ -77,8 +77,7 @@ class LayeredFiles(SliceFiles):
                 f"{codec.name} cannot code: lower the learning rate."
             )
         if is_average:
-            is_scaled = self._round is None or self._round > self.layout.unscaled_rounds
-            scales = enlarge_small_lines(changes, shapes) if is_scaled else {}
+            scales = enlarge_small_lines(changes, shapes) if self.layout.has_line_scales else {}
             first, *others = codec.encode_average(changes, depth)
             first = encode_scales(scales, shapes) + first
         else:

@@ -99,12 +99,6 @@ def with_metrics(spec: ModelSpec, terms: MetricTerms) -> ModelSpec:
     return msgspec.structs.replace(spec, tensors=(*spec.tensors, *added), buffers=buffers)
 
 
-def without_scorers(spec: ModelSpec) -> ModelSpec:
-    """Return the spec that a swarm has if an earlier version has started it."""
-    tensors = tuple(tensor for tensor in spec.tensors if tensor.name != SCORERS)
-    return msgspec.structs.replace(spec, tensors=tensors, buffers=spec.buffers - {SCORERS})
-
-
 def encode_metrics(
     terms: MetricTerms, metrics: Mapping[str, float], before: Standing, scorer: Scorer
 ) -> dict[str, Array]:

@@ -14,6 +14,7 @@ from p2pfl_torrent.core.model.server_optimizers import state_spec
 from p2pfl_torrent.core.model.tensors import ModelSpec
 from p2pfl_torrent.core.routes import MODES
 from p2pfl_torrent.core.terms.genesis import Genesis, Terms
+from p2pfl_torrent.core.terms.run_rules import NEW_RUN, RunRules
 
 KEPT_CHECKPOINTS = 3  # the current start weights, and two more that others may be fetching
 
@@ -34,6 +35,7 @@ class Plan:
 
     swarm: bytes
     terms: Terms
+    rules: RunRules
     layout: Layout
     model: ModelSpec
     state: ModelSpec
@@ -111,7 +113,7 @@ def needs_only_own_start(terms: Terms) -> bool:
     return MODES[terms.mode].has_committees and not terms.overlap
 
 
-def make_plan(genesis: Genesis, layout: Layout) -> Plan:
+def make_plan(genesis: Genesis, layout: Layout, rules: RunRules = NEW_RUN) -> Plan:
     """Return the plan of a swarm."""
     terms, bits = genesis.terms, int(genesis.frozen or "0", 16)
     frozen = frozenset(t.name for index, t in enumerate(layout.spec.tensors) if bits >> index & 1)
@@ -120,6 +122,7 @@ def make_plan(genesis: Genesis, layout: Layout) -> Plan:
     return Plan(
         swarm=genesis.swarm_id,
         terms=terms,
+        rules=rules,
         layout=layout,
         model=without_controls(layout.spec),
         state=state_spec(layout, aggregator.optimizer),

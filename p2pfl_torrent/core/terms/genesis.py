@@ -39,16 +39,6 @@ TIMING_DEFAULTS: dict[Timing, float] = {
 _T = TypeVar("_T")
 _S = TypeVar("_S", bound=msgspec.Struct)
 
-EVEN_CUT = "even (version 2 of the mode reduce)"
-COARSE_CUTS = {3: "+cut 3", 4: "+cut 4", 5: "+cut 5"}
-"""By version. Each ends a codec's label."""
-THRESHOLDS = "+rounding (upgrade to read)"
-"""Replaces ``Codec.genesis_suffix`` in a swarm with thresholds.
-
-This text and the labels above are hashed into the ids of stored swarms, so they must not change.
-"""
-
-
 Count = Annotated[int, msgspec.Meta(ge=1, le=1 << 31)]
 Seconds = Annotated[float, msgspec.Meta(gt=0, le=7 * 86400)]
 Share = Annotated[float, msgspec.Meta(ge=0, le=1)]
@@ -160,11 +150,11 @@ class Terms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
         model: fingerprint of the model's tensors. The core does not interpret it.
         layout: digest of the chunk layout.
         compression: ``Compression.name`` of the chunk files; ``none`` is not encoded.
-            ``Codec.genesis_suffix`` names the format of the files, and
-            one of ``COARSE_CUTS`` stands for ``Layout.coarse_cut``. See also ``THRESHOLDS``.
+            ``Codec.genesis_suffix`` names the format of the files, and further labels name
+            some of the ``RunRules``.
         aggregation: the aggregator's settings; the defaults are not encoded.
         architecture: the structure along which the model is divided into chunks; ``auto`` is not
-            encoded. ``EVEN_CUT`` stands for ``Layout.is_even``.
+            encoded. ``run_rules.EVEN_CUT`` stands for ``Layout.is_even``.
         fragment_share: for the mode ``fragment``, the share of an update's chunks that each peer
             fetches; 1 is not encoded.
         collect_share: for the mode ``reduce``, the share of the exchange window in which updates
@@ -321,17 +311,6 @@ class Genesis(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defa
 @functools.lru_cache(maxsize=16)  # every request between members needs the swarm id
 def _encode_genesis(genesis: Genesis) -> bytes:
     return _canonical(genesis)
-
-
-def coarse_cut_of(terms: Terms) -> int:
-    """Return the version of a swarm's coarse cut; 0 if it has none that this release knows."""
-    endings = COARSE_CUTS.items()
-    return next((version for version, ending in endings if terms.compression.endswith(ending)), 0)
-
-
-def uses_thresholds(terms: Terms) -> bool:
-    """Whether a swarm rounds averages by thresholds; see ``Layout.has_thresholds``."""
-    return THRESHOLDS in terms.compression
 
 
 def encode_terms(terms: Terms) -> bytes:

@@ -19,8 +19,7 @@ from msgspec.structs import replace
 from p2pfl_torrent.config import PeerConfig, SiteNames, explain_differences
 from p2pfl_torrent.config.metric_settings import direction_warning, require_direction
 from p2pfl_torrent.config.open_keys import proposes_rounds, with_rounds
-from p2pfl_torrent.config.stored_runs import adopt_join_timeout
-from p2pfl_torrent.config.swarm_terms import swarm_terms
+from p2pfl_torrent.config.swarm_terms import adopt_join_timeout, swarm_terms
 from p2pfl_torrent.config.term_differences import explain_stored_differences
 from p2pfl_torrent.core.errors import GenesisMismatchError, JoinError, RemoteProtocolError
 from p2pfl_torrent.core.membership.member_messages import (
@@ -58,7 +57,7 @@ from p2pfl_torrent.peer.joining.swarm_setup import (
     SwarmSetup,
     adapt_setup,
     terms_as_adopted,
-    terms_with_earlier_cut,
+    terms_by_rules,
 )
 from p2pfl_torrent.peer.node.lan_search import LanSearch
 from p2pfl_torrent.peer.node.local_peer import LocalPeer
@@ -83,9 +82,9 @@ from p2pfl_torrent.peer.node.swarm_discovery import (
 )
 from p2pfl_torrent.protocols.member_protocol import PROTOCOL_ID
 from p2pfl_torrent.store import StoreError, delete_swarm, has_finished_round, load_genesis
-from p2pfl_torrent.store.reduce_migration import upgrade_directory, upgrade_genesis
 from p2pfl_torrent.store.restart_files import load_plans
 from p2pfl_torrent.store.stored_genesis import holds_open_run
+from p2pfl_torrent.store.upgrade.format_2 import upgrade_directory, upgrade_genesis
 from p2pfl_torrent.wording import some_of
 
 OLD_RULES_WARNING = (
@@ -107,12 +106,11 @@ class SwarmSearch:
     """Finds the swarm that a peer was in before a restart, one that others know, or starts one.
 
     Args:
-        earlier_model: what a swarm of an earlier version has in place of ``setup.model``.
+        model_by_storage: ``setup.model`` under ``RunRules.ties_by_storage``, if that differs.
         setup_of_heir: returns the setup for a swarm that has inherited tensors which are left out.
 
     Attributes:
         setup: what this peer derives from the swarm's terms.
-        uses_earlier_model: whether ``setup`` has that model.
         known_members: the members' addresses from before a restart.
         refusals: reports the peers that this one refuses, once ``run`` is called.
         steps: the site's, if it cannot sit rounds out. It adopts no more rounds than that.
@@ -122,7 +120,7 @@ class SwarmSearch:
         self,
         config: PeerConfig,
         setup: SwarmSetup,
-        earlier_model: ModelSpec | None = None,
+        model_by_storage: ModelSpec | None = None,
         setup_of_heir: Callable[[Terms], SwarmSetup | None] = lambda theirs: None,
     ) -> None:
         self._agreement = result_for_run(config)
@@ -131,11 +129,10 @@ class SwarmSearch:
             setup = dataclasses.replace(
                 setup, model=model, terms=swarm_terms(config, model, setup.layout)
             )
-            earlier_model = None  # no version that had it could agree
+            model_by_storage = None  # no run with that rule has an agreement
         self.setup = setup
-        self.uses_earlier_model = False
         self.steps: float = math.inf
-        self._earlier_model = earlier_model
+        self._model_by_storage = model_by_storage
         self._setup_of_heir = setup_of_heir
         self.known_members: Mapping[PeerId, Sequence[str]] = {}
         self.refusals: Refusals
@@ -398,7 +395,7 @@ class SwarmSearch:
         if self._has_rounds:
             self._compared = without_extra_state(self._compared)
         ours = self.setup.terms
-        upgraded = upgrade_genesis(self._stored, terms_with_earlier_cut(self._config, self.setup))
+        upgraded = upgrade_genesis(self._stored, partial(terms_by_rules, self._config, self.setup))
         if not ours.is_compatible(upgraded.terms) and not self._adapt_to(upgraded.terms):
             if not self._has_rounds:
                 return None
@@ -460,10 +457,10 @@ class SwarmSearch:
         theirs = theirs.with_schedule(self.setup.terms.rounds)
         model = replace(self.setup.model, compared=self._compared)
         adapted = adapt_setup(self._config, dataclasses.replace(self.setup, model=model), theirs)
-        if adapted is None and self._earlier_model is not None:
-            earlier = dataclasses.replace(self.setup, model=self._earlier_model)
-            adapted = adapt_setup(self._config, earlier, theirs)
-            self.uses_earlier_model |= adapted is not None
+        if adapted is None and self._model_by_storage is not None:
+            rules = dataclasses.replace(self.setup.rules, ties_by_storage=True)
+            tied = dataclasses.replace(self.setup, model=self._model_by_storage, rules=rules)
+            adapted = adapt_setup(self._config, tied, theirs)
         if adapted is None and (adapted := self._adapt_as_heir(theirs)) is None:
             return False
         self.setup = adapted

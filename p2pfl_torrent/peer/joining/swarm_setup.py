@@ -8,7 +8,7 @@ import msgspec
 
 from p2pfl_torrent.config import PeerConfig, tensor_order_in_swarm
 from p2pfl_torrent.config.auto_mode import adopt_choice
-from p2pfl_torrent.config.chunk_plan import NEW_RUN, RunRules, plan_layout
+from p2pfl_torrent.config.chunk_plan import plan_layout
 from p2pfl_torrent.config.metric_settings import with_direction_of
 from p2pfl_torrent.config.swarm_terms import rules_of, swarm_terms
 from p2pfl_torrent.core.model.aggregators import make_aggregator
@@ -16,12 +16,18 @@ from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.chunking_by_architecture import Architecture
 from p2pfl_torrent.core.model.codecs import CODECS
 from p2pfl_torrent.core.model.server_optimizers import first_state, state_spec
-from p2pfl_torrent.core.model.shared_metrics import without_scorers
 from p2pfl_torrent.core.model.tensor_order import reorder_architecture, reorder_spec
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, model_hash
 from p2pfl_torrent.core.parsing.user_input import normalize_name
-from p2pfl_torrent.core.terms.genesis import Terms, coarse_cut_of, uses_thresholds
+from p2pfl_torrent.core.terms.genesis import Terms
 from p2pfl_torrent.core.terms.meanings import adopt_meanings
+from p2pfl_torrent.core.terms.run_rules import (
+    NEW_RUN,
+    RunRules,
+    coarse_cut_of,
+    uses_thresholds,
+    without_scorers,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +103,7 @@ def adapt_setup(config: PeerConfig, ours: SwarmSetup, theirs: Terms) -> SwarmSet
     if architecture is not None:
         architecture = reorder_architecture(architecture, order)
     rules = rules_of(theirs, config, model, architecture)
+    rules = replace(rules, ties_by_storage=ours.rules.ties_by_storage)  # as ``ours.model`` does
     terms, _ = _terms(config, model, architecture, rules)
     if theirs.compression + CODECS[config.chunk.compression].genesis_suffix == terms.compression:
         terms = msgspec.structs.replace(terms, compression=theirs.compression)
@@ -117,14 +124,11 @@ def terms_as_adopted(config: PeerConfig, setup: SwarmSetup, theirs: Terms) -> Te
     )
     if adopted == config and has_same_rules:
         return setup.terms
-    return _terms(adopted, setup.model, setup.architecture, rules)[0]
+    return terms_by_rules(adopted, setup, rules)
 
 
-def terms_with_earlier_cut(config: PeerConfig, setup: SwarmSetup) -> Terms:
-    """Return the terms that a swarm has if it was started without ``EVEN_CUT`` and thresholds."""
-    if not setup.layout.is_even and not setup.layout.has_thresholds:
-        return setup.terms
-    rules = RunRules(is_even=False, coarse_cut=0, has_thresholds=False)
+def terms_by_rules(config: PeerConfig, setup: SwarmSetup, rules: RunRules) -> Terms:
+    """Return the terms that this peer would have in a run with other rules."""
     return _terms(config, setup.model, setup.architecture, rules)[0]
 
 

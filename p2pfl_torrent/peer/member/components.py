@@ -13,8 +13,7 @@ import trio
 
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.config.combination_checks import short_round_conflict
-from p2pfl_torrent.config.open_keys import patience_of
-from p2pfl_torrent.config.stored_runs import defaults_in_use
+from p2pfl_torrent.config.open_keys import defaults_in_use, patience_of
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
 from p2pfl_torrent.core.exchange.exchange_state import ExchangePolicy

@@ -32,8 +32,8 @@ from p2pfl_torrent.learning.subnormals import call_with_subnormals
 from p2pfl_torrent.peer.weights.state_fetcher import StateFetcher
 from p2pfl_torrent.store import Checkpoints, Store, StoreError
 from p2pfl_torrent.store.kept_arrays import StoredArrays, copy_arrays
-from p2pfl_torrent.store.old_remainder import delete_remainder
 from p2pfl_torrent.store.stored_seals import encode_finished, save_own_seal
+from p2pfl_torrent.store.upgrade.remainder import delete_remainder
 from p2pfl_torrent.system.processes import worker_threads
 
 _T = TypeVar("_T")

@@ -91,8 +91,8 @@ from p2pfl_torrent.peer.outputs.snapshot import changed_settings, take_statistic
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 from p2pfl_torrent.peer.weights.weight_sharing import CheckpointSource, WeightSharing
 from p2pfl_torrent.store import StoreError, delete_swarm
-from p2pfl_torrent.store.old_remainder import add_remainder
-from p2pfl_torrent.store.unscaled_rounds import settle_unscaled_rounds
+from p2pfl_torrent.store.upgrade.remainder import add_remainder
+from p2pfl_torrent.store.upgrade.unscaled_rounds import with_unscaled_rounds
 
 NO_EXCHANGE = (
     "Round {} is repeated, and the others wait, because the loop has not called "
@@ -163,8 +163,8 @@ class SwarmMember:
 
         self._resources = local.resources.enter_context(ExitStack())
         self.store, self.checkpoints = open_store(local, genesis, setup, self._resources)
-        unscaled = settle_unscaled_rounds(local.state_dir, self.store)
-        self.plan = make_plan(genesis, replace(setup.layout, unscaled_rounds=unscaled))
+        rules = with_unscaled_rounds(setup.rules, local.state_dir, self.store)
+        self.plan = make_plan(genesis, setup.layout, rules)
         self.layout = self.plan.layout
 
         self.refusals = search.refusals

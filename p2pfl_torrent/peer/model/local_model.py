@@ -22,6 +22,7 @@ from p2pfl_torrent.core.program.advice import FOR_ROUNDS
 from p2pfl_torrent.core.round.round_runner import ExchangeResult
 from p2pfl_torrent.core.round_report import RoundReport, with_scores_after
 from p2pfl_torrent.core.terms.meanings import DATA_CLASSES, INHERITED, Compared
+from p2pfl_torrent.core.terms.run_rules import RunRules
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.learning.adapter_settings import adapter_kinds
 from p2pfl_torrent.learning.architecture import architecture_of
@@ -125,7 +126,7 @@ class LocalModel:
         copy_check: reads that watch.
         corrections: for unlike data.
         knows_data_classes: whether ``same`` or ``agree`` settles the classes of the site's data.
-        earlier_spec: what a swarm of an earlier version has in place of ``spec``, if that differs.
+        spec_by_storage: ``spec`` under ``RunRules.ties_by_storage``, if that differs.
 
     Raises:
         ConfigError: the configuration requires an argument that is missing.
@@ -173,8 +174,8 @@ class LocalModel:
         self._heirs: dict[str, _Description] = {}  # by the swarm's entry ``INHERITED``
         with _explained(self._exchanged):
             self._unshared, self.spec, self.architecture = self._describe_all()
-            earlier = describe_by_storage(self._exchanged, self.spec, _stored_ties(config))
-        self.earlier_spec = None if earlier == self.spec else earlier
+            by_storage = describe_by_storage(self._exchanged, self.spec, _stored_ties(config))
+        self.spec_by_storage = None if by_storage == self.spec else by_storage
         self._check_left_out(config.chunk)
         check_previous_base(config, partial(self._unshared.changes_since, spec=self.spec))
         if empty := unused_observers(self.spec):
@@ -214,6 +215,11 @@ class LocalModel:
         self._loaded: Arrays | None = None  # the weights that the user last got from the peer
         self._given_hash: bytes | None = b""  # None until `_given` is first read after a `load`
         self._replaced: ReplacedBuffers | None = None  # until the first update
+
+    def follow(self, rules: RunRules) -> None:
+        """Describe the model as the swarm's rules require. Call this before ``begin``."""
+        if rules.ties_by_storage and self.spec_by_storage is not None:
+            self.use_spec(self.spec_by_storage)
 
     def use_spec(self, spec: ModelSpec) -> None:
         """Exchange these tensors. Call this before ``begin``."""
@@ -268,7 +274,8 @@ class LocalModel:
         Raises:
             ConfigError: the model cannot be exchanged.
         """
-        model, earlier = self._exchanged, unshared.earlier_names
+        model = self._exchanged
+        rules = unshared.rules
         spec = describe(
             model,
             include=chunk.include,
@@ -277,9 +284,9 @@ class LocalModel:
             norm_policy=chunk.norm_policy,
             frozen=unshared.frozen,
             own_buffers=unshared.own_buffers,
-            despite_policy=earlier or (),
+            despite_policy=rules.always_exchanged,
         )
-        return spec, architecture_of(model, spec, is_earlier_run=earlier is not None)
+        return spec, architecture_of(model, spec, inspects_layers=rules.inspects_layers)
 
     def _meanings(self, spec: ModelSpec, unshared: UnsharedPart) -> Compared:
         """Return the entries of the terms that state what the weights mean."""

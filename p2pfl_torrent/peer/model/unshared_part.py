@@ -22,6 +22,7 @@ from p2pfl_torrent.core.terms.meanings import (
     Compared,
     settings_of_other_adapters,
 )
+from p2pfl_torrent.core.terms.run_rules import NEW_RUN
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.learning.adapter_settings import adapter_settings, inactive_names
 from p2pfl_torrent.learning.export.peft_adapters import AdapterFile, adapter_files
@@ -51,6 +52,7 @@ from p2pfl_torrent.store.unshared_tensors import (
     load_unshared,
     save_unshared,
 )
+from p2pfl_torrent.store.upgrade.model_rules import model_rules
 from p2pfl_torrent.wording import some_of
 
 FROZEN_CHANGED = (
@@ -104,8 +106,7 @@ class UnsharedPart:
         is_stored: whether the state directory has a run that this site continues.
         inherited: names of the frozen tensors that have an earlier run's training, and travel.
         own_buffers: names of the losses' class weights, which stay at the site.
-        earlier_names: if an earlier version has begun the run in the state directory, the tensors
-            that it has exchanged. That run keeps the rules of that version. Otherwise None.
+        rules: by which the run in the state directory describes its model.
     """
 
     def __init__(
@@ -113,17 +114,17 @@ class UnsharedPart:
     ) -> None:
         self._chunk, self._model, self._whole, self._run = config.chunk, model, whole, run
         self.state_dir = Path(config.storage.state_dir) if config.storage.state_dir else None
-        self.earlier_names = _earlier_names(self.state_dir)
-        frozen = frozen_names(model, is_earlier_run=self.earlier_names is not None)
+        self.rules = NEW_RUN if self.state_dir is None else model_rules(self.state_dir)
+        frozen = frozen_names(model, inspects_layers=self.rules.inspects_layers)
         stored = _stored_run(self.state_dir)
-        self.is_stored = stored is not None or self.earlier_names is not None
+        self.is_stored = stored is not None or self.rules != NEW_RUN
         self._sent_frozen = None if stored is None else stored.sent_frozen
         if inherited:
             self.inherited = from_entry(inherited, frozen)
         elif stored is not None:
             self.inherited = set(stored.inherited)
         else:
-            self.inherited = trained_before(config, frozen if self.earlier_names is None else ())
+            self.inherited = trained_before(config, frozen if self.rules.inspects_layers else ())
         self.inherited -= {name for name in self.inherited if self._is_excluded(name)}
         self._entry = inherited
         self.frozen: list[str] = []
@@ -148,7 +149,7 @@ class UnsharedPart:
         """Note the values of the frozen tensors, and return ``ModelSpec.compared``."""
         compared = dict(self._settings) if self.frozen else {}
         if self._watched and self._chunk.frozen == "compare":
-            task = "hash" if self.earlier_names is None else "earlier hash"
+            task = "hash" if self.rules.inspects_layers else "plain hash"
             compared[FROZEN_HASH] = self._run(task, self._watched)
         if self._watched:
             self._checksums = self._run("watch", self._watched)
@@ -259,7 +260,7 @@ class UnsharedPart:
             VERSION,
             tensors,
             adapters,
-            is_earlier_run=self.earlier_names is not None,
+            is_earlier_run=self.rules != NEW_RUN,
             transformers=tuple(TransformersModel(**each) for each in inner_models(self._whole)),
             adapter_settings=self._settings,
             sent_frozen=self._sent_frozen,
@@ -313,16 +314,6 @@ def _stored_run(state_dir: Path | None) -> Unshared | None:
     with suppress(StoreError):  # the peer writes the file again
         if state_dir is not None and any(checkpoint_files(state_dir)):
             return load_unshared(state_dir)
-    return None
-
-
-def _earlier_names(state_dir: Path | None) -> set[str] | None:
-    with suppress(StoreError):  # a damaged file is written again, or reported when the peer starts
-        if state_dir is not None and any(checkpoint_files(state_dir)):
-            unshared = load_unshared(state_dir)
-            if unshared is None or unshared.is_earlier_run:
-                spec = load_spec(state_dir)
-                return set() if spec is None else _names_in(spec)
     return None
 
 

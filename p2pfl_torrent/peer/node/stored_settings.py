@@ -6,15 +6,16 @@ from contextlib import suppress
 from pathlib import Path
 
 from p2pfl_torrent.config import PeerConfig
-from p2pfl_torrent.config.stored_runs import defaults_in_use, with_defaults_of_run
+from p2pfl_torrent.config.open_keys import defaults_in_use, fill
 from p2pfl_torrent.config.swarm_secret import SECRET_VARIABLE, users_secret_in_variable
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.parsing.user_input import normalize_name
 from p2pfl_torrent.core.program.step_plan import StepPlan
 from p2pfl_torrent.core.terms.genesis import Terms
 from p2pfl_torrent.store import StoreError, load_genesis
-from p2pfl_torrent.store.restart_files import load_defaults, load_plans
+from p2pfl_torrent.store.restart_files import load_plans
 from p2pfl_torrent.store.stored_genesis import holds_open_run
+from p2pfl_torrent.store.upgrade.defaults import defaults_of_run, records_defaults
 
 IS_OPEN = (
     "This run began as an open swarm, and stays open: anybody who reaches a site can join it and "
@@ -36,7 +37,7 @@ def with_stored_settings(config: PeerConfig) -> PeerConfig:
     """Return the configuration with the stored run's values for the keys that are not set."""
     if (terms := stored_terms(config)) is None:
         return config
-    return with_defaults_of_run(config, terms, load_defaults(Path(config.storage.state_dir)))
+    return fill(config, defaults_of_run(Path(config.storage.state_dir), terms))
 
 
 def stored_plan(config: PeerConfig) -> StepPlan | None:
@@ -49,16 +50,14 @@ def is_open(config: PeerConfig, key: str) -> bool:
     """Whether neither the user nor a stored run has decided one of ``KEPT_KEYS``."""
     if key not in defaults_in_use(config):
         return False
-    if stored_terms(config) is None:
-        return True
-    recorded = load_defaults(Path(config.storage.state_dir))
-    return recorded is not None and key not in recorded
+    terms = stored_terms(config)
+    return terms is None or key not in defaults_of_run(Path(config.storage.state_dir), terms)
 
 
 def has_unrecorded_defaults(config: PeerConfig) -> bool:
     """Whether the state directory has a run from before 0.4."""
     is_stored = stored_terms(config) is not None
-    return is_stored and load_defaults(Path(config.storage.state_dir)) is None
+    return is_stored and not records_defaults(Path(config.storage.state_dir))
 
 
 # Lets a stored run that admits everybody go on, although swarms are closed by default.

@@ -10,19 +10,14 @@ from msgspec.structs import replace
 from p2pfl_torrent.config import PeerConfig, SiteNames
 from p2pfl_torrent.config.auto_mode import adopt_choice
 from p2pfl_torrent.config.open_keys import ROUNDS, is_given
-from p2pfl_torrent.config.stored_runs import adopt_join_timeout
-from p2pfl_torrent.config.swarm_terms import swarm_terms
+from p2pfl_torrent.config.swarm_terms import adopt_join_timeout, swarm_terms
 from p2pfl_torrent.config.term_differences import as_configured, explain_stored_differences
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.membership.member_messages import Join, MemberResponse, Mismatch, Refused
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.terms.genesis import (
-    Terms,
-    decode_terms,
-    encode_terms,
-    uses_thresholds,
-)
+from p2pfl_torrent.core.terms.genesis import Terms, decode_terms, encode_terms
+from p2pfl_torrent.core.terms.run_rules import uses_thresholds
 from p2pfl_torrent.overlay.host import open_host
 from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.overlay.pubsub.gossip import open_gossip

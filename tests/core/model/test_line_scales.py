@@ -14,6 +14,7 @@ from p2pfl_torrent.core.model.chunking import cut_model
 from p2pfl_torrent.core.model.compression import Compression
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from p2pfl_torrent.core.routes.reduce import jobs
+from p2pfl_torrent.core.terms.run_rules import RunRules
 from p2pfl_torrent.core.transfer.manifest import block_hashes
 
 
@@ -128,8 +129,9 @@ def test_a_checker_confirms_a_stored_average_without_scales_but_no_other():
         return jobs._average(task, combiner, layout, 1, start).file
 
     scaled = encode_average(layout, 0, [change], start, 7)
-    stored = encode_average(replace(layout, unscaled_rounds=1), 0, [change], start, 7, 1)
+    rules = RunRules(unscaled_rounds=1)
+    stored = encode_average(rules.layout_in(1, layout), 0, [change], start, 7, 1)
 
     assert stored != scaled
-    assert encode_average(replace(layout, unscaled_rounds=1), 0, [change], start, 7, 2) == scaled
+    assert encode_average(rules.layout_in(2, layout), 0, [change], start, 7, 2) == scaled
     assert [checked(file) for file in (stored, scaled, b"wrong")] == [stored, scaled, scaled]

@@ -9,8 +9,8 @@ import pytest
 from torch import nn
 
 from p2pfl_torrent.config import PeerConfig
-from p2pfl_torrent.config.chunk_plan import RunRules
 from p2pfl_torrent.core.terms.genesis import decode_terms
+from p2pfl_torrent.core.terms.run_rules import RunRules
 from p2pfl_torrent.learning.architecture import architecture_of
 from p2pfl_torrent.learning.state import describe, snapshot
 from p2pfl_torrent.peer.joining.swarm_setup import SwarmSetup, make_setup

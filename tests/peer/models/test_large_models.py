@@ -5,10 +5,11 @@ from torch import nn
 
 from p2pfl_torrent import AsyncPeer, PeerConfig
 from p2pfl_torrent.config import combine_sources
-from p2pfl_torrent.config.chunk_plan import RunRules, plan_layout
+from p2pfl_torrent.config.chunk_plan import plan_layout
 from p2pfl_torrent.config.swarm_terms import rules_of
 from p2pfl_torrent.core.model import chunking
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
+from p2pfl_torrent.core.terms.run_rules import RunRules
 from p2pfl_torrent.peer.joining.swarm_setup import adapt_setup, make_setup
 from p2pfl_torrent.store import atomic_files, kept_arrays
 from tests.peer.swarms import LAYERS, all_done, config, swarm

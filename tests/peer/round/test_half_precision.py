@@ -7,10 +7,10 @@ import torch
 from safetensors.torch import load_file
 from torch import nn
 
-from p2pfl_torrent.config.chunk_plan import RunRules
 from p2pfl_torrent.core.model.chunking import slice_of
 from p2pfl_torrent.core.model.thresholds import make_thresholds, round_by_thresholds
 from p2pfl_torrent.core.round.patches import apply_patch
+from p2pfl_torrent.core.terms.run_rules import RunRules
 from p2pfl_torrent.peer import peer_runner
 from p2pfl_torrent.peer.export.model_export import export_model
 from p2pfl_torrent.peer.joining.swarm_setup import make_setup

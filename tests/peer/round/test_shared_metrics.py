@@ -10,7 +10,8 @@ from torch import nn
 
 from p2pfl_torrent import ConfigError, GenesisMismatchError, PeerConfig
 from p2pfl_torrent.cli.command_line import main
-from p2pfl_torrent.core.model.shared_metrics import with_metrics, without_scorers
+from p2pfl_torrent.core.model.shared_metrics import with_metrics
+from p2pfl_torrent.core.terms.run_rules import without_scorers
 from p2pfl_torrent.wording import short_id
 from tests.peer.sites import (
     NOISE,

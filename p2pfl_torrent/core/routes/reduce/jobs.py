@@ -133,8 +133,8 @@ def _average(
         return average
     if block_hashes(average.file, layout.block_size) == task.reviewed:
         return average
-    # The lead's choice counts, since only some members may have begun this round before 0.4.
-    other = replace(layout, unscaled_rounds=round if round > layout.unscaled_rounds else 0)
+    # An average is valid with and without line scales, and the lead's choice counts.
+    other = replace(layout, has_line_scales=not layout.has_line_scales)
     file = encode_average(other, task.chunk, slices, start, file_depth, round)
     is_same = block_hashes(file, layout.block_size) == task.reviewed
     return average._replace(file=file) if is_same else average

@@ -5,7 +5,7 @@ import pytest
 
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from p2pfl_torrent.store import Checkpoints, StoreError
-from p2pfl_torrent.store.old_remainder import add_remainder, delete_remainder
+from p2pfl_torrent.store.upgrade.remainder import add_remainder, delete_remainder
 
 SPEC = ModelSpec((TensorSpec("w", "F16", (3,)), TensorSpec("steps", "I64", ())))
 WEIGHTS = {"w": np.array([1, -np.inf, 0], np.float16), "steps": np.array(5)}

@@ -7,15 +7,17 @@ confirmed. So a round that was open at the upgrade ends as it began.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Literal
 
 import msgspec
 
 from p2pfl_torrent.core.decoding import MALFORMED
+from p2pfl_torrent.core.terms.run_rules import RunRules
 from p2pfl_torrent.store.atomic_files import read_checked_json, save_checked_json
-from p2pfl_torrent.store.restart_files import load_defaults
 from p2pfl_torrent.store.update_store import Store
+from p2pfl_torrent.store.upgrade.defaults import records_defaults
 
 FILE = "unscaled.json"
 
@@ -25,17 +27,17 @@ class _UnscaledRounds(msgspec.Struct):
     last: int
 
 
-def settle_unscaled_rounds(state_dir: Path, store: Store) -> int:
-    """Return that round, or 0. It is saved at the first start after the upgrade.
+def with_unscaled_rounds(rules: RunRules, state_dir: Path, store: Store) -> RunRules:
+    """Return the rules with that round. It is saved at the first start after the upgrade.
 
     Raises:
         StoreError: the disk is full or fails.
     """
-    if load_defaults(state_dir) is not None:
-        return 0
+    if records_defaults(state_dir):
+        return rules
     try:
-        return read_checked_json(state_dir / FILE, _UnscaledRounds).last
+        last = read_checked_json(state_dir / FILE, _UnscaledRounds).last
     except (OSError, ValueError, *MALFORMED):
         last = max((manifest.round for manifest in store.manifests()), default=0)
-    save_checked_json(state_dir / FILE, _UnscaledRounds(1, last))
-    return last
+        save_checked_json(state_dir / FILE, _UnscaledRounds(1, last))
+    return replace(rules, unscaled_rounds=last)

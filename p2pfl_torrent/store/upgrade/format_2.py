@@ -8,24 +8,33 @@ derive the same new genesis from the old one, so they remain one swarm.
 from __future__ import annotations
 
 import sqlite3
+from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 
 from msgspec.structs import replace
 
 from p2pfl_torrent.core.terms.genesis import Genesis, Terms
+from p2pfl_torrent.core.terms.run_rules import RunRules
 from p2pfl_torrent.store.database import DATABASE_NAME, has_database, quarantine
 from p2pfl_torrent.store.store_errors import storage_error
 from p2pfl_torrent.store.stored_genesis import save_genesis
 from p2pfl_torrent.store.update_store import PUBLISHED
 from p2pfl_torrent.system import files
 
+RULES = RunRules(is_even=False, coarse_cut=0, has_thresholds=False)
 
-def upgrade_genesis(genesis: Genesis, configured: Terms) -> Genesis:
-    """Return the genesis in today's form. The layout and new terms come from the configuration."""
+
+def upgrade_genesis(genesis: Genesis, terms_by: Callable[[RunRules], Terms]) -> Genesis:
+    """Return the genesis in today's form.
+
+    Args:
+        terms_by: returns this peer's terms under some rules, for the layout and the new terms.
+    """
     old = genesis.terms
     if old.mode != "reduce" or old.collect_share:
         return genesis
+    configured = terms_by(RULES)
     rounds = replace(
         old.rounds, total=old.rounds.total // 2, exchange_timeout=2 * old.rounds.exchange_timeout
     )
