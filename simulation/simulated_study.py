@@ -16,7 +16,8 @@ from p2pfl_torrent.core.round.context import Context
 from p2pfl_torrent.core.value_sums.exact import NamedArrays, unpack
 from p2pfl_torrent.core.value_sums.masking import Masking
 from p2pfl_torrent.core.value_sums.messages import Result
-from p2pfl_torrent.core.value_sums.places import Origin, Place, Stage
+from p2pfl_torrent.core.value_sums.origins import Origin
+from p2pfl_torrent.core.value_sums.places import Place, Stage
 from p2pfl_torrent.core.value_sums.value_sums import ValueSums
 from simulation.coroutines import run_task
 from simulation.faulty_network import FaultyNetwork

@@ -32,7 +32,7 @@ from benchmarks.learning.scaled_links import scaled
 from benchmarks.speed.links import devices_of
 from p2pfl_torrent.config.chunk_plan import plan_layout, with_stages
 from p2pfl_torrent.config.swarm_terms import swarm_terms
-from p2pfl_torrent.core.adaptation.rules import FAST_MODEL_SECONDS
+from p2pfl_torrent.core.adaptation.uplink_rules import FAST_MODEL_SECONDS
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.model.chunking import cut_evenly
 from p2pfl_torrent.core.model.codecs import CODECS

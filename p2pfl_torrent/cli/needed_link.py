@@ -11,8 +11,9 @@ from dataclasses import dataclass, replace
 
 from p2pfl_torrent.cli.exchange_estimate import example_layout, update_bytes, updates_received
 from p2pfl_torrent.config import PeerConfig
+from p2pfl_torrent.core.adaptation.choice import describe_rate
 from p2pfl_torrent.core.adaptation.exchange_time import HEADROOM, SENT_COPIES
-from p2pfl_torrent.core.adaptation.rules import SPREAD_SHARE, describe_rate
+from p2pfl_torrent.core.adaptation.time_rules import SPREAD_SHARE
 from p2pfl_torrent.core.model.depths import MIN_AVERAGE_DEPTH
 from p2pfl_torrent.core.routes import MODES
 from p2pfl_torrent.wording import duration, size

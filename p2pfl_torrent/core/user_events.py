@@ -436,7 +436,7 @@ class ChoiceMade:
             that it reports to the members.
         choice: what it has chosen, in words that may change.
         reason: why, in such words.
-        rule: the function in ``p2pfl_torrent/core/adaptation/rules.py`` that has decided.
+        rule: the function in ``p2pfl_torrent/core/adaptation`` that has decided.
     """
 
     round: int

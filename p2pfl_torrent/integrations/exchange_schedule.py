@@ -24,7 +24,7 @@ from p2pfl_torrent.core.program.advice import Advice
 from p2pfl_torrent.core.program.resumption import Weights, decide_resumption
 from p2pfl_torrent.core.program.step_plan import PlanHistory, StepPlan
 from p2pfl_torrent.core.round_report import RoundReport
-from p2pfl_torrent.core.value_sums.places import TrainerPhase
+from p2pfl_torrent.core.value_sums.origins import TrainerPhase
 from p2pfl_torrent.integrations.program_end import ProgramEnd
 from p2pfl_torrent.integrations.round_counts import how_to_set_rounds
 from p2pfl_torrent.integrations.sample_counts import SampleCount

@@ -13,7 +13,7 @@ from p2pfl_torrent.core.lifecycle.ending import Ending
 from p2pfl_torrent.core.program.advice import Advice
 from p2pfl_torrent.core.program.pauses import Forecast, Stops, epoch_ends, steps_of
 from p2pfl_torrent.core.program.step_plan import StepPlan
-from p2pfl_torrent.core.value_sums.places import TrainerPhase
+from p2pfl_torrent.core.value_sums.origins import TrainerPhase
 from p2pfl_torrent.integrations.caller_advice import advice_for_loop
 from p2pfl_torrent.integrations.exchange_schedule import ExchangeSchedule, Training
 from p2pfl_torrent.integrations.loop_pauses import LoopPauses

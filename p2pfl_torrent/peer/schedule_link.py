@@ -14,7 +14,7 @@ from p2pfl_torrent.core.program.advice import Advice
 from p2pfl_torrent.core.program.resumption import KeptTraining
 from p2pfl_torrent.core.program.step_plan import PlanHistory
 from p2pfl_torrent.core.round_report import RoundReport
-from p2pfl_torrent.core.value_sums.places import TrainerPhase
+from p2pfl_torrent.core.value_sums.origins import TrainerPhase
 from p2pfl_torrent.learning.class_labels import has_private_head
 from p2pfl_torrent.learning.corrections.corrected_steps import CorrectedSteps
 from p2pfl_torrent.learning.state import Module

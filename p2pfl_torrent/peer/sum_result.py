@@ -19,7 +19,7 @@ from p2pfl_torrent.core.parsing.number_conversion import as_float
 from p2pfl_torrent.core.parsing.user_input import is_printable_name
 from p2pfl_torrent.core.value_sums.exact import check_size, unpack
 from p2pfl_torrent.core.value_sums.messages import MAX_DIMENSIONS, MAX_NAME, MAX_SHOWN, Result
-from p2pfl_torrent.core.value_sums.places import (
+from p2pfl_torrent.core.value_sums.origins import (
     HASH_BYTES,
     MAX_CALL_NAME,
     MAX_LINES,

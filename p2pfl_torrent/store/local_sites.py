@@ -11,8 +11,8 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from p2pfl_torrent.store.identity_files import load_secret
 from p2pfl_torrent.store.store_errors import StoreError
+from p2pfl_torrent.store.stored_secret import load_secret
 from p2pfl_torrent.store.temporary_state import machine_name
 from p2pfl_torrent.system.files import (
     make_private_directory,

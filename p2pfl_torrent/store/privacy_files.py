@@ -1,6 +1,7 @@
 """The files that keep a site from revealing too much after a restart.
 
-``<state>/privacy.json`` says how many updates with noise this peer has released.
+``<state>/privacy.json`` says how many updates with noise this peer has released, and
+``<state>/secure-sums.json`` for which round it has last drawn secrets.
 """
 
 from __future__ import annotations
@@ -11,11 +12,10 @@ import msgspec
 
 from p2pfl_torrent.core.decoding import MALFORMED
 from p2pfl_torrent.core.privacy.accounting import PrivacyAccount
-from p2pfl_torrent.store.atomic_files import read_checked_json, save_checked_json
+from p2pfl_torrent.store.checked_files import read_checked_json, save_checked_json
 from p2pfl_torrent.store.store_errors import StoreError
 
 ACCOUNT_FILE = "privacy.json"
-
 DEALT_FILE = "secure-sums.json"
 
 
@@ -42,16 +42,13 @@ def save_account(state_dir: Path, account: PrivacyAccount) -> None:
     save_checked_json(state_dir / ACCOUNT_FILE, account)
 
 
-# ``<state>/secure-sums.json``: the last round for which this peer has drawn secrets.
-
-
 class _DealtRound(msgspec.Struct):
     swarm: str
     round: int
 
 
 def load_dealt_round(state_dir: Path, swarm: bytes) -> int:
-    """Load the round; 0 if there is none for this swarm.
+    """Load the last round with secrets; 0 if there is none for this swarm.
 
     Raises:
         StoreError: the file cannot be read, so this peer might take part in a round twice.
@@ -70,5 +67,5 @@ def load_dealt_round(state_dir: Path, swarm: bytes) -> int:
 
 
 def save_dealt_round(state_dir: Path, swarm: bytes, round: int) -> None:
-    """Save the round durably; StoreError if the disk is full or fails."""
+    """Save that round durably; StoreError if the disk is full or fails."""
     save_checked_json(state_dir / DEALT_FILE, _DealtRound(swarm.hex(), round))

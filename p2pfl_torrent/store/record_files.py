@@ -4,6 +4,8 @@
 
 Each line is the base64 of a checksum and an entry. A damaged line is skipped, and nothing waits for
 the disk: other members have the same entries, and this peer signs its current model again.
+
+``<state>/earlier-runs/`` has the records of the runs before this one, each under its digest.
 """
 
 from __future__ import annotations
@@ -126,9 +128,6 @@ class RecordArchive:
 def _capacity(length: int) -> int:
     """Return the space for data of a length: a power of two, so that others fit there later."""
     return 1 << (_HEADER.size + length - 1).bit_length()
-
-
-# ``<state>/earlier-runs/``: the records of the runs before this one, each under its digest.
 
 
 class EarlierRecords:

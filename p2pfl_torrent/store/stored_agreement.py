@@ -9,7 +9,8 @@ from pathlib import Path
 from p2pfl_torrent.core.agreement.messages import Result, decode_response, encode
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.store.atomic_files import read_checked, replace_file, save_checked
+from p2pfl_torrent.store.atomic_files import replace_file
+from p2pfl_torrent.store.checked_files import read_checked, save_checked
 from p2pfl_torrent.store.store_errors import StoreError, storage_error
 
 FILE = "agreement.bin"

@@ -17,7 +17,7 @@ import msgspec
 
 from p2pfl_torrent.runlog.fleet_files import launcher_pid
 from p2pfl_torrent.runlog.log_reader import read_json
-from p2pfl_torrent.store.identity_files import mark_virtual_state
+from p2pfl_torrent.store.virtual_state import mark_virtual_state
 from p2pfl_torrent.system.processes import OPEN_FILES, allow_open_files
 from p2pfl_torrent.wording import duration
 from testnet import node_commands, sites

@@ -9,7 +9,7 @@ from p2pfl_torrent.cli import program_copy
 from p2pfl_torrent.config.swarm_secret import launcher_variables, new_secret
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.overlay.identity import Identity, virtual_seed
-from p2pfl_torrent.store.identity_files import load_secret, save_secret
+from p2pfl_torrent.store.stored_secret import load_secret, save_secret
 from testnet.backends import BOOTSTRAP
 from testnet.plans.plan import Plan
 

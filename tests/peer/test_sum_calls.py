@@ -9,7 +9,8 @@ import pytest
 from p2pfl_torrent import P2PFLWarning, Peer, SumError
 from p2pfl_torrent.core.value_sums.call import SumCall
 from p2pfl_torrent.core.value_sums.messages import Result
-from p2pfl_torrent.core.value_sums.places import Fingerprint, Origin, Stage
+from p2pfl_torrent.core.value_sums.origins import Fingerprint, Origin
+from p2pfl_torrent.core.value_sums.places import Stage
 from p2pfl_torrent.integrations.exchange_schedule import Training
 from p2pfl_torrent.integrations.trainer_schedule import TrainerSchedule
 from tests.peer.sites import SECURE, Sites

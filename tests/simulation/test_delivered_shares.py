@@ -7,7 +7,7 @@ from collections import Counter
 import numpy as np
 import pytest
 
-from p2pfl_torrent.core.adaptation.rules import rate_candidates
+from p2pfl_torrent.core.adaptation.lead_rules import rate_candidates
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.routes.reduce.committees import Committees
 from p2pfl_torrent.core.transfer import messages as m

@@ -16,7 +16,8 @@ import pytest
 from p2pfl_torrent.core.errors import SumError
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.core.value_sums.exact import unpack
-from p2pfl_torrent.core.value_sums.places import Origin, Stage, TrainerPhase
+from p2pfl_torrent.core.value_sums.origins import Origin, TrainerPhase
+from p2pfl_torrent.core.value_sums.places import Stage
 from simulation.fault_injector import Fault
 from simulation.simulated_run import Case, SimulatedRun
 from simulation.simulated_study import SimulatedStudy

@@ -8,7 +8,8 @@ import pytest
 from benchmarks.harness.learning_run import DETECTION_DELAY
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.membership.groups import Groups
-from p2pfl_torrent.core.routes.reduce.group_route import GroupResult, SectionCommittees
+from p2pfl_torrent.core.routes.reduce.group_route import GroupResult
+from p2pfl_torrent.core.routes.reduce.totals import SectionCommittees
 from p2pfl_torrent.core.terms.genesis import TopologyTerms
 from p2pfl_torrent.core.transfer.manifest import Level
 from p2pfl_torrent.core.transfer.messages import ManifestData

@@ -8,7 +8,7 @@ import pytest
 from benchmarks.harness.learning_run import LearningRun
 from p2pfl_torrent.config.chunk_plan import plan_layout
 from p2pfl_torrent.config.swarm_terms import swarm_terms
-from p2pfl_torrent.core.adaptation import rules
+from p2pfl_torrent.core.adaptation import average_rules, swarm_rules
 from p2pfl_torrent.core.adaptation.observations import Observations, SpreadSeconds
 from p2pfl_torrent.core.model.depths import EXACT, MIN_AVERAGE_DEPTH, USUAL_DEPTH
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec, model_hash
@@ -164,7 +164,7 @@ def test_one_member_that_still_codes_layers_does_not_make_the_averages_lossy(mon
     monkeypatch.setattr(Planner, "finish_round", finish_round)
     # As on busy processors, where its layers wait behind the exact files of the others.
     monkeypatch.setattr(
-        rules, "_seconds_by_layers", lambda _, each, busy: 99 * (each.manifest.round - 1)
+        average_rules, "_seconds_by_layers", lambda _, each, busy: 99 * (each.manifest.round - 1)
     )
 
     run = federation([FAST] * 4, REDUCE | PROGRESSIVE)
@@ -371,7 +371,7 @@ def test_in_the_mode_swarm_only_a_link_that_stays_slow_gets_the_shallowest_updat
 
     def depth_after(*spreads):
         seen = Observations(own_spread=list(spreads))
-        return rules.choose_depth(seen, layout, 20, 0.0, 1, USUAL_DEPTH).value
+        return swarm_rules.choose_depth(seen, layout, 20, 0.0, 1, USUAL_DEPTH).value
 
     assert depth_after(quick, slow) == MIN_AVERAGE_DEPTH
     assert depth_after(slow, slow, slow) == 1

@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from p2pfl_torrent.store import StoreError, check_format
-from p2pfl_torrent.store.database import MIGRATIONS, Database
+from p2pfl_torrent.store.database import Database
+from p2pfl_torrent.store.migrations import MIGRATIONS
 from tests.compatibility.archives import FORMATS, unpack
 
 SWARM = b"\x01" * 32

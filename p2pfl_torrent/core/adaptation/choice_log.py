@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Literal
 
-from p2pfl_torrent.core.adaptation.rules import Choice
+from p2pfl_torrent.core.adaptation.choice import Choice
 from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.user_events import ChoiceMade
 

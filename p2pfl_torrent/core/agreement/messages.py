@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import re
 from typing import Annotated
 
 import msgspec
@@ -12,8 +11,6 @@ import numpy as np
 from p2pfl_torrent.core.decoding import decode_remote, prepared
 from p2pfl_torrent.core.peers import MAX_PEER_ID, PeerId
 from p2pfl_torrent.core.secure_sums.sum_group import MAX_SUM_MEMBERS
-from p2pfl_torrent.core.terms.admission_terms import OPEN_ADMISSION, AdmissionTerms
-from p2pfl_torrent.core.terms.genesis import RoundTerms, Terms, TopologyTerms
 from p2pfl_torrent.core.value_sums.messages import (
     MAX_OWNERS,
     Fields,
@@ -49,8 +46,6 @@ _Keys = Annotated[tuple[Key, ...], msgspec.Meta(max_length=MAX_SUM_MEMBERS)]
 _Addresses = Annotated[
     tuple[Annotated[str, msgspec.Meta(max_length=512)], ...], msgspec.Meta(max_length=MAX_ADDRESSES)
 ]
-
-_NAME = re.compile("agreement [0-9a-f]{64}")
 
 
 class _Record(msgspec.Struct, frozen=True, array_like=True):
@@ -206,31 +201,3 @@ def decode_request(data: bytes) -> Request:
 def decode_response(data: bytes) -> Response:
     """Decode a response; RemoteProtocolError if it is malformed."""
     return decode_remote(_responses.decode, data, "message about an agreement")
-
-
-# The terms of the swarm in which sites that agree register at bootstrap nodes.
-
-
-def is_meeting(terms: Terms) -> bool:
-    """Whether these terms are those of a meeting, and not of a run."""
-    return _NAME.fullmatch(terms.name) is not None
-
-
-def meeting_terms(name: str, admission: AdmissionTerms) -> Terms:
-    """Return the terms for a run's name and admission.
-
-    Only their name and admission have a meaning. Nodes compare the rest too.
-    """
-    subject = encode((name, admission.policy, admission.authorities, admission.allowed))
-    return Terms(
-        name=f"agreement {hashlib.sha256(subject).hexdigest()}",
-        mode="swarm",
-        aggregator="fedavg",
-        seed=0,
-        model="",
-        layout="",
-        topology=TopologyTerms("full", 1, 1, (), ()),
-        rounds=RoundTerms(1, 1, 1, 1.0, 1.0, 1.0, 1.0, 1.0, 1, 1, 1),
-        # Invitations hold only for the run's name, so a node could not check them here.
-        admission=admission if admission.policy == "secret" else OPEN_ADMISSION,
-    )

@@ -216,16 +216,11 @@ def _check_booleans(layout: Layout, chunk: ChunkLayout, arrays: Sequence[Array])
             )
 
 
-# A stored round may have updates that hold their owner's change in place of its weights, in the
-# swarm's usual files. Their headers have ``is_change``.
-
-
-def _is_sent_as_change(spec: ModelSpec, tensor: TensorSpec) -> bool:
-    return spec.role(tensor) is Role.TRAINED and tensor.name not in spec.controls
-
-
 def add_start(layout: Layout, index: int, slices: Sequence[Array], start: Arrays) -> list[Array]:
-    """Return the values with which a decoded chunk of such an update counts."""
+    """Return the values with which a decoded chunk counts if its header has ``is_change``.
+
+    Such an update has its owner's change in place of its weights, in the swarm's usual files.
+    """
     values = list(slices)
     for position, part in enumerate(layout.chunks[index].slices):
         tensor = layout.spec.tensors[part.tensor]
@@ -233,3 +228,7 @@ def add_start(layout: Layout, index: int, slices: Sequence[Array], start: Arrays
             rows = layout.rows(start, part)
             values[position] = map_tiles(tensor.dtype, np.add, rows, slices[position])
     return values
+
+
+def _is_sent_as_change(spec: ModelSpec, tensor: TensorSpec) -> bool:
+    return spec.role(tensor) is Role.TRAINED and tensor.name not in spec.controls

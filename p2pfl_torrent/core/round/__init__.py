@@ -6,6 +6,7 @@
 
     round_runner       one round, from the user's call to its report; start reading here
     overlapped_rounds  trains the next round during the exchange
+    delayed_average    adds that training to the round's average
     update_maker       protect: clips and adds noise; then has the update encoded, and signs it
     encoders           encode: makes the files of an update, with the codec or with masks
     chunk_sources      which versions of each chunk are averaged, and with what weights

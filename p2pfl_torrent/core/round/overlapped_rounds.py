@@ -10,7 +10,7 @@ from functools import partial
 import numpy as np
 
 from p2pfl_torrent.core.model.tensors import Array, Arrays
-from p2pfl_torrent.core.round.carry_over import apply_delayed_average
+from p2pfl_torrent.core.round.delayed_average import apply_delayed_average
 from p2pfl_torrent.core.round.round_runner import ExchangeResult, RoundRunner
 from p2pfl_torrent.core.round_report import UNDERWAY, RoundReport, report_without_merging
 

@@ -6,7 +6,7 @@ import math
 from statistics import median_high
 from typing import NamedTuple
 
-from p2pfl_torrent.core.adaptation import rules
+from p2pfl_torrent.core.adaptation import downlink_rules, swarm_rules, time_rules
 from p2pfl_torrent.core.adaptation.choice_log import describe_depth
 from p2pfl_torrent.core.adaptation.observations import SpreadSeconds
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
@@ -51,7 +51,7 @@ class DeliveryTimes:
 
     def __init__(self, exchange: ExchangeState) -> None:
         self._exchange = exchange
-        self._exact_bytes = rules.exact_bytes(exchange.layout)
+        self._exact_bytes = time_rules.exact_bytes(exchange.layout)
         self._rounds: dict[PeerId, int] = {}  # of each owner's last update
         self._underway: dict[PeerId, _Underway] = {}
         self._samples: dict[PeerId, _Sample] = {}  # from the updates that arrived in this round
@@ -72,7 +72,7 @@ class DeliveryTimes:
             self._next_look = now + INTERVAL
             self._find_new_updates(now)
         for owner, (known, began, _) in list(self._underway.items()):
-            if now < began + rules.MIN_SECONDS and known.held.count >= known.num_missing:
+            if now < began + swarm_rules.MIN_SECONDS and known.held.count >= known.num_missing:
                 self._bursts.add(owner)
             if is_due and known.is_complete and owner != exchange.local:
                 self._end(owner, now)
@@ -108,9 +108,13 @@ class DeliveryTimes:
         announced = (exchange.downloader.announced_by(peer, update) for peer in neighbours)
         reached = sum(chunks is not None and chunks.complete for chunks in announced)
         if reached:
-            self._to_first = min(self._to_first, self._exact_seconds(local, now, rules.LATENCY))
+            self._to_first = min(
+                self._to_first, self._exact_seconds(local, now, time_rules.LATENCY)
+            )
         if 2 * reached >= len(neighbours):
-            self._to_half = min(self._to_half, self._exact_seconds(local, now, rules.MAX_LATENCY))
+            self._to_half = min(
+                self._to_half, self._exact_seconds(local, now, swarm_rules.MAX_LATENCY)
+            )
         if reached == len(neighbours):
             self._end(local, now)
 
@@ -118,10 +122,10 @@ class DeliveryTimes:
         """Return the time since an owner's update began, scaled to the size of an exact one."""
         known, began, _ = self._underway[owner]
         share = known.manifest.header.payload_bytes / self._exact_bytes
-        return rules.scale_to_exact(now - began, share, latency)
+        return swarm_rules.scale_to_exact(now - began, share, latency)
 
     def _end(self, owner: PeerId, now: float) -> None:
-        seconds = self._exact_seconds(owner, now, rules.LATENCY)
+        seconds = self._exact_seconds(owner, now, time_rules.LATENCY)
         if owner == self._exchange.local:
             self._own = seconds
         else:
@@ -134,12 +138,12 @@ class DeliveryTimes:
     def least_downlink(self) -> float:
         """Return the rate below which a member is ignored."""
         seconds = planning_seconds(self._exchange.round_terms, 0.0)
-        return rules.least_downlink(self._exchange.layout, self._num_updates(), seconds)
+        return downlink_rules.least_downlink(self._exchange.layout, self._num_updates(), seconds)
 
     def slowest_downlink(self) -> float:
         """Return the slowest downlink that a member announces, and that is not ignored."""
         exchange = self._exchange
-        return rules.slowest_downlink(exchange.seen, exchange.live, self.least_downlink())
+        return downlink_rules.slowest_downlink(exchange.seen, exchange.live, self.least_downlink())
 
     def _usual_downlink(self) -> float:
         """Return the rate that over half of the members do not exceed; infinite for fast links."""
@@ -154,12 +158,14 @@ class DeliveryTimes:
     def _sample(self, underway: _Underway, now: float) -> _Sample:
         arrived = self._exchange.downloader.bytes_verified - underway.bytes_before
         seconds = now - underway.began
-        if seconds <= rules.LATENCY and not self._exchange.seen.downlink:
+        if seconds <= time_rules.LATENCY and not self._exchange.seen.downlink:
             rate = math.inf
         else:
             # Once the others send little for this peer's sake, their updates are quick on its slow
             # link too. So a quick update may only double the estimate.
-            rate = arrived / max(seconds - rules.LATENCY, seconds / 2, rules.MIN_SECONDS / 2)
+            rate = arrived / max(
+                seconds - time_rules.LATENCY, seconds / 2, swarm_rules.MIN_SECONDS / 2
+            )
         manifest = underway.known.manifest
         return _Sample(manifest.header.payload_bytes, rate, manifest.owner in self._bursts)
 
@@ -172,7 +178,7 @@ class DeliveryTimes:
             if owner != exchange.local
             and underway.known.merged_in is None
             and underway.known.manifest.round >= exchange.round - 1
-            and now > underway.began + rules.MAX_LATENCY
+            and now > underway.began + swarm_rules.MAX_LATENCY
         }
         if 2 * len(samples) <= self._num_updates():
             return exchange.seen.recent_downlinks
@@ -186,7 +192,7 @@ class DeliveryTimes:
         least = exchange.layout.compression.layers.shares[MIN_AVERAGE_DEPTH] * self._exact_bytes / 2
         large = [each for each in usable if each.size >= least]
         rate = max(each.rate for each in large or usable)
-        is_fast = self._num_updates() * self._exact_bytes <= rate * rules.MIN_SPARE_SECONDS
+        is_fast = self._num_updates() * self._exact_bytes <= rate * time_rules.MIN_SPARE_SECONDS
         return [*exchange.seen.recent_downlinks, 0 if is_fast else max(1, round(rate))]
 
     def review_downlink(self, now: float) -> int:
@@ -195,14 +201,16 @@ class DeliveryTimes:
         All members are sent each new rate, so a small change is ignored.
         """
         seen = self._exchange.seen
-        rate = rules.choose_downlink(self._estimates(now), self.least_downlink())
-        if max(rate, seen.downlink) > rules.LEAST_DOWNLINK_CHANGE * min(rate, seen.downlink):
+        rate = downlink_rules.choose_downlink(self._estimates(now), self.least_downlink())
+        if max(rate, seen.downlink) > downlink_rules.LEAST_DOWNLINK_CHANGE * min(
+            rate, seen.downlink
+        ):
             seen.downlink = rate
         return seen.downlink
 
     def finish_round(self, now: float) -> None:
         """Keep the round's estimate. Call it before the round's updates are marked as merged."""
-        self._exchange.seen.recent_downlinks = self._estimates(now)[-rules.RECENT_ROUNDS :]
+        self._exchange.seen.recent_downlinks = self._estimates(now)[-downlink_rules.RECENT_ROUNDS :]
         self._samples.clear()
 
     # --- the depth ---------------------------------------------------------------------------
@@ -215,7 +223,7 @@ class DeliveryTimes:
         if self._own is not None:
             half = min(self._to_half, self._own)
             seen.own_spread.append(SpreadSeconds(self._to_first, half, self._own))
-            del seen.own_spread[: -rules.RECENT_ROUNDS]
+            del seen.own_spread[: -downlink_rules.RECENT_ROUNDS]
         seen.others_spread = {
             p: each for p, each in seen.others_spread.items() if p in exchange.live
         }
@@ -225,7 +233,7 @@ class DeliveryTimes:
         slowest = self._num_updates() * self._exact_bytes / self.slowest_downlink()
         # Without a deadline, the slowest member loses nothing by an update that must be exact.
         at_risk = slowest if exchange.round_terms.has_deadline else 0.0
-        depth = rules.choose_fixed_depth(
+        depth = swarm_rules.choose_fixed_depth(
             seen,
             layout,
             seconds,
@@ -237,7 +245,9 @@ class DeliveryTimes:
         )
         if depth is None:
             usual = self._num_updates() * self._exact_bytes / self._usual_downlink()
-            depth = rules.choose_depth(seen, layout, seconds, slowest, training, self._depth, usual)
+            depth = swarm_rules.choose_depth(
+                seen, layout, seconds, slowest, training, self._depth, usual
+            )
             self._depth = depth.value
         exchange.choices.add(exchange.round, "update", describe_depth(depth.value), depth)
         return depth.value

@@ -12,7 +12,8 @@ it. Review the modules in this order::
     sum_group       the members and the thresholds
     sum_messages    the messages and their encoding
     opening         a lead collects signatures and shares
-    sum_machine     finds the partners to mask with, and runs the openings of one peer
+    pairing         finds the partners to mask with
+    sum_machine     runs the pairing and the openings of one peer
     secure_rounds   the steps that a peer takes in a round, and how long it waits
 
 The code is not constant in time, and does not wipe memory.

@@ -12,7 +12,8 @@ from p2pfl_torrent.core.membership.poll import Poll
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.value_sums import exact
 from p2pfl_torrent.core.value_sums import messages as m
-from p2pfl_torrent.core.value_sums.places import HASH_BYTES, Fingerprint, Origin, Place
+from p2pfl_torrent.core.value_sums.origins import HASH_BYTES, Fingerprint, Origin
+from p2pfl_torrent.core.value_sums.places import Place
 
 Fingerprints = Mapping[PeerId, Fingerprint]
 

@@ -12,7 +12,8 @@ from p2pfl_torrent.core.decoding import decode_remote, prepared
 from p2pfl_torrent.core.peers import MAX_PEER_ID, PeerId
 from p2pfl_torrent.core.secure_sums.sum_group import MAX_SUM_MEMBERS
 from p2pfl_torrent.core.secure_sums.sum_messages import Signature, Value
-from p2pfl_torrent.core.value_sums.places import Fingerprint, Hash, Place
+from p2pfl_torrent.core.value_sums.origins import Fingerprint, Hash
+from p2pfl_torrent.core.value_sums.places import Place
 
 PROTOCOL_ID = "/p2pfl-torrent/sums/1.0.0"
 MAX_VALUES = 300_000  # in one sum: 2.4 MB, enough for the covariances of 512 features

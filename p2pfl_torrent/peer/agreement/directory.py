@@ -15,7 +15,7 @@ import trio
 from msgspec.structs import replace
 
 from p2pfl_torrent.config.swarm_terms import admission_terms
-from p2pfl_torrent.core.agreement.messages import meeting_terms
+from p2pfl_torrent.core.agreement.meeting_terms import meeting_terms
 from p2pfl_torrent.core.errors import JoinError, RemoteProtocolError
 from p2pfl_torrent.core.membership.member_messages import (
     Join,

@@ -9,7 +9,8 @@ import trio
 
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.agreement import messages
-from p2pfl_torrent.core.agreement.messages import Ask, Declined, Present, Result, Status, is_meeting
+from p2pfl_torrent.core.agreement.meeting_terms import is_meeting
+from p2pfl_torrent.core.agreement.messages import Ask, Declined, Present, Result, Status
 from p2pfl_torrent.core.errors import JoinError, P2PFLError, SumError
 from p2pfl_torrent.core.lifecycle.backoff import doubling_pauses
 from p2pfl_torrent.core.lifecycle.gathering import LATER_REMINDER

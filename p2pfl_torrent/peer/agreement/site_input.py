@@ -24,7 +24,7 @@ from p2pfl_torrent.core.errors import SumError, quoted
 from p2pfl_torrent.core.peers import Sign
 from p2pfl_torrent.core.value_sums.exact import FLOAT_LIMIT, Floats, flatten
 from p2pfl_torrent.core.value_sums.messages import MAX_NAMES, MAX_VALUES
-from p2pfl_torrent.core.value_sums.places import Origin
+from p2pfl_torrent.core.value_sums.origins import Origin
 from p2pfl_torrent.learning.summed_tensors import is_tensor, tensor_to_array
 from p2pfl_torrent.peer.sum_result import SumArguments, count_numbers
 from p2pfl_torrent.wording import counted

@@ -47,9 +47,9 @@ from p2pfl_torrent.peer.export.pretrained_folder import (
 from p2pfl_torrent.store import check_format, load_genesis, replace_file
 from p2pfl_torrent.store.checkpoints import checkpoint_files, read_checkpoint
 from p2pfl_torrent.store.database import recorded_hash
-from p2pfl_torrent.store.identity_files import is_virtual_state
 from p2pfl_torrent.store.stored_model import load_spec, spec_of_file
 from p2pfl_torrent.store.unshared_tensors import UnsharedTensor, load_unshared
+from p2pfl_torrent.store.virtual_state import is_virtual_state
 from p2pfl_torrent.wording import NO_PRIVACY, describe_unscored, some_of
 
 __all__ = ["ExportError", "ExportedModel", "export_model"]

@@ -42,8 +42,8 @@ from p2pfl_torrent.peer.node.site_secret import given_secret, site_secret
 from p2pfl_torrent.peer.node.swarm_discovery import parse_nodes
 from p2pfl_torrent.peer.node.temporary_directories import SiteDirectory, directories
 from p2pfl_torrent.store import StoreError, load_genesis
-from p2pfl_torrent.store.identity_files import RECEIVED_FILE, SECRET_FILE, load_secret
 from p2pfl_torrent.store.restart_files import MEMBERS_FILE, PORTS_FILE
+from p2pfl_torrent.store.stored_secret import RECEIVED_FILE, SECRET_FILE, load_secret
 from p2pfl_torrent.store.temporary_state import Origin, OtherState, TemporaryState
 from p2pfl_torrent.wording import some_of
 

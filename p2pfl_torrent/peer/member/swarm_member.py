@@ -41,7 +41,8 @@ from p2pfl_torrent.core.user_events import (
 )
 from p2pfl_torrent.core.value_sums.exact import NamedArrays
 from p2pfl_torrent.core.value_sums.messages import Result
-from p2pfl_torrent.core.value_sums.places import Origin, Stage
+from p2pfl_torrent.core.value_sums.origins import Origin
+from p2pfl_torrent.core.value_sums.places import Stage
 from p2pfl_torrent.peer.joining.start_weights import (
     warn_of_start_weights,
 )

@@ -6,7 +6,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from p2pfl_torrent.store import StoreError, load_genesis
-from p2pfl_torrent.store.atomic_files import read_checked, save_checked
+from p2pfl_torrent.store.checked_files import read_checked, save_checked
 
 
 def has_run_with_codec(state_dir: str) -> bool:

@@ -8,7 +8,8 @@ from contextlib import suppress
 
 import trio
 
-from p2pfl_torrent.core.adaptation.rules import FAST_MODEL_SECONDS, exact_bytes, fastest_uplink
+from p2pfl_torrent.core.adaptation.time_rules import exact_bytes
+from p2pfl_torrent.core.adaptation.uplink_rules import FAST_MODEL_SECONDS, fastest_uplink
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.membership.statements import read_spread
 from p2pfl_torrent.core.peers import PeerId

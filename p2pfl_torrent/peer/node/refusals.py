@@ -12,7 +12,7 @@ from p2pfl_torrent.config.term_differences import (
     advise_on_agreement,
     protects_more,
 )
-from p2pfl_torrent.core.agreement.messages import is_meeting
+from p2pfl_torrent.core.agreement.meeting_terms import is_meeting
 from p2pfl_torrent.core.errors import RemoteProtocolError, shorten
 from p2pfl_torrent.core.membership.member_messages import Join
 from p2pfl_torrent.core.peers import PeerId

@@ -10,7 +10,7 @@ from p2pfl_torrent.config import PeerConfig, SiteNames
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.overlay.identity import Identity, refuse_virtual_keys
-from p2pfl_torrent.store.identity_files import refuse_virtual_state
+from p2pfl_torrent.store.virtual_state import refuse_virtual_state
 
 KEY_FILE = "identity.key"
 

@@ -19,9 +19,9 @@ from p2pfl_torrent.config.swarm_secret import (
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.overlay.addresses import is_loopback
 from p2pfl_torrent.overlay.identity import Identity
-from p2pfl_torrent.store.identity_files import is_secret_received, load_secret, save_secret
 from p2pfl_torrent.store.local_sites import list_site, secret_of_site
 from p2pfl_torrent.store.stored_genesis import has_begun
+from p2pfl_torrent.store.stored_secret import is_secret_received, load_secret, save_secret
 
 SEED_CONTEXT = b"p2pfl-torrent secret v1\x00"
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 from p2pfl_torrent.config import PeerConfig, SiteNames
-from p2pfl_torrent.core.adaptation.rules import SPREAD_SHARE
+from p2pfl_torrent.core.adaptation.time_rules import SPREAD_SHARE
 from p2pfl_torrent.core.exchange.short_rounds import other_trainers
 from p2pfl_torrent.core.exchange.waiting import ABSENT, Goal, planning_seconds
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle

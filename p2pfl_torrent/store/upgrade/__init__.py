@@ -9,5 +9,5 @@ The modules, in the order in which a starting peer needs them::
     remainder        what the run has left unsent
 
 What cannot be rewritten, because all members must keep it until the run ends, becomes one of the
-``RunRules``. Changes to the tables of ``chunks.sqlite`` are the ``MIGRATIONS`` of ``database``.
+``RunRules``. Changes to the tables of ``chunks.sqlite`` are in ``store.migrations``.
 """

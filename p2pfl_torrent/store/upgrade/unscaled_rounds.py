@@ -15,7 +15,7 @@ import msgspec
 
 from p2pfl_torrent.core.decoding import MALFORMED
 from p2pfl_torrent.core.terms.run_rules import RunRules
-from p2pfl_torrent.store.atomic_files import read_checked_json, save_checked_json
+from p2pfl_torrent.store.checked_files import read_checked_json, save_checked_json
 from p2pfl_torrent.store.update_store import Store
 from p2pfl_torrent.store.upgrade.defaults import records_defaults
 

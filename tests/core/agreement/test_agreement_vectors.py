@@ -9,7 +9,7 @@ import numpy as np
 
 from p2pfl_torrent.core.agreement import messages
 from p2pfl_torrent.core.agreement.combining import combine
-from p2pfl_torrent.core.agreement.messages import meeting_terms
+from p2pfl_torrent.core.agreement.meeting_terms import meeting_terms
 from p2pfl_torrent.core.agreement.names import Unions
 from p2pfl_torrent.core.terms.admission_terms import OPEN_ADMISSION
 from p2pfl_torrent.core.terms.genesis import encode_terms

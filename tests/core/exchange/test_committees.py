@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from p2pfl_torrent.core.adaptation.rules import rate_candidates
+from p2pfl_torrent.core.adaptation.lead_rules import rate_candidates
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.routes.reduce.committees import (
     Committees,

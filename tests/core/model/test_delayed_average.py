@@ -15,7 +15,7 @@ from p2pfl_torrent.core.model.tensors import (
     bfloat16_to_float32,
     float32_to_bfloat16,
 )
-from p2pfl_torrent.core.round.carry_over import apply_delayed_average
+from p2pfl_torrent.core.round.delayed_average import apply_delayed_average
 
 small = st.integers(-1000, 1000)
 

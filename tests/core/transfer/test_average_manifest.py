@@ -8,7 +8,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from p2pfl_torrent.core.adaptation.rules import rate_candidates
+from p2pfl_torrent.core.adaptation.lead_rules import rate_candidates
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.membership.groups import Groups
 from p2pfl_torrent.core.model.chunking import decode_plain_chunk

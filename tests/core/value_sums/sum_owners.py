@@ -13,7 +13,8 @@ from p2pfl_torrent.core.value_sums import messages as m
 from p2pfl_torrent.core.value_sums.attendance import SumAttendance
 from p2pfl_torrent.core.value_sums.call import SumCall
 from p2pfl_torrent.core.value_sums.masking import MaskedSum, Masker, Masking
-from p2pfl_torrent.core.value_sums.places import Fingerprint, Origin, Place, Stage
+from p2pfl_torrent.core.value_sums.origins import Fingerprint, Origin
+from p2pfl_torrent.core.value_sums.places import Place, Stage
 from p2pfl_torrent.overlay.identity import Identity, verify
 from simulation.coroutines import run_now
 

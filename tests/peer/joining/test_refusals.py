@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from p2pfl_torrent import Joined, JoinRefused, PeerConfig
 from p2pfl_torrent.config.own_values import remember
 from p2pfl_torrent.config.swarm_terms import admission_terms
-from p2pfl_torrent.core.agreement.messages import meeting_terms
+from p2pfl_torrent.core.agreement.meeting_terms import meeting_terms
 from p2pfl_torrent.core.membership.member_messages import Join
 from p2pfl_torrent.core.terms.genesis import Genesis, encode_terms
 from p2pfl_torrent.overlay.identity import Identity

@@ -1,7 +1,7 @@
 """Keeps track of the files of a chunk that its lead fetches, until it has enough for an average.
 
 If updates have layers, a lead first fetches the layers of all of them, and then perhaps the exact
-files. ``adaptation.rules`` decides whether it does, and how long it waits for each.
+files. ``average_rules`` decides whether it does, and how long it waits for each.
 """
 
 from __future__ import annotations
@@ -10,7 +10,8 @@ import math
 from collections.abc import Collection, Iterable
 from typing import Any
 
-from p2pfl_torrent.core.adaptation import rules
+from p2pfl_torrent.core.adaptation import average_rules
+from p2pfl_torrent.core.adaptation.choice import Choice
 from p2pfl_torrent.core.adaptation.choice_log import describe_depth
 from p2pfl_torrent.core.adaptation.observations import Arrival, ChunkArrivals
 from p2pfl_torrent.core.model.chunking import Layout
@@ -74,7 +75,7 @@ class LayerCollector(Collector):
         super().__init__(state, chunk, layout)
         self._arrivals: dict[UpdateId, Arrival] = {}
         self._observed = ChunkArrivals(layout, (), (), 0.0, is_last_round=False)
-        self._exact: rules.Choice[rules.ExactFiles] | None = None
+        self._exact: Choice[average_rules.ExactFiles] | None = None
         self._chosen_at = 0.0
 
     def review(
@@ -88,10 +89,12 @@ class LayerCollector(Collector):
         if not has_all:
             return layers | self._exact_while_waiting(now), False
         is_interrupted = any(map(self._is_interrupted, observed.others))
-        has_layers = not is_interrupted and state.poll_timer(rules.layers_end(observed, seen), now)
+        has_layers = not is_interrupted and state.poll_timer(
+            average_rules.layers_end(observed, seen), now
+        )
         if self._exact is None:
             seconds = state.clock.seconds_to_plan_for(now)
-            self._exact = rules.choose_exact_files(
+            self._exact = average_rules.choose_exact_files(
                 observed,
                 seen,
                 seconds,
@@ -99,7 +102,7 @@ class LayerCollector(Collector):
                 timeout=timeout_if_set(state.exchange),
             )
             self._chosen_at = now
-        files = self._exact.value if self._exact else rules.ExactFiles()
+        files = self._exact.value if self._exact else average_rules.ExactFiles()
         chosen = (each.manifest.update for each in files.of)
         missing = [u for u in chosen if u in layers and not state.holds(u, self._chunk)]
         until = self._chosen_at + files.seconds
@@ -143,14 +146,14 @@ class LayerCollector(Collector):
 
     def _exact_while_waiting(self, now: float) -> dict[UpdateId, int]:
         """Return the exact files to fetch while a member is late, and the links would be idle."""
-        if not self._state.poll_timer(rules.idle_from(self._observed), now):
+        if not self._state.poll_timer(average_rules.idle_from(self._observed), now):
             return {}
         seen = self._state.exchange.seen
         present = {each.manifest.owner for each in self._observed.all}
         late = set(self._state.awaited_members()) - present
-        if not rules.can_all_take_exact(self._observed, seen, late):
+        if not average_rules.can_all_take_exact(self._observed, seen, late):
             return {}
-        early = rules.choose_exact_files(self._observed, seen, math.inf, has_layers=True)
+        early = average_rules.choose_exact_files(self._observed, seen, math.inf, has_layers=True)
         return {each.manifest.update: EXACT for each in early.value.of} if early else {}
 
     def choose_depths(self, updates: Iterable[UpdateId]) -> tuple[dict[UpdateId, int], int]:
@@ -166,13 +169,13 @@ class LayerCollector(Collector):
         is_starved = bool(self._observed.others) and not others and self._has_layers(deepest)
         if not is_starved and (is_exact or (are_needed and 2 * others.count(EXACT) >= len(others))):
             text = "exact values" if is_exact else "exact values, but layers of slow members"
-            self._log(text, rules.explain_average(self._exact, is_exact=True))
+            self._log(text, average_rules.explain_average(self._exact, is_exact=True))
             return deepest, EXACT
         held = {update: state.held_depths(update, self._chunk) for update in deepest}
         layers = {u: max(set(held[u]) - {EXACT}, default=EXACT) for u in deepest}
-        self._log("layers", rules.explain_average(self._exact, is_exact=False))
+        self._log("layers", average_rules.explain_average(self._exact, is_exact=False))
         most = affordable_depth(state.exchange)
-        depth = rules.choose_average_depth(self._observed, state.spread_seconds, most)
+        depth = average_rules.choose_average_depth(self._observed, state.spread_seconds, most)
         if depth.reason:
             self._log(f"only {describe_depth(depth.value)}", depth)
         return layers, depth.value
@@ -181,5 +184,5 @@ class LayerCollector(Collector):
         manifests = (self._state.registry[update].manifest for update in updates)
         return any(manifest.deepest_layer(self._chunk) != EXACT for manifest in manifests)
 
-    def _log(self, text: str, choice: rules.Choice[Any]) -> None:
+    def _log(self, text: str, choice: Choice[Any]) -> None:
         self._state.exchange.choices.add(self._state.round, "averages", text, choice)

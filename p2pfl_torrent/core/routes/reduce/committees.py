@@ -14,7 +14,8 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import Protocol
 
-from p2pfl_torrent.core.adaptation.rules import REGULAR, Candidate, has_spare_uplink
+from p2pfl_torrent.core.adaptation.checker_rules import has_spare_uplink
+from p2pfl_torrent.core.adaptation.lead_rules import REGULAR, Candidate
 from p2pfl_torrent.core.peers import PeerId
 
 COMMITTEE_SIZE = 4  # a lead, a second, and one more for each of them that may fail

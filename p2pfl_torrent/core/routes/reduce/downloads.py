@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 
-from p2pfl_torrent.core.adaptation import rules
+from p2pfl_torrent.core.adaptation import checker_rules, time_rules
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
 from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.routes.reduce.committees import Committees
@@ -22,7 +22,7 @@ class Downloads:
 
     def __init__(self, exchange: ExchangeState, grace_period: float) -> None:
         self._exchange = exchange
-        self._spare_seconds = rules.seconds_without_owner(grace_period)
+        self._spare_seconds = checker_rules.seconds_without_owner(grace_period)
         self._wanted: dict[int, Files] = {}  # by chunk
 
     def replace(
@@ -57,8 +57,8 @@ class Downloads:
             committees.lead(update.chunk_of(file)),
         )
         spared, seconds = update.owner, self._spare_seconds
-        if owner and lead and rules.sends_own_copies(owner, lead):
-            spared, seconds = lead.peer, min(seconds, rules.MIN_SPARE_SECONDS)
+        if owner and lead and checker_rules.sends_own_copies(owner, lead):
+            spared, seconds = lead.peer, min(seconds, time_rules.MIN_SPARE_SECONDS)
         self._exchange.picker.prefer_others(spared, (update.update, file), now + seconds)
 
     def add_share(self, known: KnownUpdate, chunks: Sequence[int]) -> list[TransferEffect]:

@@ -9,7 +9,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Set
 from statistics import median_low
 
-from p2pfl_torrent.core.adaptation import rules
+from p2pfl_torrent.core.adaptation import lead_rules
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
 from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.model.update_id import UpdateId
@@ -87,5 +87,5 @@ def punctual_members(registry: UpdateRegistry, round: int) -> set[PeerId]:
     averaged = {chunk for each in _group_averages(registry, round) for chunk in each.sources}
     counted = counted_depths(registry, round)
     present = {u: median_low(c.values()) for u, c in counted.items() if 2 * len(c) >= len(averaged)}
-    owners = map(registry.owner_of, rules.deep_enough(present))
+    owners = map(registry.owner_of, lead_rules.deep_enough(present))
     return {owner for owner in owners if owner is not None}

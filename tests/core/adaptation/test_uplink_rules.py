@@ -4,8 +4,9 @@ from dataclasses import replace
 
 import pytest
 
+from p2pfl_torrent.core.adaptation.lead_rules import seconds_to_spread
 from p2pfl_torrent.core.adaptation.observations import Burst, Observations
-from p2pfl_torrent.core.adaptation.rules import choose_uplink, estimate_uplink, seconds_to_spread
+from p2pfl_torrent.core.adaptation.uplink_rules import choose_uplink, estimate_uplink
 from p2pfl_torrent.core.model.chunking import cut_evenly
 from p2pfl_torrent.core.model.compression import Compression
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec

@@ -4,8 +4,8 @@ import math
 
 import pytest
 
+from p2pfl_torrent.core.adaptation.downlink_rules import choose_downlink, slowest_downlink
 from p2pfl_torrent.core.adaptation.observations import Observations
-from p2pfl_torrent.core.adaptation.rules import choose_downlink, slowest_downlink
 from p2pfl_torrent.core.membership.statements import read_downlink
 
 LEAST = 100

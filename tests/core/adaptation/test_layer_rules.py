@@ -6,8 +6,9 @@ import pytest
 
 from p2pfl_torrent.config import combine_sources
 from p2pfl_torrent.config.chunk_plan import plan_layout
+from p2pfl_torrent.core.adaptation.average_rules import layers_end
 from p2pfl_torrent.core.adaptation.observations import Arrival, ChunkArrivals, Observations
-from p2pfl_torrent.core.adaptation.rules import choose_layers, depth_worth_offering, layers_end
+from p2pfl_torrent.core.adaptation.offer_rules import choose_layers, depth_worth_offering
 from p2pfl_torrent.core.model.chunking import cut_evenly
 from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
