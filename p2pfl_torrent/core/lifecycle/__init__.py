@@ -1,5 +1,17 @@
-"""Decides when a peer joins, trains, exchanges, catches up and leaves, without any I/O.
+"""Decides whether this peer takes part: when it joins, trains, catches up and leaves.
 
-The coroutines of ``Lifecycle`` wait only for their ``Runtime``. A real peer implements that with
-trio, and the simulation on virtual time, so both run the same code.
+::
+
+    phases          the phases of a peer; start reading here
+    lifecycle       the steps from one phase to the next
+    join_procedure  brings a peer into its first round
+    gathering       waits until there are enough members
+    readiness       from which round on the others wait for this peer
+    catch_up        downloads the weights of other members; ``model_votes`` says whose
+    hand_in         keeps weights that are too late for a later round
+    hand_in_ahead   publishes them in that round, if its start cannot be downloaded in time
+    final_handover  keeps a peer running until all have the final model
+
+The coroutines wait only for their ``Runtime``. A real peer implements that with trio, and the
+simulation on virtual time, so both run the same code.
 """

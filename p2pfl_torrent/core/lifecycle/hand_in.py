@@ -10,7 +10,8 @@ from __future__ import annotations
 import math
 
 from p2pfl_torrent.core.exchange.waiting import TRAININGS
-from p2pfl_torrent.core.lifecycle.lifecycle import CATCH_UP_PATIENCE, Lifecycle
+from p2pfl_torrent.core.lifecycle.catch_up import CATCH_UP_PATIENCE
+from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.lifecycle.model_votes import ASK_PATIENCE, MAX_ASKED, quorum_round
 
 MAX_FIRST_ROUNDS = 64  # a first training that takes more rounds of the others has probably hung
@@ -91,7 +92,7 @@ class HandIn:
     async def _others_round(self) -> int:
         """Ask the members for their round. A few silent ones must not make this peer later."""
         runtime = self._life.runtime
-        others = self._life.followed_members()
+        others = self._life.catch_up.followed_members()
         claims = await runtime.ask_claims(others, CATCH_UP_PATIENCE)
         if 2 * len(claims) < min(len(others), MAX_ASKED):
             claims = await runtime.ask_claims(others, ASK_PATIENCE)

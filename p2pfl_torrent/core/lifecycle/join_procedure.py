@@ -196,7 +196,7 @@ class JoinProcedure:
 
         # Members that are ahead may just have left. This peer must not repeat a finished round.
         at_least = max(1, min(self._own_round, furthest))
-        taken = await self._life.take(at_least, patience, announce_if_stuck)
+        taken = await self._life.catch_up.take(at_least, patience, announce_if_stuck)
         if taken is None:
             raise JoinError(
                 "The run is under way, but no member gave the weights of its current round within "

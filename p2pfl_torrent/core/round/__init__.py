@@ -1,4 +1,4 @@
-"""The round: what happens to trained weights until the next round can start.
+"""Decides what a round computes: what happens to trained weights until the next one starts.
 
 ::
 

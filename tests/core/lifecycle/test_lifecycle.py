@@ -19,9 +19,10 @@ from p2pfl_torrent.core.errors import JoinError
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.pace import Pace
 from p2pfl_torrent.core.exchange.waiting import Patience
+from p2pfl_torrent.core.lifecycle.catch_up import MAX_PAUSE
 from p2pfl_torrent.core.lifecycle.gathering import Step
 from p2pfl_torrent.core.lifecycle.join_procedure import JoinProcedure
-from p2pfl_torrent.core.lifecycle.lifecycle import MAX_PAUSE, Lifecycle
+from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.lifecycle.model_votes import Claim
 from p2pfl_torrent.core.lifecycle.phases import TRANSITIONS, PeerPhase, PhaseEvent
 from p2pfl_torrent.core.lifecycle.runtime import OwnState
@@ -188,7 +189,7 @@ async def test_members_are_asked_ever_more_rarely() -> None:
     runtime = FakeRuntime()
     began = runtime.time
     runtime.members = lambda: OTHERS[:2] if runtime.time < began + 10.0 else OTHERS[2:]
-    assert await lifecycle(runtime).take(1, 60.0) is None
+    assert await lifecycle(runtime).catch_up.take(1, 60.0) is None
     assert runtime.time == began + 60.0
     times = [time for time, _ in runtime.asked]
     pauses = [round(later - earlier, 6) for earlier, later in itertools.pairwise(times)]
@@ -202,7 +203,7 @@ async def test_weights_that_do_not_come_are_replaced_by_others() -> None:
     runtime = FakeRuntime()
     runtime.claims = {OTHERS[0]: (3, b"x"), OTHERS[1]: (3, b"x"), OTHERS[2]: (3, b"y")}
     runtime.given = {b"y"}
-    taken = await lifecycle(runtime).take(1, 60.0)
+    taken = await lifecycle(runtime).catch_up.take(1, 60.0)
     assert taken is not None
     assert (taken.round, taken.base_hash, taken.arrays) == (3, b"y", WEIGHTS)
     assert runtime.fed == [ev.FetchingState(True), ev.FetchingState(False), ev.FetchingState(True)]
@@ -298,7 +299,7 @@ async def test_a_slow_download_follows_the_swarm(
 ) -> None:
     life = lifecycle(MovingSwarm(rounds, has_patches=has_patches))
     life.total = 20
-    taken = await life.take(1, 60.0)
+    taken = await life.catch_up.take(1, 60.0)
     assert taken is not None
     assert (taken.round, taken.behind) == expected
 
@@ -317,6 +318,6 @@ async def test_one_of_several_members_cannot_postpone_a_newcomer(num_members, cl
     runtime.members, runtime.fetch_state = lambda: OTHERS[:num_members], fetch_slowly
     life = lifecycle(runtime)
     life.total = 20
-    taken = await life.take(1, 60.0)
+    taken = await life.catch_up.take(1, 60.0)
     assert taken is not None
     assert (taken.round, taken.behind) == (1, behind)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from p2pfl_torrent.core.lifecycle.lifecycle import QUICK_DOWNLOAD
+from p2pfl_torrent.core.lifecycle.catch_up import QUICK_DOWNLOAD
 from p2pfl_torrent.core.user_events import RoundStarted
 from p2pfl_torrent.protocols import piece_protocol
 from tests.peer.swarms import LAYERS, Member, all_done, at_once, config, swarm, until

@@ -17,6 +17,7 @@ from typing import Protocol
 from p2pfl_torrent.core.adaptation.checker_rules import has_spare_uplink
 from p2pfl_torrent.core.adaptation.lead_rules import REGULAR, Candidate
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.transfer.manifest import Manifest
 
 COMMITTEE_SIZE = 4  # a lead, a second, and one more for each of them that may fail
 LEAD_CHOICES = 3  # the members of a committee that may lead, unless all roles are balanced
@@ -113,6 +114,20 @@ class Committees:
         for chunk, lead in sorted(leads.items()):
             self._led[lead.peer].append(chunk)
         self.leads = frozenset(self._led)
+
+    def share_of(self, peer: PeerId, manifest: Manifest) -> list[int]:
+        """Return the files that a member gets without requesting each.
+
+        Of an update, these are the chunks that it leads; of averages, those of their lead.
+        """
+        if manifest.has_averages:
+            led = self.led_by(manifest.owner)
+            # The checker of an average of layers computes the same file.
+            computed = [k for k in led if manifest.depths.get(k) and peer in self.of(k)[1:2]]
+            return [k for k in led if manifest.sources.get(k) and k not in computed]
+        depth = manifest.deepest_layer(0)  # exact files can wait
+        chunks = self.led_by(peer)
+        return sorted([file for chunk in chunks for file in manifest.files(chunk, depth)])
 
     def led_by(self, peer: PeerId) -> Sequence[int]:
         """The chunks that a member leads."""

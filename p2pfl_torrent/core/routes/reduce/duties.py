@@ -24,6 +24,7 @@ from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunk_values import ChunkSource
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.depths import EXACT
+from p2pfl_torrent.core.model.importance import importance_factor
 from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.routes.reduce.collecting import Collector, collector_type
@@ -58,6 +59,14 @@ def is_linear(terms: Terms, layout: Layout) -> bool:
     error behind a coarse scale. Of progressive averages, they can check the exact ones.
     """
     return is_mean(terms) and not layout.is_masked and layout.compression.can_be_exact
+
+
+def update_weight(terms: Terms, update: Manifest, chunk: int) -> float:
+    """Return the weight of an update in the average of a chunk."""
+    weight = float(update.header.num_samples)
+    if terms.aggregation.importance_weighting:
+        weight *= importance_factor(update.ranks[chunk], len(update.ranks))
+    return weight
 
 
 class Role(Enum):

@@ -12,6 +12,7 @@ from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
 from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.routes.reduce.committees import Committees
 from p2pfl_torrent.core.routes.reduce.round_state import RoundState
 from p2pfl_torrent.core.transfer.manifest import Level, Manifest
 from p2pfl_torrent.core.transfer.messages import MAX_HAVE, Have
@@ -80,6 +81,13 @@ class Forwarding:
             known = self._exchange.registry.get(manifest.update)
             held = (file for file in files if known and file in known.held)  # and not deleted since
             self._exchange.announcer.add_chunks_for(waiting, manifest.update, *held)
+
+    def announce_layer(self, committees: Committees, update: Manifest, file: int) -> None:
+        """As a lead with a fast uplink, let the checker fetch a layer that it will need."""
+        chunk = update.chunk_of(file)
+        if committees.has_fast_lead(chunk) and committees.of(chunk)[0] == self._exchange.local:
+            checker = committees.of(chunk)[1:2]
+            self._exchange.announcer.add_chunks_for(checker, update.update, file)
 
     def announce_layers(self, state: RoundState, job: AverageChunks) -> list[TransferEffect]:
         """Let the checkers fetch the layers of a job, while this peer averages them as the lead."""

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence, Set
+from functools import partial
 
 from msgspec import structs
 
@@ -25,7 +26,7 @@ from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.routes.reduce.committee_route import CommitteeRoute
-from p2pfl_torrent.core.routes.reduce.duties import DelegateDuties, Duties
+from p2pfl_torrent.core.routes.reduce.duties import DelegateDuties, Duties, update_weight
 from p2pfl_torrent.core.routes.reduce.forwarding import NUM_FOLLOWERS, followers
 from p2pfl_torrent.core.routes.reduce.round_result import WRONG_COPY, RoundResult
 from p2pfl_torrent.core.routes.reduce.round_state import (
@@ -85,7 +86,7 @@ class GroupRoute(CommitteeRoute):
     def _begin_round(self) -> None:
         exchange = self.exchange
         super()._begin_round()
-        live = self._on_own_chain(exchange.live)
+        live = self.exchange.on_own_chain(exchange.live)
         self.totals = TotalState(
             exchange,
             live=live,
@@ -96,7 +97,10 @@ class GroupRoute(CommitteeRoute):
         )
         self.levels.append(self.totals)
         self._duties[Level.COPY] = DelegateDuties(
-            self.state, exchange.layout, weight=self._weight, is_delegate=self._is_delegate
+            self.state,
+            exchange.layout,
+            weight=partial(update_weight, exchange.terms),
+            is_delegate=self._is_delegate,
         )
         self._duties[Level.TOTAL] = Duties(
             self.totals,
@@ -119,7 +123,7 @@ class GroupRoute(CommitteeRoute):
 
     def _update_committees(self, now: float) -> None:
         super()._update_committees(now)
-        live = self._on_own_chain(self.exchange.live)
+        live = self.exchange.on_own_chain(self.exchange.live)
         self.totals.set_members(live, self._choose_sections(live), now)
 
     def _arrange_members(self, roster: ev.RosterUpdated) -> ev.RosterUpdated:

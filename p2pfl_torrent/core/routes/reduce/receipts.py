@@ -19,6 +19,16 @@ from p2pfl_torrent.core.transfer.manifest import Level, Manifest
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate, UpdateRegistry
 
 
+def counted_of_site(
+    exchange: ExchangeState, is_in_group: Callable[[PeerId], bool], seal: Seal, update: Manifest
+) -> set[int]:
+    """Return the chunks that count of this site's update, also under a former key."""
+    keys = exchange.pace.former_keys.of(exchange.local, update.round)
+    former = filter(None, (exchange.registry.find(key, update.round) for key in keys))
+    own = {update.update, *(known.manifest.update for known in former)}
+    return counted_chunks(exchange.registry, seal, own, is_in_group)
+
+
 def counted_chunks(
     registry: UpdateRegistry,
     seal: Seal,

@@ -139,3 +139,12 @@ class Tally:
                 elif is_part and any(was_due(update, average) for update in left_out):
                     yield peer, "it left out an update that two other members counted"
                 seen.add(peer)
+
+
+def describe_signatures(averages: Manifest) -> list[str]:
+    """Return a line for the log about each average that this peer signs in a manifest."""
+    return [
+        f"round {averages.round}, chunk {chunk}: signs average "
+        f"{averages.entries[chunk].blocks[:4].hex()} of {len(sources)} sources"
+        for chunk, sources in averages.sources.items()
+    ]
