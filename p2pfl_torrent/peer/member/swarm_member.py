@@ -54,8 +54,6 @@ from p2pfl_torrent.peer.member.components import (
     make_lifecycle,
     make_membership_machine,
     make_scorer,
-    open_store,
-    restore_updates,
 )
 from p2pfl_torrent.peer.member.importance_scorer import (
     GradientSource,
@@ -64,7 +62,7 @@ from p2pfl_torrent.peer.member.importance_scorer import (
 from p2pfl_torrent.peer.member.joint_decisions import JointDecisions
 from p2pfl_torrent.peer.member.outlier_check import OutlierCheck
 from p2pfl_torrent.peer.member.peer_runtime import PeerRuntime
-from p2pfl_torrent.peer.member.peer_storage import BaseModels, PeerStorage
+from p2pfl_torrent.peer.member.peer_storage import PeerStorage
 from p2pfl_torrent.peer.member.privacy_accountant import PrivacyAccountant
 from p2pfl_torrent.peer.member.round_reports import Review, RoundReports
 from p2pfl_torrent.peer.member.round_work import SUM_BEFORE_EXCHANGE, RoundWork
@@ -75,6 +73,7 @@ from p2pfl_torrent.peer.member.services import (
     start_record_download,
     start_value_sums,
 )
+from p2pfl_torrent.peer.member.stored_swarm import open_store, restore_updates
 from p2pfl_torrent.peer.member.stranding_watch import StrandingWatch
 from p2pfl_torrent.peer.member.swarm_choice import SwarmChoice
 from p2pfl_torrent.peer.network.swarm_connection import SwarmConnection
@@ -90,6 +89,7 @@ from p2pfl_torrent.peer.outputs.participation import participation
 from p2pfl_torrent.peer.outputs.site_tracker import SiteTracker
 from p2pfl_torrent.peer.outputs.snapshot import changed_settings, take_statistics
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
+from p2pfl_torrent.peer.weights.base_models import BaseModels
 from p2pfl_torrent.peer.weights.weight_sharing import CheckpointSource, WeightSharing
 from p2pfl_torrent.store import StoreError, delete_swarm
 from p2pfl_torrent.store.upgrade.remainder import add_remainder

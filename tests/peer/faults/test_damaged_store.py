@@ -21,7 +21,7 @@ from p2pfl_torrent.core.user_events import (
     RoundStarted,
     StorageChanged,
 )
-from p2pfl_torrent.peer.member import components
+from p2pfl_torrent.peer.member import stored_swarm
 from p2pfl_torrent.store import Checkpoints, Store, StoreError, locked, save_genesis
 from tests.peer.disks import overwrite
 from tests.peer.faults.test_damaged_checkpoint import StoppedPeer
@@ -223,7 +223,7 @@ async def test_a_peer_killed_during_its_first_start_can_start_again(
     step: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The peer is killed after ``step``."""
-    real = getattr(components, step)
+    real = getattr(stored_swarm, step)
 
     def killed(*args: Any, **kwargs: Any) -> None:
         made = real(*args, **kwargs)
@@ -236,7 +236,7 @@ async def test_a_peer_killed_during_its_first_start_can_start_again(
 
     model = nn.Linear(4, 2)
     with monkeypatch.context() as patched:
-        patched.setattr(components, step, killed)
+        patched.setattr(stored_swarm, step, killed)
         with pytest.raises(Killed):
             async with peer():
                 raise AssertionError("must not enter")

@@ -8,7 +8,8 @@ import pytest
 import trio
 
 from p2pfl_torrent import WarningIssued
-from p2pfl_torrent.peer.member.peer_storage import BaseModels, PeerStorage
+from p2pfl_torrent.peer.member.peer_storage import PeerStorage
+from p2pfl_torrent.peer.weights.base_models import BaseModels
 from tests.peer.disks import overwrite
 from tests.peer.swarms import LAYERS, Member, all_done, swarm
 
