@@ -193,8 +193,8 @@ class BasePeer(ABC):
         federate = self.config.federate
         member = self._member
         round = member.round
-        reported = round - 1 if federate.overlap and member.life.is_networked else round
-        is_due = max(1, reported) % federate.evaluate_every == 0 or round >= member.life.total
+        reported = round - 1 if federate.overlap and self.config.bittorrent.enable else round
+        is_due = max(1, reported) % federate.evaluate_every == 0 or round >= member.total_rounds
         return self._model.score() if is_due else None
 
     def _read_update(self, samples: int) -> dict[str, Array]:
@@ -204,7 +204,7 @@ class BasePeer(ABC):
         arrays = model.arrays()
         is_shared = samples > 0 and member.is_drawn
         if is_shared and not member.has_published:
-            model.check_program(arrays, round=member.round, rounds=member.life.total)
+            model.check_program(arrays, round=member.round, rounds=member.total_rounds)
             self._output.check_training(partial(model.is_as_loaded, arrays))
         arrays = self._restart.add_stored_controls(arrays)  # usually there are none
         if is_shared:
@@ -230,14 +230,12 @@ class BasePeer(ABC):
     def _close_if_over(self) -> None:
         """End the corrections after the last round, so that the site can tune the model."""
         member = self._member
-        if member.round > member.life.total:
+        if member.round > member.total_rounds:
             self._model.corrections.close()
 
     def _score_adopted(self) -> None:
-        """Add scores to ``SwarmMember.adopted``, if there is such a report."""
-        member = self._member
-        if member.adopted is not None and (final := member.final_weights) is not None:
-            member.adopted = self._model.score_adopted(final.weights, member.adopted)
+        """Add scores to ``Departure.adopted``, if there is such a report."""
+        self._member.departure.score_adopted(self._model.score_adopted)
 
     def _load_final(self, *, has_failed: bool) -> None:
         """Give the model the swarm's last weights, once the peer has left.
@@ -252,7 +250,7 @@ class BasePeer(ABC):
         if member.final_weights is None:
             return
         self._model.end(member.final_weights, has_failed=has_failed)
-        if member.is_left_alone and member.life.round > member.life.total and not has_failed:
+        if member.departure.has_ended_alone and not has_failed:
             is_temporary = not self.config.storage.state_dir
             message = describe_lone_end(self._runner.local.state_dir, is_temporary=is_temporary)
             raise PeerStoppedError(self._feed.advice.in_text(message))

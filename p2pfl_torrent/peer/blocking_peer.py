@@ -132,7 +132,7 @@ class Peer(BasePeer):
             raise thread.stopped_error() from thread.error
         try:
             if self._runner.has_member:
-                self.schedule_link.correct_report(self._member.adopted)
+                self.schedule_link.correct_report(self._member.departure.adopted)
                 self._load_final(has_failed=kind is not None)
         finally:
             self._feed.warnings.issue()

@@ -60,7 +60,7 @@ class ProgressOutput:
         self._reported: set[str] = set()  # advice
         self._site = OwnSite(
             runner.feed.names.shown,
-            lambda rounds: runner.member.sites.seconds_for(rounds),
+            lambda rounds: runner.member.status.sites.seconds_for(rounds),
             _utc_time,
         )
         self._snapshot: PeerStatistics | None = None

@@ -76,7 +76,7 @@ class Restart:
         member = self._runner.member
         # Only a schedule can resume the training, since it knows the checkpoint's step. The control
         # variates are stored too: they were measured during the steps, and no model has them.
-        if member.stranding.ending is not None and member.stranding.has_schedule:
+        if member.ending is not None and member.has_schedule:
             weights = member.weights_to_resume(self._model.copy())
             self._unfinished.save(member.round, {**weights, **self._controls})
         # With overlap, a restarted site first ends the round before the stored one. The stored

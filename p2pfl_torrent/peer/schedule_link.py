@@ -84,7 +84,7 @@ class ScheduleLink:
         """Record whether a schedule runs, which also tells the sums in its hooks from others."""
         self._origins.trainer = phase
         if self.parts is not None:
-            self.parts.runner.member.stranding.has_schedule = phase is not TrainerPhase.ENDED
+            self.parts.runner.member.set_schedule(is_running=phase is not TrainerPhase.ENDED)
 
     def set_advice(self, advice: Advice) -> None:
         """Word the peer's advice with these phrases from now on."""
@@ -209,10 +209,10 @@ class ScheduleLink:
 
         def give_up(parts: SiteParts) -> Ending | None:
             member = parts.runner.member
-            if member.stranding.ending is not None:
+            if member.ending is not None:
                 parts.model.corrections.close()
                 parts.model.reset(member.start_weights())
-            return member.stranding.ending
+            return member.ending
 
         return self._ask("exchange", give_up, Ending | None)
 
@@ -253,7 +253,7 @@ class ScheduleLink:
             self.parts.output.show_round(report, is_complete=True)
 
     def correct_report(self, adopted: RoundReport | None) -> None:
-        """Replace the last report with ``SwarmMember.adopted``, if it is of that round."""
+        """Replace the last report with ``Departure.adopted``, if it is of that round."""
         if adopted is not None and self.reports and self.reports[-1].round == adopted.round:
             self.reports[-1] = adopted
 

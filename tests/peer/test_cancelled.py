@@ -15,8 +15,8 @@ from tests.peer.swarms import Member, all_done, swarm, until
 
 def part(node: PeerRunner, name: str) -> Any:
     return {
-        "store": node.member.store,
-        "checkpoints": node.member.checkpoints,
+        "store": node.member.stored.store,
+        "checkpoints": node.member.stored.checkpoints,
         "exchange": node.member.connection.exchange,
     }[name]
 

@@ -25,7 +25,7 @@ with join(model, config=config, rounds=2, show_progress=False) as peer:
             sys.exit()  # leaves the block, and runs the exit handlers
         elif round == 1:
             assert os.wait()[1] == 0
-            assert (peer._runner.member._local.state_dir / "identity.key").exists()
+            assert (peer._runner.member.local.state_dir / "identity.key").exists()
         elif os.fork() == 0:
             os.close(writing)
             os.read(reading, 1)  # until the parent has ended

@@ -1,11 +1,8 @@
-"""Creates a peer's store and state machines for a swarm, and restores them after a restart.
-
-`SwarmMember` connects them.
-"""
+"""Creates a member's state machines, and their connection to the swarm, from the configuration."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
 import trio
@@ -26,7 +23,9 @@ from p2pfl_torrent.core.secure_sums.secure_rounds import SecureRounds
 from p2pfl_torrent.core.terms.genesis import Genesis
 from p2pfl_torrent.core.transfer.picker import PickerPolicy
 from p2pfl_torrent.core.transfer.upload_queue import UploadPolicy
+from p2pfl_torrent.core.user_events import MemberChanged
 from p2pfl_torrent.overlay.identity import verify
+from p2pfl_torrent.peer.joining.swarm_search import SwarmSearch
 from p2pfl_torrent.peer.joining.swarm_setup import SwarmSetup
 from p2pfl_torrent.peer.member.importance_scorer import (
     GradientHistory,
@@ -34,6 +33,8 @@ from p2pfl_torrent.peer.member.importance_scorer import (
     ImportanceScorer,
 )
 from p2pfl_torrent.peer.member.peer_runtime import PeerRuntime
+from p2pfl_torrent.peer.member.stored_swarm import StoredSwarm
+from p2pfl_torrent.peer.member.swarm_choice import SwarmChoice
 from p2pfl_torrent.peer.network.swarm_connection import SwarmConnection
 from p2pfl_torrent.peer.node.local_peer import LocalPeer
 from p2pfl_torrent.peer.node.swarm_discovery import parse_nodes
@@ -44,7 +45,53 @@ from p2pfl_torrent.store.go_on_file import go_on_path
 from p2pfl_torrent.store.stored_seals import decode_finished
 
 
-def make_exchange_machine(local: LocalPeer, genesis: Genesis, setup: SwarmSetup) -> ExchangeMachine:
+def make_connection(
+    local: LocalPeer,
+    genesis: Genesis,
+    search: SwarmSearch,
+    stored: StoredSwarm,
+    nursery: trio.Nursery,
+    *,
+    has_begun: Callable[[], bool],
+    on_member_change: Callable[[MemberChanged], None],
+    on_activity: Callable[[], None],
+) -> tuple[SwarmConnection, SwarmChoice]:
+    """Create the connection to the other members, and the part that reacts to other swarms.
+
+    The callbacks are those of the two classes.
+    """
+    exchange = _make_exchange_machine(local, genesis, search.setup)
+    next_round = stored.finished_round() + 1
+    membership = _make_membership_machine(local, genesis, search.known_members, next_round)
+    choice = SwarmChoice(
+        local,
+        genesis,
+        stored.store,
+        membership,
+        has_begun=has_begun,
+        ban=lambda error: connection.exchange.ban_for_violation(error),
+    )
+    connection: SwarmConnection = SwarmConnection(
+        local,
+        genesis,
+        stored.plan.layout,
+        stored.store,
+        exchange,
+        membership,
+        nursery,
+        on_join=search.refusals.join_received,
+        on_proposal=choice.accept_proposal,
+        on_other_swarm=choice.compare,
+        on_shared_identity=choice.report_shared_identity,
+        on_member_change=on_member_change,
+        on_activity=on_activity,
+    )
+    return connection, choice
+
+
+def _make_exchange_machine(
+    local: LocalPeer, genesis: Genesis, setup: SwarmSetup
+) -> ExchangeMachine:
     """Create the state machine that exchanges updates."""
     torrent = local.config.bittorrent
     policy = ExchangePolicy(
@@ -70,7 +117,7 @@ def make_exchange_machine(local: LocalPeer, genesis: Genesis, setup: SwarmSetup)
     )
 
 
-def make_membership_machine(
+def _make_membership_machine(
     local: LocalPeer,
     genesis: Genesis,
     known_members: Mapping[PeerId, Sequence[str]],

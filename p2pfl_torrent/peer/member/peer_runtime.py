@@ -9,6 +9,7 @@ from functools import partial
 import trio
 from msgspec.structs import replace
 
+from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.lifecycle.model_votes import Claim
 from p2pfl_torrent.core.lifecycle.runtime import OwnState, TakenState
@@ -19,10 +20,10 @@ from p2pfl_torrent.core.round_report import TAKEN
 from p2pfl_torrent.core.terms.genesis import Genesis
 from p2pfl_torrent.core.user_events import PeerEvent, RoundStarted
 from p2pfl_torrent.peer.joining.swarm_setup import StartWeights
+from p2pfl_torrent.peer.member.stored_swarm import StoredSwarm
 from p2pfl_torrent.peer.network.swarm_connection import SwarmConnection
-from p2pfl_torrent.peer.weights.shared_files import SharedFiles
-from p2pfl_torrent.peer.weights.state_fetcher import StateFetcher
-from p2pfl_torrent.store import Checkpoints, Store, StoreError
+from p2pfl_torrent.peer.weights.weight_sharing import WeightSharing
+from p2pfl_torrent.store import StoreError
 
 
 class PeerRuntime:
@@ -30,41 +31,33 @@ class PeerRuntime:
 
     Args:
         start: the weights with which this peer would start a swarm.
-        total: number of rounds of the run.
-        is_networked: whether updates are exchanged at all.
-        num_checkpoints: how many checkpoints to keep.
     """
 
     def __init__(
         self,
-        *,
+        config: PeerConfig,
         genesis: Genesis,
         start: StartWeights,
-        total: int,
-        is_networked: bool,
-        num_checkpoints: int,
-        store: Store,
-        checkpoints: Checkpoints,
+        stored: StoredSwarm,
         connection: SwarmConnection,
-        state_fetcher: StateFetcher,
-        shared_files: SharedFiles,
+        sharing: WeightSharing,
         emit: Callable[[PeerEvent], None],
         nursery: trio.Nursery,
     ) -> None:
         self._nursery = nursery
         self._initial = bytes.fromhex(genesis.initial_hash)
         self._start_weights: StartWeights | None = start
-        self._total = total
-        self._is_networked = is_networked
-        self._num_checkpoints = num_checkpoints
-        self._store = store
-        self._checkpoints = checkpoints
+        self._total = config.federate.total_round_num
+        self._is_networked = config.bittorrent.enable
+        self._num_checkpoints = stored.plan.kept_checkpoints
+        self._store = stored.store
+        self._checkpoints = stored.checkpoints
         self._connection = connection
         self._exchange = connection.exchange
         self._disk_writer = connection.exchange.disk_writer
-        self._state_fetcher = state_fetcher
+        self._state_fetcher = sharing.fetcher
         self._emit = emit
-        self._shared_files = shared_files
+        self._shared_files = sharing.files
 
     def now(self) -> float:
         return trio.current_time()

@@ -36,7 +36,6 @@ class RoundReports:
     Attributes:
         last: of the last round that the user has been told about.
         waits_for_scores: whether a report without scores waits for those of a trainer's validation.
-        slow_trainings: compares how long the members train.
     """
 
     def __init__(
@@ -60,13 +59,17 @@ class RoundReports:
         self._held: RoundReport | None = None
         self.last: RoundReport | None = None
         self.waits_for_scores = False
-        self.slow_trainings = SlowTrainings(
+        self._slow_trainings = SlowTrainings(
             life.machine.state, life.machine.route, may_advise=could_use_min_work(local.config)
         )
 
+    def end_training(self, planned_steps: int) -> None:
+        """Record that this site has just ended its training of a round."""
+        self._slow_trainings.end_training(trio.current_time(), planned_steps)
+
     def advise_on_speed(self, report: RoundReport, started_at: float) -> None:
         """Say what would shorten the rounds, given an exchange that has just ended."""
-        for event in self.slow_trainings.review(report, self._life.total):
+        for event in self._slow_trainings.review(report, self._life.total):
             self._feed.emit(event)
         if advice := self._kernel_advice.review(started_at, trio.current_time(), self._life.total):
             self._feed.emit(WarningIssued("kernels", advice))
@@ -83,7 +86,7 @@ class RoundReports:
             for warning in round_warnings(
                 report, state.terms, local.id, state.joined, state.num_chunks, stuck, is_new=is_new
             ):
-                self._feed.emit(self.slow_trainings.with_advice(warning, report))
+                self._feed.emit(self._slow_trainings.with_advice(warning, report))
             for warning in self._shallow_updates.warnings(report):
                 self._feed.emit(warning)
             if message := outgrown_warning(local.config, report.members):

@@ -9,7 +9,7 @@ import trio
 from p2pfl_torrent.config.open_keys import defaults_in_use
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.model.chunking import Layout
-from p2pfl_torrent.core.round.plan import needs_only_own_start
+from p2pfl_torrent.core.round.plan import make_plan, needs_only_own_start
 from p2pfl_torrent.core.routes import MODES, route_of
 from p2pfl_torrent.core.terms.genesis import Genesis
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
@@ -24,6 +24,7 @@ from p2pfl_torrent.store import (
     Checkpoints,
     DamagedError,
     Store,
+    delete_swarm,
     has_database,
     quarantine,
     save_genesis,
@@ -31,9 +32,39 @@ from p2pfl_torrent.store import (
 from p2pfl_torrent.store.restart_files import save_defaults
 from p2pfl_torrent.store.stored_model import save_spec
 from p2pfl_torrent.store.stored_seals import decode_finished, load_own_seal
+from p2pfl_torrent.store.upgrade.unscaled_rounds import with_unscaled_rounds
 
 
-def open_store(
+class StoredSwarm:
+    """A swarm's updates, rounds and weights in this peer's state directory.
+
+    Attributes:
+        plan: what holds for all rounds of the swarm.
+        resources: closes the open files when the peer ends, or abandons the swarm.
+
+    Raises:
+        StoreError: the state directory cannot be used for this swarm.
+    """
+
+    def __init__(self, local: LocalPeer, genesis: Genesis, setup: SwarmSetup) -> None:
+        self.directory = local.state_dir
+        self.resources = local.resources.enter_context(ExitStack())
+        self.store, self.checkpoints = _open_store(local, genesis, setup, self.resources)
+        rules = with_unscaled_rounds(setup.rules, local.state_dir, self.store)
+        self.plan = make_plan(genesis, setup.layout, rules)
+
+    def finished_round(self) -> int:
+        """Return the last round that this peer has finished; 0 if there is none."""
+        finished, *_ = self.store.last_round() or (0,)
+        return finished
+
+    def delete(self) -> None:
+        """Close and delete the swarm's files."""
+        self.resources.close()
+        delete_swarm(self.directory)
+
+
+def _open_store(
     local: LocalPeer, genesis: Genesis, setup: SwarmSetup, resources: ExitStack
 ) -> tuple[Store, Checkpoints]:
     """Open the stored updates, rounds and weights until ``resources`` is closed.

@@ -56,8 +56,8 @@ from p2pfl_torrent.learning.state import (
 from p2pfl_torrent.learning.weight_copies import Pair, find_master_weights, refresh_master_weights
 from p2pfl_torrent.learning.wrappers import OPACUS_PREFIX, name_unwrapper, without_opacus
 from p2pfl_torrent.peer.joining.start_weights import Heir, check_previous_base
+from p2pfl_torrent.peer.member.departure import FinalWeights
 from p2pfl_torrent.peer.member.inputs import check_evaluate, scores
-from p2pfl_torrent.peer.member.swarm_member import FinalWeights
 from p2pfl_torrent.peer.model.program_checks import (
     OUTSIDE,
     AverageCheck,

@@ -158,7 +158,7 @@ class DistributedPeer:
         def leave() -> RoundReport | None:
             self._is_running = False
             self._peer.__exit__(None, None, None)
-            return self._peer.member.adopted
+            return self._peer.member.departure.adopted
 
         with self._closed_on_error():
             self.schedule_link.correct_report(self._call("__exit__", leave, RoundReport | None))

@@ -24,8 +24,9 @@ from p2pfl_torrent.learning.ranks.sharding import SpreadModel
 from p2pfl_torrent.learning.state import Module, Optimizer
 from p2pfl_torrent.learning.weight_copies import Pair, find_master_weights, refresh_master_weights
 from p2pfl_torrent.peer.blocking_peer import Peer
+from p2pfl_torrent.peer.member.departure import FinalWeights
 from p2pfl_torrent.peer.member.inputs import scores
-from p2pfl_torrent.peer.member.swarm_member import FinalWeights, SwarmMember
+from p2pfl_torrent.peer.member.swarm_member import SwarmMember
 from p2pfl_torrent.peer.model.local_model import Evaluate, LocalModel
 from p2pfl_torrent.peer.model.unshared_part import UnsharedPart
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user

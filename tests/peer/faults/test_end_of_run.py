@@ -32,7 +32,7 @@ def end_differently(member: Member) -> None:
     exchange = member.peer.exchange
 
     async def exchange_less(num_samples: int) -> RoundReport:
-        rounds = member.swarm_member.round_runner
+        rounds = member.swarm_member.member_rounds.runner
         if rounds.round == LAST:
             merger: Any = rounds.merger
             merge = merger.merge
@@ -155,7 +155,10 @@ async def test_a_restarted_finished_peer_serves_the_final_model(
     assert (
         first.reports[-1].round == ROUNDS - 1
     )  # it did not train the round that the other had finished
-    assert late._runner.member.round_runner.base_hash == again._runner.member.round_runner.base_hash
+    assert (
+        late._runner.member.member_rounds.runner.base_hash
+        == again._runner.member.member_rounds.runner.base_hash
+    )
 
 
 @pytest.mark.slow

@@ -17,10 +17,16 @@ async def start_differently(member: Member, round: int) -> None:
     if member.number != 3 or round != DIFFERING:
         return
     node = member.node
-    state = {name: array + 1 for name, array in node.member.checkpoints.load(round - 1).items()}
-    node.member.checkpoints.save(round - 1, state)
-    node.member.life.base_hash = model_hash(node.member.round_runner.context.plan.state, state)
-    node.member.store.finish_round(round - 1, "complete", node.member.life.base_hash, b"{}", ())
+    state = {
+        name: array + 1 for name, array in node.member.stored.checkpoints.load(round - 1).items()
+    }
+    node.member.stored.checkpoints.save(round - 1, state)
+    node.member.life.base_hash = model_hash(
+        node.member.member_rounds.runner.context.plan.state, state
+    )
+    node.member.stored.store.finish_round(
+        round - 1, "complete", node.member.life.base_hash, b"{}", ()
+    )
 
 
 @pytest.mark.thorough

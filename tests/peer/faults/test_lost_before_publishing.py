@@ -22,7 +22,7 @@ async def test_the_last_round_waits_for_it(tmp_path):
         has_noticed.set()
 
     async def check_slowly(member, round):
-        member.swarm_member.round_runner.updates.check = slow_check
+        member.swarm_member.member_rounds.runner.updates.check = slow_check
         await second_trains.wait()
 
     async def stop_during_the_check(member, round):

@@ -25,7 +25,7 @@ GROUPS = {"topology": {"type": "groups", "group_size": 2}}
 
 def miscompute(member: Member, rounds: Collection[int]) -> None:
     """Make a member's merges of these rounds a little wrong, as another library might."""
-    storage = member.swarm_member.round_runner.context.storage
+    storage = member.swarm_member.member_rounds.runner.context.storage
     write_checkpoint = storage.write_checkpoint
 
     async def write_wrongly(round, fill):
@@ -139,7 +139,7 @@ async def test_of_two_sites_one_is_warned_and_neither_can_stop_the_other(name, e
 @pytest.mark.thorough
 async def test_a_member_that_insists_on_another_result_harms_nobody(errors):
     def insist(member: Member) -> None:
-        member.swarm_member.round_runner._faults.report = lambda *_, **__: None
+        member.swarm_member.member_rounds.runner._faults.report = lambda *_, **__: None
 
     first, _, third = await run(3, 5, LAYERS, faulty={2}, rounds=range(6), prepare=insist)
     assert not errors

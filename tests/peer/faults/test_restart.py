@@ -125,7 +125,7 @@ async def test_an_unpublished_update_is_deleted(tmp_path: Path) -> None:
         assert member.connection.membership.machine._round == 2
         registry = member.connection.exchange.machine.registry
         assert member.life.membership.local not in registry.publishers(2)
-        assert manifest.update not in {m.update for m in member.store.manifests()}
+        assert manifest.update not in {m.update for m in member.stored.store.manifests()}
 
 
 @pytest.mark.thorough
@@ -133,7 +133,7 @@ async def test_an_update_of_a_finished_round_is_known_without_its_files(tmp_path
     await one_round(tmp_path)
     following = write_unpublished_update(tmp_path)
     async with restarted(tmp_path).run() as member:
-        store = member.store
+        store = member.stored.store
         [finished] = [
             each.update for each in store.manifests() if each.owner == member.life.membership.local
         ]

@@ -172,7 +172,7 @@ class Spy:
         """Name -> (protocol, request, some bytes of the expected answer)."""
         about, node = facts(victim), victim.node
         manifest = next(iter(node.member.connection.exchange.machine.registry)).manifest
-        block = bytes(node.member.store.chunk(manifest.update, 0)[:1024])
+        block = bytes(node.member.stored.store.chunk(manifest.update, 0)[:1024])
         me = PeerId(self.identity.peer_id)
         record = sign_record(
             me, about.swarm, 1, ACTIVE, 1, self.host.addrs(), self.identity.sign, credential
@@ -194,7 +194,11 @@ class Spy:
                 counted(encode_member_message(Probe(about.swarm, encode_batch([record])))),
                 known,
             ),
-            "the state": (STATE, packed(GetState(about.swarm)), node.member.round_runner.base_hash),
+            "the state": (
+                STATE,
+                packed(GetState(about.swarm)),
+                node.member.member_rounds.runner.base_hash,
+            ),
         }
 
 

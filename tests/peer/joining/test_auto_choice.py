@@ -6,7 +6,7 @@ from torch import nn
 
 from p2pfl_torrent import GenesisMismatchError, Joined
 from p2pfl_torrent.config import auto_mode
-from p2pfl_torrent.peer.member import round_reports, swarm_member
+from p2pfl_torrent.peer.member import member_status, round_reports
 from p2pfl_torrent.runlog.history.event_text import describe_event
 from tests.peer.sites import Sites, are_equal
 
@@ -106,7 +106,7 @@ async def test_a_newcomer_does_not_adopt(tmp_path, first, second, key):
 async def test_a_peer_names_the_choice_and_warns_once_of_too_many_members(tmp_path, monkeypatch):
     lines = []
     monkeypatch.setattr(
-        swarm_member, "Joined", lambda *values: lines.append(Joined(*values)) or lines[-1]
+        member_status, "Joined", lambda *values: lines.append(Joined(*values)) or lines[-1]
     )
     monkeypatch.setattr(
         round_reports,

@@ -153,8 +153,8 @@ async def test_an_async_peer_names_the_error_and_the_task_that_holds_it_back(mon
         with trio.CancelScope(shield=True):
             await may_end.wait()
 
-    async def fail_while_the_disk_hangs(member):
-        member._nursery.start_soon(hanging_disk)
+    async def fail_while_the_disk_hangs(member, advice_if_alone):
+        member.nursery.start_soon(hanging_disk)
         raise InjectedError("its cause")
 
     async def join():
@@ -175,14 +175,14 @@ async def test_an_async_peer_names_the_error_and_the_task_that_holds_it_back(mon
 def test_a_task_that_cannot_be_cancelled_does_not_hold_the_error_back(monkeypatch):
     may_end = threading.Event()
 
-    async def fail_while_the_disk_hangs(member):
+    async def fail_while_the_disk_hangs(member, advice_if_alone):
         is_hanging = threading.Event()
 
         def hang():
             is_hanging.set()
             may_end.wait()
 
-        member._nursery.start_soon(trio.to_thread.run_sync, hang)
+        member.nursery.start_soon(trio.to_thread.run_sync, hang)
         await trio.to_thread.run_sync(is_hanging.wait)
         raise InjectedError
 

@@ -40,7 +40,7 @@ async def refused(first: Member, second: Member) -> tuple[str, str]:
         with pytest.raises((GenesisMismatchError, JoinError)) as error:
             await second.take_part(at_once)
         await until(lambda: bool(first.events_of(JoinRefused)))
-        absent = first.swarm_member.refusals.describe_absent()
+        absent = first.swarm_member.arrival._refusals.describe_absent()
     assert absent.startswith("Missing: ")
     return str(error.value), absent.partition(". ")[2]
 
@@ -81,7 +81,7 @@ async def test_the_file_of_another_run_is_reported_on_both_sides(processor_clock
             JoinError, match="north refused: It runs the swarm 'ward-2', not 'swarm'"
         ):
             await site("east", {"federate.join_timeout": 10}).take_part(at_once)
-        reported = north.swarm_member.refusals.describe_absent()
+        reported = north.swarm_member.arrival._refusals.describe_absent()
     assert "east was refused: swarm.name is 'ward-2' here and 'swarm' there" in reported
 
 

@@ -128,8 +128,8 @@ def remaining(monkeypatch: pytest.MonkeyPatch) -> list[set[str]]:
 
     async def abandon_and_record(member: SwarmMember) -> None:
         await abandon(member)
-        files = {path.name for path in member._local.state_dir.rglob("*") if path.is_file()}
-        served = set(map(str, member._local.host.libp2p.get_mux().handlers))
+        files = {path.name for path in member.local.state_dir.rglob("*") if path.is_file()}
+        served = set(map(str, member.local.host.libp2p.get_mux().handlers))
         remaining_names.append(
             files | {protocol for protocol in served if "p2pfl-torrent" in protocol}
         )

@@ -96,12 +96,12 @@ def test_groups_with_layers_have_a_chunk_for_each_section_unless_the_swarm_is_ol
 @pytest.mark.parametrize("settings", [{}, {"storage": {"keep_rounds": 0}}, LAYERS])
 async def test_committees_keep_only_the_last_averages_and_two_checkpoints(tmp_path, settings):
     async def check(member, round):
-        store, folder = member.swarm_member.store, tmp_path / str(member.number) / "updates"
+        store, folder = member.swarm_member.stored.store, tmp_path / str(member.number) / "updates"
         on_disk = {path.stem for path in folder.iterdir()}
         earlier = [each for each in store.manifests() if each.round < round]
         kept = {(each.has_averages, each.round) for each in earlier if each.update.hex() in on_disk}
         assert kept == ({(True, round - 1)} if round > 1 else set())
-        assert len(member.swarm_member.checkpoints.rounds()) <= 2
+        assert len(member.swarm_member.stored.checkpoints.rounds()) <= 2
 
     federate = {"mode": "reduce", "total_round_num": 4, **settings.get("federate", {})}
     sections = {**settings, "federate": federate}

@@ -64,7 +64,9 @@ class Pair:
 
     async def check_still_serves(self) -> None:
         """Check that the victim answers requests, and that the edge between the two never broke."""
-        claims = await self.second.swarm_member.runtime._state_fetcher.ask_claims([self.victim.id])
+        claims = await self.second.swarm_member.life.runtime._state_fetcher.ask_claims(
+            [self.victim.id]
+        )
         assert claims.keys() == {self.victim.id}
         for one, other in ((self.victim, self.second), (self.second, self.victim)):
             assert [e.change for e in one.events_of(EdgeChanged) if e.neighbour == other.id] == [

@@ -21,7 +21,7 @@ SQUARE = {1: [2, 4], 3: [2, 4]}  # peers 1 and 3 are connected only through 2 an
 def alter_what_is_relayed(member: Member, owner: PeerId, monkeypatch: pytest.MonkeyPatch) -> None:
     """Change one byte of every piece that this member sends of the owner's chunks."""
     store, registry = (
-        member.swarm_member.store,
+        member.swarm_member.stored.store,
         member.exchange_driver.machine.registry,
     )
     read = store.read

@@ -81,7 +81,7 @@ async def test_an_update_is_counted_before_it_is_signed(
     counted: list[int] = []
 
     async def watch(member: Member, round: int) -> None:
-        publisher = member.swarm_member.round_runner.updates
+        publisher = member.swarm_member.member_rounds.runner.updates
         publish = publisher._sign
 
         async def checked(*arguments: Any, **keywords: Any) -> Any:

@@ -25,15 +25,15 @@ DEFENCES = [{"aggregator": "fedmedian"}, {"clip_norm": 2.0}]
 def shift_start(member: Member, shift: float, *, wins_ties: bool = False) -> None:
     """Move the weights with which a member has begun round 2, and those that it has trained."""
     inner = member.swarm_member
-    state = {name: np.array(values) for name, values in inner.checkpoints.load(1).items()}
+    state = {name: np.array(values) for name, values in inner.stored.checkpoints.load(1).items()}
     for name, weight in member.model.named_parameters():
         state[name] += shift
         weight.detach().add_(shift)
     while ((start_hash := model_hash(inner.plan.state, state))[0] < 128) != wins_ties:
         state["0.weight"][0, 0] += 0.001
-    inner.checkpoints.save(1, state)
+    inner.stored.checkpoints.save(1, state)
     claim_start(member, start_hash)
-    inner.store.finish_round(1, "complete", start_hash, b"{}", ())
+    inner.stored.store.finish_round(1, "complete", start_hash, b"{}", ())
 
 
 async def run(prepare, rounds, chunk, federate) -> tuple[list[Member], dict[int, float]]:
@@ -44,7 +44,7 @@ async def run(prepare, rounds, chunk, federate) -> tuple[list[Member], dict[int,
         if round == 2:
             prepare(member)
         elif round == 3:
-            means[member.number] = member.swarm_member.checkpoints.load(2)["0.weight"].mean()
+            means[member.number] = member.swarm_member.stored.checkpoints.load(2)["0.weight"].mean()
 
     federate = {**federate, "total_round_num": rounds}
     async with swarm(3, before_exchange=before_exchange, chunk=chunk, federate=federate) as members:

@@ -153,7 +153,7 @@ async def test_a_cancelled_call_may_be_repeated(round: int, waited_for: int) -> 
             cancelled.append(now)
 
     async def cancel_while_waiting(member: Member, scope: trio.CancelScope) -> None:
-        rounds = member.swarm_member.round_runner
+        rounds = member.swarm_member.member_rounds.runner
         waiting = (True, waited_for, "exchanging")
         await until(lambda: (rounds._is_called, rounds.round, rounds.life.phase) == waiting)
         scope.cancel()
@@ -183,7 +183,7 @@ async def test_a_failure_in_the_background_is_raised_by_the_next_call() -> None:
 
 
 def fail_once(member: Member, failures: list[OSError]) -> None:
-    merger: Any = member.swarm_member.round_runner.merger
+    merger: Any = member.swarm_member.member_rounds.runner.merger
     original = merger.merge
 
     def average(*args: Any) -> Any:

@@ -111,7 +111,7 @@ async def test_a_restarted_peer_continues_with_its_control_variates(
     async with PeerRunner(config([], tmp_path), spec, to_arrays(model, spec)).run() as member:
         assert member.round == 2
         start = member.start_weights()
-        first = member.checkpoints.load(0)["weight"]
+        first = member.stored.checkpoints.load(0)["weight"]
     # After one uncorrected step, the control variate is the gradient at the start.
     own_control = np.asarray(start["weight:c:own"], np.float64)
     np.testing.assert_allclose(own_control, np.asarray(first, np.float64), rtol=1e-9)

@@ -169,7 +169,7 @@ async def test_members_with_different_models_agree_again(tmp_path: Path) -> None
     async def diverge(member: Member, round: int) -> None:
         if (member.number, round) == (3, 1):  # as if it had missed an average
             other = {name: array + 1 for name, array in member.swarm_member.start_weights().items()}
-            member.swarm_member.checkpoints.save(0, other)
+            member.swarm_member.stored.checkpoints.save(0, other)
             claim_start(member, bytes(32))
             machine_of(member).begin_round(1, bytes(32))
             has_diverged.set()

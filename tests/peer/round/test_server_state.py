@@ -96,7 +96,7 @@ async def test_a_restarted_peer_continues_with_its_optimizer_state(
     spec = describe(model)
     async with PeerRunner(config(tmp_path, []), spec, to_arrays(model, spec)).run() as member:
         assert member.round == 2
-        state = member.checkpoints.load(1)
+        state = member.stored.checkpoints.load(1)
         assert member.start_weights().keys() == {"weight", "bias"}
         assert np.abs(state["weight:v"].astype(np.float64)).max() > 0
         assert {model_hash(make_aggregator("fedyogi").state_spec(spec), state).hex()} == hashes
