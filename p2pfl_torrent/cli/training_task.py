@@ -10,9 +10,8 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from p2pfl_torrent.config import PeerConfig, TaskSection, config_warnings
+from p2pfl_torrent.config import PeerConfig, TaskSection
 from p2pfl_torrent.core.errors import ConfigError, quoted
-from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.parsing.user_input import match_word
 from p2pfl_torrent.learning.demo.datasets import Dataset, load_dataset, prepare_dataset
 from p2pfl_torrent.learning.demo.partition import parse_scheme, partition
@@ -192,53 +191,3 @@ def limit_threads() -> None:
     if not written.isdecimal() or not 1 <= int(written) <= 1024:
         raise ConfigError(f"{THREADS_VARIABLE} is {written!r}: it must be a number of threads.")
     set_threads(int(written))
-
-
-# Chooses how the built-in task trains, as the swarm's aggregator requires.
-
-
-@dataclass(frozen=True, slots=True)
-class TrainingMethod:
-    """How the built-in task trains.
-
-    Attributes:
-        has_controls: whether to use SCAFFOLD's control variates, which need SGD without momentum.
-        proximal: FedProx's mu; 0 for none.
-        notes: sentences for the user about changes to the recipe's training, and about settings
-            that may learn more slowly than plain averaging.
-    """
-
-    has_controls: bool
-    proximal: float
-    notes: tuple[str, ...]
-
-
-def choose_training_method(config: PeerConfig) -> TrainingMethod:
-    """Return the training that ``federate.aggregator`` requires.
-
-    Raises:
-        ConfigError: the recipe does not exist.
-    """
-    federate, mu = config.federate, config.task.proximal
-    notes = list(config_warnings(config))
-    has_controls = make_aggregator(federate.aggregator).has_controls
-    if has_controls:
-        momentum = configured_recipe(config.task).momentum
-        notes.append(
-            f"Training by {federate.aggregator}: control variates correct the gradients"
-            + (f", and the recipe's momentum of {momentum} is not used." if momentum else ".")
-        )
-    if federate.aggregator != "fedprox":
-        return TrainingMethod(has_controls, 0.0, tuple(notes))
-    if not mu:
-        notes.append("Training without a proximal term, as task.proximal is 0: this is fedavg.")
-    elif federate.overlap:
-        notes.append(
-            f"Training with a proximal term, mu {mu}, towards the weights at the start of each "
-            "round's training: with federate.overlap the aggregate comes one round later."
-        )
-    else:
-        notes.append(
-            f"Training with a proximal term, mu {mu}, towards the weights at the round's start."
-        )
-    return TrainingMethod(has_controls, mu, tuple(notes))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import math
 import os
 from functools import partial
@@ -18,12 +17,17 @@ from p2pfl_torrent.integrations.callback_arguments import PeerSource
 from p2pfl_torrent.integrations.exchange_schedule import Training
 from p2pfl_torrent.integrations.huggingface_flow import PlannedFlow
 from p2pfl_torrent.integrations.logged_losses import LoggedLosses
+from p2pfl_torrent.integrations.reference_models import (
+    calling_trainer,
+    is_reference_current,
+    uses_reference,
+)
 from p2pfl_torrent.integrations.sample_counts import count_samples
 from p2pfl_torrent.integrations.sigterm_watch import SigtermWatch
 from p2pfl_torrent.integrations.trainer_schedule import TrainerSchedule
 from p2pfl_torrent.learning.class_labels import classes_of_data
 from p2pfl_torrent.learning.lr_schedules import advance_scheduler, follows_metric
-from p2pfl_torrent.learning.state import Module, has_same_weights
+from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer import DistributedPeer, Peer
 from p2pfl_torrent.peer.entry_point import Addresses, Deadline, given_arguments
 from p2pfl_torrent.peer.model.local_model import Evaluate
@@ -33,7 +37,6 @@ _TIMINGS = ("_runtime", "_per_second", "_preparation_time", "_compilation_time")
 HOW_TO_SHARE = "Give the trainer an eval_strategy, and name a result of it, such as eval_loss"
 FOLLOWS_METRIC = "its scheduler follows a metric within rounds. Validate at most once in a round"
 
-ATTRIBUTES = ("ref_model", "ref_policy", "reference_model")
 STALE_REFERENCE = (
     "The run began with other weights than this program has loaded, but the trainer's reference "
     "model still has the program's. So it would compare the model with the wrong one. Let every "
@@ -356,30 +359,3 @@ def _skip(state: TrainerState, scheduler: Any, losses: LoggedLosses, steps: int)
     state.global_step += steps
     losses.skip(steps)
     advance_scheduler(scheduler, steps)
-
-
-# Finds the copy of its model with which a trainer compares it, as DPO and GRPO do.
-
-
-def calling_trainer() -> object:
-    """Return the trainer that is calling a callback, which it does not pass; None if none is."""
-    frame = inspect.currentframe()
-    while frame is not None:
-        caller = frame.f_locals.get("self") if "self" in frame.f_code.co_varnames else None
-        if hasattr(caller, "callback_handler"):
-            return caller
-        frame = frame.f_back
-    return None
-
-
-def uses_reference(trainer: object) -> bool:
-    """Whether a trainer has a reference: a copy, a switched-off adapter, or precomputed outputs."""
-    if any(isinstance(getattr(trainer, name, None), Module) for name in ATTRIBUTES):
-        return True
-    return hasattr(trainer, ATTRIBUTES[0]) and bool(getattr(trainer, "beta", 0))
-
-
-def is_reference_current(trainer: object, model: Module) -> bool:
-    """Whether the program has given the trainer a reference that equals the model as it is now."""
-    copies = (getattr(trainer, name, None) for name in ATTRIBUTES)
-    return any(isinstance(copy, Module) and has_same_weights(copy, model) for copy in copies)

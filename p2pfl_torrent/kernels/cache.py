@@ -19,7 +19,7 @@ from blake3 import blake3
 from p2pfl_torrent.kernels.machine_code import processor
 from p2pfl_torrent.system.files import is_as_protected, open_descriptor, open_file, try_lock
 
-SOURCES = ("loops.py", "compiler.py", "machine_code.py")
+SOURCES = ("loops/*.py", "compiler.py", "machine_code.py")  # all that determines the code
 POLL_SECONDS = 0.5
 HASH_BYTES = 32
 
@@ -28,8 +28,9 @@ def cache_paths() -> list[Path]:
     """Return where the code for this machine may be, the preferred place first."""
     package = Path(__file__).parent
     key = blake3(repr((processor(), version("numba"), version("llvmlite"))).encode())
-    for name in SOURCES:
-        key.update((package / name).read_bytes())
+    for pattern in SOURCES:
+        for source in sorted(package.glob(pattern)):
+            key.update(source.read_bytes())
     users = Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"))
     directories = package / "__pycache__", users / "p2pfl-torrent"
     return [each / f"kernels-{key.hexdigest(8)}.bin" for each in directories if each.is_absolute()]

@@ -56,9 +56,13 @@ def compile_loops() -> bytes:
         modules.append(llvm.parse_assembly(compiled.inspect_llvm()))
         signatures[name] = Signature(compiled.native_name, [*map(str, arguments)], str(result))
 
-    for name, loop in inspect.getmembers(loops, inspect.isfunction):
-        if loop.__module__ != loops.__name__ or name.startswith("_"):
-            continue
+    by_name = {
+        name: function
+        for source in loops.MODULES
+        for name, function in inspect.getmembers(source, inspect.isfunction)
+        if function.__module__ == source.__name__ and not name.startswith("_")
+    }
+    for name, loop in sorted(by_name.items()):
         if set(loop.__annotations__.values()) <= by_annotation.keys():
             compile_loop(name, loop, by_annotation)
             continue

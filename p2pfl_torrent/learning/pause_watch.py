@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import inspect
 import linecache
-import math
 import re
 import weakref
 from collections import OrderedDict
@@ -18,11 +17,11 @@ from typing import Any
 
 import torch
 from torch import nn
-from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 from p2pfl_torrent.core.program.pauses import EpochLengths, Pause
-from p2pfl_torrent.learning.forward_passes import ForwardHook, tensors_in
-from p2pfl_torrent.learning.program_watch import WeakObjects, instances_of
+from p2pfl_torrent.learning.epoch_lengths import FirstBatches, loader_lengths
+from p2pfl_torrent.learning.forward_passes import ForwardHook
+from p2pfl_torrent.learning.program_watch import WeakObjects
 
 HOOKS = "_state_dict_pre_hooks"
 MAX_PASSES = 256  # of the first step; with more, it is no batch with accumulated gradients
@@ -52,7 +51,7 @@ class PauseWatch:
         self._trains_in_mode = any(each.training for each in trained)
         self._trains_with_gradients = False
         self._is_first_pass = True  # since the last step
-        self._batches: _Batches | None = _Batches()  # until the first step
+        self._batches: FirstBatches | None = FirstBatches()  # until the first step
         self._hook = ForwardHook(self._before_pass) if sees_passes else None
         layers = [each for each in trained if _is_trained(each, recurse=False)]
         layers = [each for each in layers if not vars(each).get(HOOKS, True)]
@@ -88,7 +87,7 @@ class PauseWatch:
         self._batches = None
         if not samples or batches is None:
             return EpochLengths()
-        of_loaders = _loader_lengths(samples)
+        of_loaders = loader_lengths(samples)
         of_tokens = [] if of_loaders else list(batches.token_lengths(samples, ranks))
         return EpochLengths([*of_loaders, *batches.lengths(samples, ranks)], of_tokens)
 
@@ -207,56 +206,3 @@ def _install_tagger() -> None:
             watch.record_storage(storage)
 
     torch.serialization.register_package(FIRST_OF_TAGGERS, tag, lambda storage, location: None)
-
-
-# Finds the length of an epoch in the first step.
-
-
-class _Batches:
-    """The inputs of the first module to be trained."""
-
-    def __init__(self) -> None:
-        self.passes = 0
-        self._entry = 0  # the module's id
-        self._shape: tuple[int, ...] = ()
-        self._has_tokens = False
-
-    def add(self, module: nn.Module, arguments: object) -> None:
-        if not self._entry and (batch := next(tensors_in(arguments), None)) is not None:
-            self._entry = id(module)
-            self._shape = () if batch.is_nested else tuple(batch.shape[:2])
-            self._has_tokens = batch.dim() == 2 and not batch.is_floating_point()
-        self.passes += id(module) == self._entry
-
-    def lengths(self, samples: int, ranks: int) -> Iterator[int]:
-        """Yield the steps of an epoch with its short last batch, and without.
-
-        The samples may be in the first dimension, in the second, or in both, as tokens are. Further
-        passes may have further samples, or the same ones again.
-        """
-        for size in (*self._shape, math.prod(self._shape)) if self._shape else ():
-            yield from self._steps_for(samples, size * ranks)
-
-    def token_lengths(self, samples: int, ranks: int) -> Iterator[int]:
-        """Yield those of ``lengths`` in which each token is a sample, if the input has tokens."""
-        if self._has_tokens and self._shape:
-            yield from self._steps_for(samples, math.prod(self._shape) * ranks)
-
-    def _steps_for(self, samples: int, in_pass: int) -> Iterator[int]:
-        for passes in (self.passes, 1) if in_pass else ():
-            steps = samples / (in_pass * passes)
-            yield from (math.ceil(steps), math.floor(steps))
-
-
-def _loader_lengths(samples: int) -> list[int]:
-    """Return the steps in a pass of each ``DataLoader`` that the program has begun to read."""
-    found = []
-    for iterator in instances_of(_BaseDataLoaderIter):
-        with suppress(AttributeError, TypeError, NotImplementedError):  # such as a stream
-            batches, taken = len(iterator), iterator._num_yielded
-            if 0 < taken < batches:  # more than one are accumulated, or fetched ahead
-                is_other_data = len(iterator._dataset) != samples
-                found.append(
-                    (is_other_data, [math.ceil(batches / taken), batches // taken, batches])
-                )
-    return [length for _, lengths in sorted(found) for length in lengths]

@@ -22,7 +22,8 @@ from p2pfl_torrent.peer.member.inputs import (
 )
 from p2pfl_torrent.peer.model.weak_calls import weakly
 from p2pfl_torrent.peer.progress_output import EXCHANGING, JOINING, LEAVING, SUMMING
-from p2pfl_torrent.peer.sum_result import SumArguments, SumResult
+from p2pfl_torrent.peer.sum_arguments import SumArguments
+from p2pfl_torrent.peer.sum_result import SumResult
 
 
 class AsyncPeer(BasePeer):

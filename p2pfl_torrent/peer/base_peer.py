@@ -19,6 +19,7 @@ from p2pfl_torrent.learning.corrections.scaffold import Scaffold
 from p2pfl_torrent.learning.gradient_stats import GradientStats
 from p2pfl_torrent.learning.optimizers import Optimizers
 from p2pfl_torrent.learning.state import Module
+from p2pfl_torrent.peer.call_origins import CallOrigins
 from p2pfl_torrent.peer.member.inputs import (
     explains_settings,
     read_config,
@@ -40,7 +41,6 @@ from p2pfl_torrent.peer.outputs.replaced_model import cancel_watch
 from p2pfl_torrent.peer.peer_runner import PeerRunner
 from p2pfl_torrent.peer.progress_output import ProgressOutput
 from p2pfl_torrent.peer.restart import Restart
-from p2pfl_torrent.peer.sum_result import CallOrigins
 
 
 class BasePeer(ABC):

@@ -23,7 +23,8 @@ from p2pfl_torrent.peer.model.network_thread import NetworkThread
 from p2pfl_torrent.peer.model.weak_calls import weakly
 from p2pfl_torrent.peer.progress_output import EXCHANGING, JOINING, LEAVING, SUMMING
 from p2pfl_torrent.peer.schedule_link import ScheduleLink, SiteParts
-from p2pfl_torrent.peer.sum_result import SumArguments, SumResult
+from p2pfl_torrent.peer.sum_arguments import SumArguments
+from p2pfl_torrent.peer.sum_result import SumResult
 from p2pfl_torrent.store import StoreError
 
 PROGRESS_INTERVAL = 0.1  # seconds between two reports of training progress

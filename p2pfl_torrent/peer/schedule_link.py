@@ -19,6 +19,7 @@ from p2pfl_torrent.learning.class_labels import has_private_head
 from p2pfl_torrent.learning.corrections.corrected_steps import CorrectedSteps
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.learning.weight_sample import WeightSample
+from p2pfl_torrent.peer.call_origins import CallOrigins
 from p2pfl_torrent.peer.joining.site_return import Program
 from p2pfl_torrent.peer.model.local_model import LocalModel
 from p2pfl_torrent.peer.model.network_thread import NetworkThread
@@ -27,7 +28,6 @@ from p2pfl_torrent.peer.outputs.replaced_model import ReplacementWatch
 from p2pfl_torrent.peer.peer_runner import PeerRunner
 from p2pfl_torrent.peer.progress_output import ProgressOutput
 from p2pfl_torrent.peer.restart import Restart
-from p2pfl_torrent.peer.sum_result import CallOrigins
 from p2pfl_torrent.store import StoreError
 from p2pfl_torrent.store.restart_files import load_plans, save_plans
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 from rich.console import Console
 
-from p2pfl_torrent.cli.commands.demo_command import (
+from p2pfl_torrent.cli.demo_result import (
     HINT,
     BaselineAccuracies,
     describe_slow_link,

@@ -12,7 +12,7 @@ import pytest
 
 from p2pfl_torrent import PeerConfig
 from p2pfl_torrent.cli import main
-from p2pfl_torrent.cli.commands.doctor_command import check_site
+from p2pfl_torrent.cli.site_checks import check_site
 from p2pfl_torrent.config.swarm_terms import admission_terms
 from p2pfl_torrent.core.membership.credentials import invitation_from_text, verify_credential
 from p2pfl_torrent.core.peers import PeerId

@@ -9,8 +9,8 @@ import pytest
 import trio
 
 from p2pfl_torrent import WaitingForMembers
-from p2pfl_torrent.cli.commands.doctor_command import check_site, is_site_running
 from p2pfl_torrent.cli.machine_checks import check_configuration
+from p2pfl_torrent.cli.site_checks import check_site, is_site_running
 from p2pfl_torrent.store import locked
 from tests.peer.consortium import config_of, init, running, site
 from tests.peer.swarms import until

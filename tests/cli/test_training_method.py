@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from p2pfl_torrent.cli.training_task import choose_training_method
+from p2pfl_torrent.cli.training_method import choose_training_method
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.learning.demo.recipes import RECIPES

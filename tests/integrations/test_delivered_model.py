@@ -10,8 +10,8 @@ from torch.utils.checkpoint import checkpoint
 
 import p2pfl_torrent
 from p2pfl_torrent import P2PFLWarning, attach, join
-from p2pfl_torrent.integrations.loop_schedule import BEFORE_STEP, WITHIN_ROUND, ValidationCheck
-from p2pfl_torrent.learning.forward_passes import ForwardSensor
+from p2pfl_torrent.integrations.loop_checks import BEFORE_STEP, WITHIN_ROUND, ValidationCheck
+from p2pfl_torrent.learning.forward_sensor import ForwardSensor
 from tests.integrations.test_site import Counter, alone, round_ends, together
 
 X = torch.ones(2, 3)

@@ -7,7 +7,7 @@ import pytest
 
 from p2pfl_torrent import PeerConfig
 from p2pfl_torrent.core.program.step_plan import StepPlan
-from p2pfl_torrent.integrations.trainer_schedule import describe_mismatch
+from p2pfl_torrent.integrations.validation_rates import describe_mismatch
 from tests.integrations.test_delivered_model import recorded_warnings
 from tests.integrations.test_site import ALONE
 

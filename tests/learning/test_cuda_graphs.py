@@ -8,7 +8,7 @@ import torch
 from torch import nn, optim
 
 from p2pfl_torrent import GradientStats, P2PFLWarning, Peer, PeerConfig, Scaffold
-from p2pfl_torrent.learning.optimizers import KNOWN, reset_optimizers
+from p2pfl_torrent.learning.optimizer_reset import KNOWN, reset_optimizers
 from tests.peer.sites import Sites
 
 ALONE = {"federate__client_num": 1, "federate__total_round_num": 1, "bittorrent__enable": False}

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from p2pfl_torrent.learning.forward_passes import ForwardSensor
+from p2pfl_torrent.learning.forward_sensor import ForwardSensor
 
 
 def test_it_notices_a_forward_pass_once_and_leaves_no_hook():

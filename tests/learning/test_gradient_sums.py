@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import torch
 
-from p2pfl_torrent.learning.gradient_stats import DeviceSums, ParameterSlice
+from p2pfl_torrent.learning.gradient_sums import DeviceSums, ParameterSlice
 
 PIECES = [
     [ParameterSlice(0, slice(0, 2), 6), ParameterSlice(1, slice(2, 3), 3)],

@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import nn
 
-from p2pfl_torrent.learning.forward_passes import InputChecksum
+from p2pfl_torrent.learning.input_checksum import InputChecksum
 
 X = torch.arange(12.0).reshape(6, 2)
 

@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from p2pfl_torrent import Peer, SumError
-from p2pfl_torrent.peer.sum_result import hash_labels
+from p2pfl_torrent.peer.sum_arguments import hash_labels
 from tests.peer.sites import SECURE, Sites
 from tests.peer.test_sum import AUTO, MODEL, outcome
 

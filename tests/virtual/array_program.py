@@ -6,8 +6,9 @@ import trio
 
 from p2pfl_torrent.core.model.drift_correction import next_controls
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
+from p2pfl_torrent.peer.call_origins import CallOrigins
 from p2pfl_torrent.peer.peer_runner import PeerRunner
-from p2pfl_torrent.peer.sum_result import CallOrigins, SumArguments
+from p2pfl_torrent.peer.sum_arguments import SumArguments
 from tests.virtual.ledger import TENSORS, Weights, samples_of
 from tests.virtual.sites import STEPS, Site
 

@@ -18,11 +18,10 @@ from p2pfl_torrent.cli.named_sites import (
     SITE_TIMEOUTS,
     NamedSite,
     check_distinct,
-    next_steps,
     parse_site,
-    site_files,
     with_local_keys,
 )
+from p2pfl_torrent.cli.site_files import next_steps, site_files
 from p2pfl_torrent.cli.training_task import configured_recipe
 from p2pfl_torrent.config import PeerConfig, annotated_yaml, combine_sources, list_keys
 from p2pfl_torrent.config.auto_mode import MOST_PEERS_WITHOUT_GROUPS, describe_choice

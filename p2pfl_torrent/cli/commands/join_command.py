@@ -12,12 +12,11 @@ from typing import TYPE_CHECKING, cast
 from p2pfl_torrent.cli.command_output import check_writable, progress_stream, write_json
 from p2pfl_torrent.cli.demo_swarm import topology_name
 from p2pfl_torrent.cli.live_view import LiveView
+from p2pfl_torrent.cli.training_method import TrainingMethod, choose_training_method
 from p2pfl_torrent.cli.training_task import (
-    TrainingMethod,
     TrainingTask,
     choose_device,
     choose_part,
-    choose_training_method,
     limit_threads,
     load_tasks,
 )

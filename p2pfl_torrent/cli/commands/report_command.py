@@ -21,7 +21,8 @@ from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.runlog.comparison.comparison_page import comparison_page, comparison_plots
 from p2pfl_torrent.runlog.comparison.site_scores import site_findings
 from p2pfl_torrent.runlog.comparison.tables import comparison_tables, csv_files
-from p2pfl_torrent.runlog.comparison.variants import compare_runs, parse_target
+from p2pfl_torrent.runlog.comparison.targets import parse_target
+from p2pfl_torrent.runlog.comparison.variants import compare_runs
 from p2pfl_torrent.runlog.fleet_files import find_run, find_sweep
 from p2pfl_torrent.runlog.history.findings import Findings
 from p2pfl_torrent.runlog.history.tables import Table, attendance_table, rounds_by_member

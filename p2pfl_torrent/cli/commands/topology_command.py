@@ -32,8 +32,8 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.routes import MODES
 from p2pfl_torrent.extras import install_command
 from p2pfl_torrent.runlog.graph_layout import Edge, Point
+from p2pfl_torrent.runlog.view.canvas import Canvas, node_positions
 from p2pfl_torrent.runlog.view.display import create_console
-from p2pfl_torrent.runlog.view.drawing import Canvas, node_positions
 from p2pfl_torrent.wording import printable
 
 MAX_DRAWN = 40  # peers; a drawing or list of more cannot be read in a terminal

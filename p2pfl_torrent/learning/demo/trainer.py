@@ -18,7 +18,8 @@ from p2pfl_torrent.learning.corrections.scaffold import Scaffold
 from p2pfl_torrent.learning.demo.datasets import Dataset
 from p2pfl_torrent.learning.demo.recipes import OnMerge
 from p2pfl_torrent.learning.demo.sgd import SGD
-from p2pfl_torrent.learning.gradient_stats import GradientStats, widest_float
+from p2pfl_torrent.learning.gradient_stats import GradientStats
+from p2pfl_torrent.learning.gradient_sums import widest_float
 
 OnBatch = Callable[[int, int, float], None]
 """Called after each batch with (batches done, total batches, loss of this batch)."""

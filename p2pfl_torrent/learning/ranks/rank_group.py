@@ -139,6 +139,8 @@ def connect_ranks() -> Any:
     Raises:
         ConfigError: the ranks cannot reach each other.
     """
+    # The store outlives a restart by torchrun, with the addresses of dead processes in it. So each
+    # group has a new session for its keys, and ranks learn of it by random names.
     rank, size = dist.get_rank(), dist.get_world_size()
     prefixed = vars(dist)["PrefixStore"]  # torch's types do not export it
     store = prefixed("p2pfl-torrent", dist.distributed_c10d._get_default_store())
@@ -161,10 +163,6 @@ def connect_ranks() -> Any:
     with suppress(RuntimeError):  # the next collective reports a failed rank
         group.barrier().wait()
     return group
-
-
-# The store outlives a restart by torchrun, with the addresses of dead processes in it. So each
-# group has a new session for its keys, and ranks learn of it by random names.
 
 
 def _welcome_ranks(store: Any, size: int) -> str:

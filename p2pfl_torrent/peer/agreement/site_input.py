@@ -26,7 +26,7 @@ from p2pfl_torrent.core.value_sums.exact import FLOAT_LIMIT, Floats, flatten
 from p2pfl_torrent.core.value_sums.messages import MAX_NAMES, MAX_VALUES
 from p2pfl_torrent.core.value_sums.origins import Origin
 from p2pfl_torrent.learning.summed_tensors import is_tensor, tensor_to_array
-from p2pfl_torrent.peer.sum_result import SumArguments, count_numbers
+from p2pfl_torrent.peer.sum_arguments import SumArguments, count_numbers
 from p2pfl_torrent.wording import counted
 
 FINGERPRINT_DOMAIN = b"p2pfl-torrent agreement fingerprints v1\x00"

@@ -146,9 +146,6 @@ def _decline(request: MemberRequest, sender: PeerId) -> MemberResponse:
     raise EdgeClosedError("this peer is not in a swarm yet")
 
 
-# Registers a peer at a bootstrap node before it is a member, so that the node relays for it.
-
-
 def read_members(welcome: Welcome) -> tuple[Genesis, MemberTable]:
     """Return the swarm that a node has described; RemoteProtocolError if it is malformed."""
     genesis = decode_genesis(welcome.genesis)
@@ -158,7 +155,10 @@ def read_members(welcome: Welcome) -> tuple[Genesis, MemberTable]:
 
 
 def joining_request(local: LocalPeer, genesis: Genesis, table: MemberTable) -> Join:
-    """Return the request that lists a peer as joining, given the members that the node knows."""
+    """Return the request that lists a peer as joining, given the members that the node knows.
+
+    The node then relays for the peer, although it is not a member yet.
+    """
     known = table.get(local.id)
     is_open = genesis.terms.admission.policy == "open"
     record = sign_record(

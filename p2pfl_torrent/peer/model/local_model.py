@@ -29,17 +29,15 @@ from p2pfl_torrent.learning.architecture import architecture_of
 from p2pfl_torrent.learning.class_labels import class_labels, has_private_head
 from p2pfl_torrent.learning.corrections.corrected_steps import CorrectedSteps
 from p2pfl_torrent.learning.corrections.scaffold import Scaffold
-from p2pfl_torrent.learning.forward_passes import InputChecksum
 from p2pfl_torrent.learning.frozen_parameters import frozen_tasks
+from p2pfl_torrent.learning.input_checksum import InputChecksum
+from p2pfl_torrent.learning.master_weights import find_master_weights, refresh_master_weights
 from p2pfl_torrent.learning.measuring import measure
+from p2pfl_torrent.learning.moving_averages import average_class_names
 from p2pfl_torrent.learning.norm_layers import RUNNING_STATISTICS, recalibrate, unset_ranges
-from p2pfl_torrent.learning.optimizers import (
-    GraphWatch,
-    Optimizers,
-    all_optimizers,
-    reset_optimizers,
-)
-from p2pfl_torrent.learning.program_watch import ProgramWatch, average_class_names
+from p2pfl_torrent.learning.optimizer_reset import GraphWatch, reset_optimizers
+from p2pfl_torrent.learning.optimizers import Optimizers, all_optimizers
+from p2pfl_torrent.learning.program_watch import ProgramWatch
 from p2pfl_torrent.learning.state import (
     FINAL_SHAPES,
     Module,
@@ -53,20 +51,22 @@ from p2pfl_torrent.learning.state import (
     unused_observers,
     weights_hash,
 )
-from p2pfl_torrent.learning.weight_copies import Pair, find_master_weights, refresh_master_weights
+from p2pfl_torrent.learning.weight_copies import Pair
 from p2pfl_torrent.learning.wrappers import OPACUS_PREFIX, name_unwrapper, without_opacus
 from p2pfl_torrent.peer.joining.start_weights import Heir, check_previous_base
 from p2pfl_torrent.peer.member.departure import FinalWeights
 from p2pfl_torrent.peer.member.inputs import check_evaluate, scores
+from p2pfl_torrent.peer.model.optimizer_checks import (
+    kept_weights_warnings,
+    optimizer_warnings,
+    state_warnings,
+)
 from p2pfl_torrent.peer.model.program_checks import (
     OUTSIDE,
     AverageCheck,
     CopyCheck,
     KeptWeightsCheck,
     OutsideCheck,
-    kept_weights_warnings,
-    optimizer_warnings,
-    state_warnings,
 )
 from p2pfl_torrent.peer.model.replaced_buffers import ReplacedBuffers
 from p2pfl_torrent.peer.model.same_values import meanings, split_data_classes

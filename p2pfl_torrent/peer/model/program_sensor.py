@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from p2pfl_torrent.learning.forward_passes import ForwardSensor, has_other_ranks
+from p2pfl_torrent.learning.forward_sensor import ForwardSensor, has_other_ranks
 from p2pfl_torrent.system.processes import processor_seconds_elsewhere
 
 WINDOW = 60.0  # seconds over which the use of the processor is averaged

@@ -7,7 +7,7 @@ streams are opened.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from pathlib import Path
 from typing import Protocol
@@ -29,11 +29,9 @@ from p2pfl_torrent.core.membership.admission import (
     Admission,
 )
 from p2pfl_torrent.core.membership.credentials import (
-    DAY,
     OTHER_SECRET,
     TEXT_PREFIX,
     CredentialError,
-    format_date,
     invitation_from_text,
     prove_listed,
     prove_secret,
@@ -47,6 +45,7 @@ from p2pfl_torrent.overlay.identity import is_refused, refuse_virtual_keys, veri
 from p2pfl_torrent.overlay.pubsub.gossip import Gossip
 from p2pfl_torrent.overlay.stream import Stream
 from p2pfl_torrent.peer.node.adapters import STREAM_TIMEOUT, StreamAdapter
+from p2pfl_torrent.peer.node.invitation_warnings import InvitationWarnings
 from p2pfl_torrent.peer.node.refusals import other_swarm_reason
 from p2pfl_torrent.peer.node.site_secret import SwarmSecret
 from p2pfl_torrent.protocols.admission_protocol import (
@@ -66,15 +65,11 @@ from p2pfl_torrent.protocols.admission_protocol import (
 from p2pfl_torrent.protocols.member_protocol import PROTOCOL_ID as MEMBERS
 from p2pfl_torrent.store import replace_file
 from p2pfl_torrent.system.files import read_file
-from p2pfl_torrent.wording import some_of
 
 TICK = 1.0  # seconds between two checks for invitations that have ended
 RENEWAL_SECONDS = 60.0  # seconds between two checks of the file with this peer's invitation
 STRANGER_SECONDS = 30.0  # seconds within which a connected peer must be admitted
 MAX_INVITATION_FILE = 16384  # bytes; an invitation has some 400, and white space is ignored
-
-NOTICE_DAYS = (1, 7)  # a warning is due when an invitation ends within so many days
-RENEWAL = "`p2pfl-torrent invite` writes one; a running site reads its file again every minute."
 
 
 class AdmissionListener(Protocol):
@@ -494,49 +489,3 @@ def load_credential(config: PeerConfig, peer: PeerId) -> bytes:
             f"security.invitation: {shorten(invitation)} cannot be read ({error.strerror}): give "
             "the invitation itself, or the file that holds it."
         ) from error
-
-
-# Warns before invitations end, since a site stops when its invitation does.
-
-
-class InvitationWarnings:
-    """Warns of each invitation a week before its end, and again a day before."""
-
-    def __init__(self, local: PeerId) -> None:
-        self._local = local
-        self._warned: dict[PeerId, tuple[int, int]] = {}  # the end, and the days of the notice
-
-    def take_due(self, ends: Mapping[PeerId, int], now: float) -> Iterator[WarningIssued]:
-        """Yield the warnings that are due, and have not been given.
-
-        Args:
-            ends: the Unix time at which each admitted peer's invitation ends.
-        """
-        due = []
-        for peer, end in sorted(ends.items()):
-            days = next((days for days in NOTICE_DAYS if end - now <= days * DAY), None)
-            if days is not None and self._warned.get(peer) != (end, days):
-                self._warned[peer] = end, days
-                due.append(peer)
-        if self._local in due:
-            due.remove(self._local)
-            yield self._warning(self._local, describe_own_end(ends[self._local]))
-        if due:
-            first = min(due, key=ends.__getitem__)
-            date = format_date(ends[first])
-            what = f"The invitation of {first} ends on {date}, and that site then stops"
-            if len(due) > 1:
-                what = f"The invitations of {some_of(due)} end from {date} on, and those sites stop"
-            yield self._warning(first, f"{what}. Each needs a new invitation by then: {RENEWAL}")
-
-    def _warning(self, peer: PeerId, message: str) -> WarningIssued:
-        end, days = self._warned[peer]
-        return WarningIssued(f"invitation of {peer} until {end}, within {days} d", message)
-
-
-def describe_own_end(end: int) -> str:
-    """Return the warning that this site's invitation ends soon."""
-    return (
-        f"This site's invitation ends on {format_date(end)}, and the site then stops. Ask for a "
-        f"new one: {RENEWAL}"
-    )

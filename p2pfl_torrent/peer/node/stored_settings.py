@@ -1,4 +1,8 @@
-"""Reads from a state directory the settings with which its run began."""
+"""Reads from a state directory the settings with which its run began.
+
+They replace today's defaults. For example, a run that admits everybody goes on, although swarms
+are closed by default.
+"""
 
 from __future__ import annotations
 
@@ -58,9 +62,6 @@ def has_unrecorded_defaults(config: PeerConfig) -> bool:
     """Whether the state directory has a run from before 0.4."""
     is_stored = stored_terms(config) is not None
     return is_stored and not records_defaults(Path(config.storage.state_dir))
-
-
-# Lets a stored run that admits everybody go on, although swarms are closed by default.
 
 
 def continues_open_run(config: PeerConfig) -> bool:

@@ -20,6 +20,7 @@ from p2pfl_torrent.learning.optimizers import Optimizers
 from p2pfl_torrent.learning.ranks.rank_group import RankGroup, count_ranks
 from p2pfl_torrent.learning.ranks.sharding import SpreadModel
 from p2pfl_torrent.learning.state import Module
+from p2pfl_torrent.peer.call_origins import CallOrigins
 from p2pfl_torrent.peer.member.inputs import read_config
 from p2pfl_torrent.peer.model.local_model import Evaluate
 from p2pfl_torrent.peer.model.weak_calls import weakly
@@ -27,7 +28,8 @@ from p2pfl_torrent.peer.node.event_feed import DEFAULT_BACKLOG, Subscription
 from p2pfl_torrent.peer.ranks.first_rank import FirstRankPeer, WrappedPeer, check_config, rank_tasks
 from p2pfl_torrent.peer.ranks.site_ranks import RankSteps, SiteRanks
 from p2pfl_torrent.peer.schedule_link import ScheduleLink
-from p2pfl_torrent.peer.sum_result import CallOrigins, SumArguments, SumResult
+from p2pfl_torrent.peer.sum_arguments import SumArguments
+from p2pfl_torrent.peer.sum_result import SumResult
 
 T = TypeVar("T")
 

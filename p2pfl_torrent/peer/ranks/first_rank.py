@@ -16,13 +16,15 @@ from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.core.value_sums.messages import Result
 from p2pfl_torrent.learning.frozen_parameters import frozen_tasks
+from p2pfl_torrent.learning.master_weights import find_master_weights, refresh_master_weights
 from p2pfl_torrent.learning.measuring import measure
 from p2pfl_torrent.learning.norm_layers import recalibrate
-from p2pfl_torrent.learning.optimizers import Optimizers, all_optimizers, reset_optimizers
+from p2pfl_torrent.learning.optimizer_reset import reset_optimizers
+from p2pfl_torrent.learning.optimizers import Optimizers, all_optimizers
 from p2pfl_torrent.learning.program_watch import instances_of
 from p2pfl_torrent.learning.ranks.sharding import SpreadModel
 from p2pfl_torrent.learning.state import Module, Optimizer
-from p2pfl_torrent.learning.weight_copies import Pair, find_master_weights, refresh_master_weights
+from p2pfl_torrent.learning.weight_copies import Pair
 from p2pfl_torrent.peer.blocking_peer import Peer
 from p2pfl_torrent.peer.member.departure import FinalWeights
 from p2pfl_torrent.peer.member.inputs import scores
@@ -31,7 +33,7 @@ from p2pfl_torrent.peer.model.local_model import Evaluate, LocalModel
 from p2pfl_torrent.peer.model.unshared_part import UnsharedPart
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 from p2pfl_torrent.peer.ranks.site_ranks import RankSteps, SiteRanks, Task
-from p2pfl_torrent.peer.sum_result import SumArguments
+from p2pfl_torrent.peer.sum_arguments import SumArguments
 from p2pfl_torrent.wording import some_of
 
 NOT_COVERED = (

@@ -17,16 +17,15 @@ from p2pfl_torrent.runlog.comparison.site_scores import (
     describe_test_data,
     site_tables,
 )
+from p2pfl_torrent.runlog.comparison.targets import COSTS, Target
 from p2pfl_torrent.runlog.comparison.variants import (
     ALL_BYTES,
     BYTES,
     COMPLETENESS,
-    COSTS,
     ROUND,
     SECONDS,
     Comparison,
     Spread,
-    Target,
     extreme_names,
 )
 from p2pfl_torrent.runlog.history.tables import Table

@@ -12,15 +12,8 @@ from p2pfl_torrent.core.membership.site_table import FAULT_STATES
 from p2pfl_torrent.runlog.graph_layout import Edge
 from p2pfl_torrent.runlog.history.live_run import LiveRun
 from p2pfl_torrent.runlog.history.tables import site_cells
-from p2pfl_torrent.runlog.view.drawing import (
-    BUSY,
-    PHASE_STYLES,
-    Canvas,
-    GlyphSet,
-    Line,
-    fitted,
-    node_positions,
-)
+from p2pfl_torrent.runlog.view.canvas import Canvas, node_positions
+from p2pfl_torrent.runlog.view.drawing import BUSY, PHASE_STYLES, GlyphSet, Line, fitted
 
 GAP = 2  # columns between two columns in the table of sites
 LEAST_WIDTHS = {"state": 11, "for": 7}  # so that this table stands still

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import EdgeChanged, PeerDropped, RoundStarted
-from p2pfl_torrent.peer.outputs.event_logging import EVENT_BURST, EventRateLimiter
+from p2pfl_torrent.peer.outputs.event_rate_limiter import EVENT_BURST, EventRateLimiter
 
 MEMBER = PeerId("member")
 

@@ -7,7 +7,8 @@ from dataclasses import replace
 import pytest
 
 from p2pfl_torrent.core.round_report import TAKEN
-from p2pfl_torrent.runlog.comparison.variants import compare_runs, parse_target
+from p2pfl_torrent.runlog.comparison.targets import parse_target
+from p2pfl_torrent.runlog.comparison.variants import compare_runs
 from p2pfl_torrent.runlog.history.findings import Findings
 from p2pfl_torrent.runlog.page.plots import create_plots
 from p2pfl_torrent.runlog.page.run_page import html_page

@@ -14,7 +14,8 @@ from p2pfl_torrent.runlog.comparison.tables import (
     tables_of_extremes,
     target_table,
 )
-from p2pfl_torrent.runlog.comparison.variants import compare_runs, parse_target
+from p2pfl_torrent.runlog.comparison.targets import parse_target
+from p2pfl_torrent.runlog.comparison.variants import compare_runs
 from tests.runlog.page import written_runs
 from tests.runlog.page.test_comparison import a_run, rows_of
 

@@ -9,7 +9,7 @@ import pytest
 from rich.console import Group
 
 from p2pfl_torrent.runlog.graph_layout import Edge
-from p2pfl_torrent.runlog.view.drawing import Canvas, node_positions
+from p2pfl_torrent.runlog.view.canvas import Canvas, node_positions
 from tests.runlog.view.swarms import drawn
 
 SHUFFLED = ["a", "d", "b", "e", "c", "f"]

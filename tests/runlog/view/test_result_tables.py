@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from p2pfl_torrent.cli.commands.demo_command import BaselineAccuracies, accuracy_table
+from p2pfl_torrent.cli.demo_result import BaselineAccuracies, accuracy_table
 from p2pfl_torrent.runlog.view.terminal_tables import rounds_table
 from tests.runlog.view.swarms import drawn, owners, report, run_of
 
