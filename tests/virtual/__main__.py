@@ -6,20 +6,14 @@ import argparse
 import sys
 
 from tests.simulation.exemptions import describe_exemptions
-from tests.virtual.cases import (
-    draw_case,
-    with_distant_relay,
-    with_drawn_mode,
-    with_holds,
-    with_new_key,
-    with_slow_machines,
-)
-from tests.virtual.checks import INVARIANTS
-from tests.virtual.deadline_cases import DEADLINE_INVARIANTS, SPLIT_ROUNDS, draw_deadline_case
+from tests.virtual.cases import with_drawn_mode, with_holds, with_min_work, with_slow_machines
+from tests.virtual.deadline_cases import draw_deadline_case
+from tests.virtual.fault_cases import draw_case, with_distant_relay, with_new_key
 from tests.virtual.healthy_cases import draw_healthy_case
+from tests.virtual.machine_options import add_machine_options
+from tests.virtual.outcome_names import EXEMPTIBLE, SPLIT_ROUNDS
 from tests.virtual.power_cuts import draw_cut_case, run_against_kill
 from tests.virtual.runner import open_runner
-from tests.virtual.stepwise import add_machine_options, with_min_work
 from tests.virtual.unused_deadlines import draw_case_without_deadline, run_twice
 
 
@@ -55,7 +49,9 @@ def main() -> int:
         for seed in range(options.seed, options.seed + options.seeds):
             if is_healthy:
                 case = draw_healthy(seed)
-                summary = f"{len(case.sites)} sites, {case.settings.get('federate.mode', 'auto')}"
+                summary = (
+                    f"{len(case.trainings)} sites, {case.settings.get('federate.mode', 'auto')}"
+                )
             elif options.power_cuts:
                 case = draw_cut_case(run, seed)
                 summary = f"{len(case.trainings)} sites, {case.settings}, {case.cut}"
@@ -75,7 +71,7 @@ def main() -> int:
             else:
                 outcome = run_twice(run, case) if options.unused_deadline else run(case)
             exemptions.append(outcome.exemptions)
-            splits = outcome.figures.get(SPLIT_ROUNDS)
+            splits = options.deadlines and outcome.figures.get(SPLIT_ROUNDS)
             if options.log:
                 print(case, *outcome.log, sep="\n")
             print(
@@ -92,10 +88,8 @@ def main() -> int:
             missed += len(outcome.missed)
             if outcome.problems:
                 failed.append(seed)
+    print(*describe_exemptions(EXEMPTIBLE, exemptions), sep="\n")
     if not is_healthy:
-        invariants = DEADLINE_INVARIANTS if options.deadlines else INVARIANTS
-        if not options.power_cuts:
-            print(*describe_exemptions(invariants, exemptions), sep="\n")
         print(f"{drawn - missed} of {drawn} faults were injected.")
     print(f"Failed seeds: {failed or 'none'}")
     if failed and not options.log:

@@ -12,10 +12,11 @@ from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
-from tests.virtual.cases import Case, draw_case, with_drawn_mode, with_holds, with_new_key
+from tests.virtual.cases import Case, with_drawn_mode, with_holds
 from tests.virtual.deadline_cases import draw_deadline_case
 from tests.virtual.displays import RecordedRun
-from tests.virtual.runner import AnyCase, open_runner
+from tests.virtual.fault_cases import draw_case, with_new_key
+from tests.virtual.runner import open_runner
 from tests.virtual.scene_cases import SCENES
 
 CODEC_KEYS = ("chunk.delta", "chunk.topk_share", "chunk.progressive_share")
@@ -25,7 +26,7 @@ MODES = (
 )
 
 
-def with_exact_marks(case: AnyCase) -> AnyCase:
+def with_exact_marks(case: Case) -> Case:
     """Return a case without a codec, which would blur the ledger's marks."""
     settings = {key: value for key, value in case.settings.items() if key not in CODEC_KEYS}
     return replace(case, settings=settings | {"chunk.compression": "none"})
@@ -43,11 +44,11 @@ def draw_account_case(seed: int) -> Case:
 
 
 @contextmanager
-def open_recorder(folder: Path) -> Iterator[Callable[[AnyCase], RecordedRun]]:
+def open_recorder(folder: Path) -> Iterator[Callable[[Case], RecordedRun]]:
     """Yield a function that runs a case, and replaces the folder's content with its logs."""
     with open_runner("tests.virtual.truth", str(folder)) as run:
 
-        def record(case: AnyCase) -> RecordedRun:
+        def record(case: Case) -> RecordedRun:
             shutil.rmtree(folder, ignore_errors=True)
             run(with_exact_marks(case))
             return RecordedRun(folder)
@@ -63,7 +64,7 @@ def main() -> int:
     parser.add_argument("--scenes", action="store_true", help="run the scenes, not drawn cases")
     parser.add_argument("--keep", type=Path, help="copy the logs of each seed into this folder")
     options = parser.parse_args()
-    cases: dict[str, AnyCase] = {}
+    cases: dict[str, Case] = {}
     for seed in range(options.seed, options.seed + options.seeds):
         if options.scenes:
             cases |= {f"{seed}, {name}": replace(each, seed=seed) for name, each in SCENES.items()}

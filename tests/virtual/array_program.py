@@ -9,8 +9,8 @@ from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from p2pfl_torrent.peer.call_origins import CallOrigins
 from p2pfl_torrent.peer.peer_runner import PeerRunner
 from p2pfl_torrent.peer.sum_arguments import SumArguments
-from tests.virtual.ledger import TENSORS, Weights, samples_of
-from tests.virtual.sites import STEPS, Site
+from tests.virtual.ledger import Ledger, Weights
+from tests.virtual.sites import Site
 
 
 class ArrayProgram:
@@ -18,8 +18,10 @@ class ArrayProgram:
 
     def __init__(self, site: Site) -> None:
         self._site = site
-        spec = ModelSpec(tuple(TensorSpec(name, "F32", (site.case.values,)) for name in TENSORS))
-        self._peer = site.observe(PeerRunner(site.config, spec, site.start_weights()))
+        weights = site.task.start_weights(site.number)
+        self._names = tuple(weights)
+        spec = ModelSpec(tuple(TensorSpec(name, "F32", w.shape) for name, w in weights.items()))
+        self._peer = site.observe(PeerRunner(site.config, spec, weights))
         self._scope = trio.CancelScope()
 
     def stop(self, error: BaseException) -> None:
@@ -31,7 +33,8 @@ class ArrayProgram:
             async with self._peer.run():
                 await self._loop()
                 self._site.enter("leaving")
-            return self._peer.member.final_weights.weights
+            final = self._peer.member.final_weights.weights
+            return {name: final[name] for name in self._names}
         return None
 
     async def _loop(self) -> None:
@@ -41,7 +44,7 @@ class ArrayProgram:
         origins = CallOrigins()
         for round in peer.member.rounds():
             site.round = round
-            samples = samples_of(site.number) if peer.member.is_drawn else 0
+            samples = site.task.samples_of(site.number) if peer.member.is_drawn else 0
             if site.case.calls_sum:
                 site.enter("summing")
                 site.sums.append((round, await _sum(peer, origins, round << site.number)))
@@ -51,28 +54,48 @@ class ArrayProgram:
             if site.is_gone:
                 return
             site.enter("waiting")
+            if site.case.false_downlink and site.number == 1:
+                _claim_downlink(peer, site.case.false_downlink)
             result = await peer.member.exchange(self._update(start, weights), samples, {})
             peer.member.reports.finished(result.report)
+            if result.report.solo and site.case.leaves_when_alone:
+                site.is_lost = True
+                return
             weights = result.weights or weights
             start = result.weights or start
 
     async def _train(self, start: Weights, round: int) -> Weights:
         site = self._site
-        trained = site.ledger.train(start, site.number, round)
-        for done in range(1, STEPS + 1):
+        if isinstance(site.task, Ledger):
+            site.task.trainers[round].add(site.number)  # also if a fault ends this training
+        steps = await self._take_steps()
+        return site.task.train({n: start[n] for n in self._names}, site.number, round, steps)
+
+    async def _take_steps(self) -> int:
+        """Spend a training's seconds, or fewer if the round is due; return the steps done."""
+        site = self._site
+        member = self._peer.member
+        steps = site.case.steps
+        if not (site.case.reports_progress or member.work.is_on):
+            await trio.sleep(site.case.trainings[site.number])
+            return steps
+        for done in range(1, steps + 1):
             await trio.sleep(site.step_seconds)
-            self._peer.member.work.report(done, STEPS)
-            self._peer.member.progress(done, STEPS, None)
-            if self._peer.member.check_due():
-                return site.ledger.train(start, site.number, round, STEPS / done)
-        return trained
+            member.work.report(done, steps)
+            if site.case.reports_progress:
+                member.progress(done, steps, None)
+            if member.check_due():
+                break
+        return done
 
     def _update(self, start: Weights, trained: Weights) -> Weights:
         """Return the weights and, as the files of ``init`` need them, mean gradients."""
-        update = {name: trained[name].copy() for name in TENSORS}
+        update = {name: trained[name].copy() for name in self._names}
         plan = self._peer.member.plan
         if plan.terms.drift_correction:
-            sums = {name: (start[name] - trained[name], STEPS) for name in TENSORS}
+            sums = {
+                name: (start[name] - trained[name], self._site.case.steps) for name in self._names
+            }
             update |= next_controls(plan.model, start, sums.get, is_resumed=False)
         return update
 
@@ -81,3 +104,11 @@ async def _sum(peer: PeerRunner, origins: CallOrigins, value: int) -> int:
     call = SumArguments({"value": value}, None, origins.current("value"))
     result = await peer.member.sum(call.arrays, call.shown, call.origin, call.labels)
     return call.convert(result, peer.config)["value"]
+
+
+def _claim_downlink(peer: PeerRunner, rate: int) -> None:
+    """Make a peer report a downlink that it has not measured."""
+    machine = peer.member.life.machine
+    machine.route.review_downlink = lambda now: rate
+    if machine.route.has_committees:
+        machine.state.seen.downlink = rate

@@ -1,7 +1,8 @@
-"""Describes a run with its faults, and draws one from a seed."""
+"""Describes a run, and what it has shown. All kinds of cases are values of one ``Case``."""
 
 from __future__ import annotations
 
+import math
 import random
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
@@ -18,27 +19,40 @@ Kind = Literal[
     "error",
     "early end",
     "gone",
+    "sleep",
+    "jammed downlink",
+    "slow averages",
+    "slow merges",
 ]
 Phase = Literal["training", "waiting", "transfer"]
+ProgramName = Literal["rounds", "attach", "own count", "trainer", "constant rate", "falling rate"]
 Loss = Literal["nothing", "everything", "contents", "some"]
 
-PAUSES = ("outage", "freeze")  # the process survives these
+PAUSES = ("outage", "freeze", "sleep", "jammed downlink")  # the process survives these
 FOR_GOOD = ("early end", "gone")
+SLOW_JOBS = {"slow averages": "average", "slow merges": "merge"}  # methods of RoundMerger
+OWN_MODELS = ("neighbour", "fragment")  # the modes without a common model
+KBIT = 125  # bytes per second
+FAST = 20_000 * KBIT
 MOMENTUM = 0.5  # the default of nesterov
 RETURN_SECONDS = 60.0  # after a fault, within which the others have met the site again
 PATIENCE = "federate.absence_timeout"
 SHORT_PATIENCE = {PATIENCE: 30, "federate.wait_timeout": 30}
 NODE_DELAY = 0.005  # seconds, unless a case has another
+SLOW_MACHINE = 1.6  # times the shortest training; ``draw_slowdowns`` leaves a gap there
 LONG_ROUND = 60.0  # seconds; after a longer round, peers wait for each other with nothing set
 
 
 @dataclass(frozen=True)
 class Fault:
-    """Something that keeps a site away. Unless that is for good, its program is started again.
+    """Something that happens to a site. If it ends the program for a time, that is started again.
 
     Attributes:
         kind: "lost weights" is a kill that also deletes the checkpoints. For good, a loop has an
-            "early end", or a site is killed and "gone".
+            "early end", or a site is killed and "gone". "sleep" is a freeze and an outage. With a
+            "jammed downlink", the site receives next to nothing. With "slow averages", each of its
+            jobs as a lead or checker takes so many ``seconds`` longer, from ``round`` to
+            ``last_round``; with "slow merges", each of its merges does.
         phase: the fault begins ``delay`` seconds after the site has begun its "training" in
             ``round``, is "waiting" in ``exchange``, or is there while nobody trains ("transfer").
         has_new_key: whether the program starts again without its state directory and checkpoint.
@@ -51,6 +65,7 @@ class Fault:
     delay: float
     seconds: float
     has_new_key: bool = False
+    last_round: int | None = None
 
 
 @dataclass(frozen=True)
@@ -70,14 +85,40 @@ class Cut:
 
 
 @dataclass(frozen=True)
-class SlowLink:
-    """A site's bytes per second from its round ``first`` to ``last``, or else for good."""
+class Link:
+    """A site's link. Its rates are the bytes per second of its downlink.
 
-    site: int
-    rate: float
-    first: int
-    last: int | None
-    is_uplink_only: bool = False
+    Attributes:
+        cut: the rounds in which it has only ``cut_rate``.
+        downlink_factor: how many times as fast as the uplink the downlink is.
+        delay: as in ``Machine``. A round trip is twice the sum of two delays.
+        drift: the rate in each round, if that varies although the link is healthy.
+        stays_cut: whether the last cut lasts for good.
+        is_cut_upwards: whether a cut leaves the downlink as it is.
+        is_slow: whether even ``rate`` may be too little for a deadline.
+    """
+
+    rate: float = FAST
+    cut: tuple[int, ...] = ()
+    cut_rate: float = 0.0
+    downlink_factor: float = 1.0
+    delay: float = 0.02
+    drift: tuple[float, ...] = ()
+    stays_cut: bool = False
+    is_cut_upwards: bool = False
+    is_slow: bool = False
+
+    @property
+    def is_healthy(self) -> bool:
+        return not (self.cut or self.is_slow)
+
+    def is_cut_in(self, round: int) -> bool:
+        return round in self.cut or (self.stays_cut and round > self.cut[-1])
+
+    def rate_in(self, round: int) -> float:
+        if self.is_cut_in(round):
+            return self.cut_rate
+        return self.drift[round - 1] if self.drift and round else self.rate
 
 
 @dataclass(frozen=True)
@@ -91,26 +132,50 @@ class BlockedPair:
 
 @dataclass(frozen=True)
 class Case:
-    """A run of several sites.
+    """A run of several sites. The defaults are those of a run with faults.
 
     Attributes:
         trainings: each site's seconds for a round.
         uses_init: whether the sites use the files of ``init --site``. If not, they have the
-            defaults of ``join`` and different start weights, and most get a new port at each start.
+            defaults of ``join`` and different start weights.
         settings: further keys for all sites.
-        hidden: the sites that nobody can dial. If there are any, a bootstrap node relays.
-        relays, later_relays: the sites with ``network.relay``; the latter only after a restart.
-        calls_sum: whether the program calls ``sum`` before each training.
-        values: in each of the model's tensors.
-        rate: the bytes per second of the slowest possible link.
-        node_delay: the seconds from the bootstrap node to the middle of the network.
-        slow_links: if there are any, ``DeadlineSwarm`` runs the case.
-        longest_job: the most seconds that a call in a worker thread takes.
+        is_strict: whether every fault must be injected, and every site must leave with the common
+            model, even one that was warned that it does not.
+        longest_run: the seconds after which a run counts as stuck, beside those of its faults.
+
+        task: what the sites train; see ``tasks.py``.
+        values: in each tensor of a ledger or of noise.
+        width: of the two hidden layers that learn digits.
+        rare_sites: so many sites, the last ones, alone have the digits 8 and 9.
+
         program: a loop over "rounds", a loop with "attach", or a "trainer" with the callbacks'
             schedule. A loop with "own count" has attach too, but reads nothing from its site.
+            The loops with a "constant rate" and a "falling rate" train a model of their own.
+        steps: of a training.
+        reports_progress: whether a loop over rounds reports each step.
+        leaves_when_alone: whether that loop ends after a round without any other site.
+        calls_sum: whether the program calls ``sum`` before each training.
+        stalled_share: the chance that a loop with a rate stalls beyond the deadline in a round.
+        is_attended: whether users follow the advice to start programs again.
         go_on_after: the seconds after which users follow the advice to create ``go-on``, if ever.
+
+        links: one for each site. If there are none, they are drawn.
+        rate: the bytes per second of the slowest link that may be drawn.
+        link_lag: a link has the rate of its site's round, but lags by at most so many rounds
+            behind the foremost site. Otherwise a slow link could keep itself slow.
+        has_fixed_ports: if not, most sites without ``init`` get a new port at each start.
+        hidden: the sites that nobody can dial. If there are any, a bootstrap node relays.
+        has_node: whether the sites meet at such a node anyway.
+        node_delay: the seconds from the bootstrap node to the middle of the network.
+        relays, later_relays: the sites with ``network.relay``; the latter only after a restart.
+
+        start_gap: the least and most seconds between the starts of two sites.
+        longest_job: the most seconds that a call in a worker thread takes.
         held_share: as in ``Timeline``.
-        cut: if there is one, ``CutSwarm`` runs the case.
+        decides: whether the last site is the decider of the round in which its trouble begins.
+        false_downlink: the bytes per second that site 1 claims for its downlink, if it lies.
+        planted_wait: as for ``plant_idle_wait``, to show that the invariants notice it.
+        label: describes how the case was drawn.
     """
 
     trainings: tuple[float, ...]
@@ -118,21 +183,66 @@ class Case:
     faults: tuple[Fault, ...] = ()
     uses_init: bool = True
     settings: dict[str, Any] = field(default_factory=dict)
+    seed: int = 0
+    is_strict: bool = False
+    longest_run: float = 1500.0
+
+    task: Literal["ledger", "ledger from zero", "noise", "digits", "marked digits"] = "ledger"
+    values: int = 512
+    width: int = 128
+    rare_sites: int = 1
+
+    program: ProgramName = "rounds"
+    steps: int = 4
+    reports_progress: bool = True
+    leaves_when_alone: bool = False
+    calls_sum: bool = False
+    stalled_share: float = 0.0
+    is_attended: bool = True
+    go_on_after: float | None = None
+
+    links: tuple[Link, ...] = ()
+    rate: float = 1e6
+    link_lag: int = 0
+    has_fixed_ports: bool = False
     hidden: tuple[int, ...] = ()
+    has_node: bool = False
+    node_delay: float = NODE_DELAY
     blocked: tuple[BlockedPair, ...] = ()
     relays: tuple[int, ...] = ()
     later_relays: tuple[int, ...] = ()
-    calls_sum: bool = False
-    values: int = 512
-    rate: float = 1e6
-    slow_links: tuple[SlowLink, ...] = ()
+
+    start_gap: tuple[float, float] = (0.1, 0.5)
     longest_job: float = 0.003
-    seed: int = 0
-    program: Literal["rounds", "attach", "own count", "trainer"] = "rounds"
-    go_on_after: float | None = None
     held_share: float = 0.0
-    node_delay: float = NODE_DELAY
     cut: Cut | None = None
+    decides: bool = False
+    false_downlink: int = 0
+    planted_wait: float = 0.0
+    label: str = ""
+
+    @property
+    def deadline(self) -> float:
+        return self.settings.get("bittorrent.timeout", math.inf)
+
+    @property
+    def has_own_models(self) -> bool:
+        return self.settings.get("federate.mode") in (*OWN_MODELS, "independent")
+
+    @property
+    def has_noise(self) -> bool:
+        return "privacy.clip_norm" in self.settings
+
+    @property
+    def has_slow_links(self) -> bool:
+        return not all(link.is_healthy for link in self.links)
+
+    def is_healthy(self, site: int) -> bool:
+        """Whether nothing is wrong with a site's link and machine."""
+        has_slow_link = bool(self.links) and not self.links[site].is_healthy
+        has_slow_machine = self.trainings[site] >= SLOW_MACHINE * min(self.trainings)
+        has_fault = any(fault.site == site for fault in self.faults)
+        return not (has_slow_link or has_slow_machine or has_fault)
 
     @property
     def momentum(self) -> float:
@@ -169,7 +279,8 @@ class Outcome:
         seconds: of virtual time.
         trace: a hash of all traffic.
         exemptions: for each check that was switched off, also for a part of the run, the reason.
-        figures: what a ``LearningCase`` or ``HealthyCase`` has measured, by name.
+        figures: what ``figures.py`` has measured, by name.
+        finals: a hash of each site's final model; empty if it has none.
     """
 
     problems: list[str]
@@ -180,65 +291,32 @@ class Outcome:
     trace: str
     exemptions: dict[str, str] = field(default_factory=dict)
     figures: dict[str, float] = field(default_factory=dict)
+    finals: list[str] = field(default_factory=list)
 
 
-def draw_case(seed: int) -> Case:
-    """Draw a case; most are small and have no deadline."""
-    rng = random.Random(seed)
-    count, rounds = rng.choice([2, 2, 2, 3, 3, 3, 3, 4]), rng.choice([2, 2, 3])
-    slowest = draw_spread(rng, 2, 15)
-    trainings = tuple(draw_spread(rng, slowest / 5, slowest) for _ in range(count))
-    settings = _draw_features(rng, count)
-    uses_init = rng.random() < 0.6 or "federate.secure_sums" in settings
-    if rng.random() < 0.15:
-        settings |= {"federate.train_timeout": 2 * slowest, "bittorrent.timeout": 30}
-    elif rng.random() < 0.1:
-        settings[PATIENCE] = 0
-    elif not uses_init and rng.random() < 0.6:
-        settings[PATIENCE] = 600
-    elif not uses_init and rng.random() < 0.5:
-        trainings = (*trainings[1:], LONG_ROUND + 15)
-    faults = [_draw_fault(rng, trainings, rounds) for _ in range(rng.choice([1, 1, 2, 3]))]
-    if sum(fault.kind == "lost weights" for fault in faults) > 1:  # somebody must keep them
-        faults = faults[:1]
-    hidden = rng.sample(range(count), rng.randint(1, count)) if rng.random() < 0.25 else []
-    case = Case(
+def unattended_case(trainings: tuple[float, ...], links: tuple[Link, ...], **fields: Any) -> Case:
+    """Return a case whose sites join by an address, and loop over rounds with nobody watching."""
+    usual = Case(
         trainings,
-        rounds,
-        tuple(faults),
-        uses_init,
-        settings,
-        tuple(sorted(hidden)),
-        calls_sum=rng.random() < 0.2,
-        values=rng.choice([512, 512, 4096]),
-        longest_job=rng.choice([0.003, 0.2]),
-        seed=seed,
-        program=rng.choice(["rounds", "attach", "trainer"]),
+        links=links,
+        uses_init=False,
+        has_fixed_ports=True,
+        reports_progress=False,
+        is_attended=False,
+        start_gap=(0.2, 0.2),
     )
-    if "federate.overlap" not in settings and rng.random() < 0.25:
-        settings["federate.aggregator"] = "nesterov"
-    settings["federate.drift_correction"] = rng.choice(["auto", "off"])
-    with_absence = _draw_absence(rng, case)
-    needs_all = (count == 2 or (count == 3 and case.is_secure)) and case.is_patient
-    return _draw_stranding(rng, case) if needs_all and rng.random() < 0.3 else with_absence
+    return replace(usual, **fields)
 
 
-def with_new_key(case: Case) -> Case:
-    """In some open swarms, add a quick restart without a state directory to the faults."""
-    rng = random.Random(f"new key {case.seed}")
-    loses_weights = any(fault.kind == "lost weights" for fault in case.faults)
-    if case.uses_init or rng.random() >= 0.3 or loses_weights:  # somebody must keep the weights
-        return case
-    drawn = _draw_fault(rng, case.trainings, case.rounds)
-    fault = replace(
-        drawn,
-        kind=rng.choice(["interrupt", "interrupt", "kill"]),
-        site=max(1, drawn.site),  # the others join through the first site's key
-        seconds=draw_spread(rng, 0.5, 10),
-        has_new_key=True,
-    )
-    # With two further rounds, the run is seldom over when the site is back.
-    return replace(case, faults=(*case.faults, fault), rounds=max(case.rounds, fault.round + 2))
+def with_holds(case: Case) -> Case:
+    """Return a case with the holds that its seed draws."""
+    return replace(case, held_share=draw_held_share(case.seed))
+
+
+def with_min_work(case: Case, share: float) -> Case:
+    """Return a case whose slow sites may end their rounds after this share of their steps."""
+    settings = case.settings | {"federate.min_work": share}
+    return replace(case, settings=settings) if share < 1 else case
 
 
 def draw_slowdowns(seed: int, sites: int) -> list[float]:
@@ -262,76 +340,11 @@ def with_slow_machines(case: Case) -> Case:
 
 def with_drawn_mode(case: Case) -> Case:
     """Give a case with slow links the mode reduce, if its seed is odd."""
-    if not case.slow_links or case.seed % 2 == 0:
+    if not case.has_slow_links or case.seed % 2 == 0:
         return case
     settings = case.settings | {"topology.type": "full"}  # with which `auto` chooses that mode
     settings.pop("bittorrent.fill", None)
     return replace(case, settings=settings)
-
-
-def with_distant_relay(case: Case) -> Case:
-    """Hide all sites, move their relay far away, and give them a model for further connections."""
-    delay = random.Random(f"relay {case.seed}").uniform(0.02, 0.07)
-    hidden = tuple(range(len(case.trainings)))
-    return replace(case, hidden=hidden, node_delay=delay, values=1 << 18, rate=4e5)
-
-
-def with_holds(case: Case) -> Case:
-    """Return a case with the holds that its seed draws."""
-    return replace(case, held_share=draw_held_share(case.seed))
-
-
-def _draw_stranding(rng: random.Random, case: Case) -> Case:
-    """Keep a site that the others need away for longer than they wait."""
-    return replace(
-        case,
-        faults=(replace(case.faults[0], seconds=draw_spread(rng, 60, 120)),),
-        uses_init=True,  # an open swarm waits for newcomers instead
-        settings=case.settings | SHORT_PATIENCE,
-        program=rng.choice(["attach", "own count", "trainer"]),
-    )
-
-
-def _draw_absence(rng: random.Random, case: Case) -> Case:
-    """In some cases, make the last fault a long one, or let its site leave for good."""
-    *faults, last = case.faults
-    chance = rng.random()
-    go_on_after = None
-    if chance < 0.15:
-        last = replace(last, seconds=draw_spread(rng, 130, 900))
-        go_on_after = rng.choice([None, None, 100])
-    elif chance < 0.35:
-        last = replace(last, kind=rng.choice(FOR_GOOD), seconds=0)
-        if last.kind == "early end":
-            last = replace(last, phase="training", delay=0)
-        faults = [fault for fault in faults if fault.kind != "lost weights"]
-        # A day of real peers would take minutes, so somebody ends such a wait.
-        go_on_after = rng.choice([20, 100] if case.uses_init else [20, None])
-    return replace(case, faults=(*faults, last), go_on_after=go_on_after)
-
-
-def _draw_features(rng: random.Random, count: int) -> dict[str, Any]:
-    choices: list[dict[str, Any]] = [
-        {},
-        {},
-        {"federate.mode": "swarm"},
-        {"federate.mode": "reduce", "topology.type": "full"},
-        {"federate.overlap": True},
-    ]
-    if count >= 3:
-        choices += [{"federate.secure_sums": True}] * 2 + [{"federate.sample": count - 1}]
-    if count >= 4:
-        choices += [{"topology.group_size": 2}] * 3
-    return rng.choice(choices)
-
-
-def _draw_fault(rng: random.Random, trainings: tuple[float, ...], rounds: int) -> Fault:
-    kinds = ["outage", "kill"] * 3 + ["freeze", "power cut", "lost weights", "interrupt", "error"]
-    kind, site = rng.choice(kinds), rng.randrange(len(trainings))
-    phase = "training" if kind == "error" else rng.choice(["training", "waiting", "transfer"])
-    longest = {"training": trainings[site], "waiting": max(trainings) - trainings[site]}
-    delay = round(rng.uniform(0, longest.get(phase) or 0.3), 3)
-    return Fault(kind, site, rng.randint(1, rounds), phase, delay, draw_spread(rng, 2, 90))
 
 
 def draw_spread(rng: random.Random, low: float, high: float) -> float:

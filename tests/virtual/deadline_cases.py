@@ -3,31 +3,59 @@
 from __future__ import annotations
 
 import random
+from dataclasses import dataclass
 from typing import Any
 
-from tests.virtual.cases import Case, SlowLink
+from tests.virtual.cases import Case, Link, unattended_case
 from tests.virtual.ledger import TENSORS
 
 VALUES = 4096
 MODEL_BYTES = 4 * VALUES * len(TENSORS)
 ROUNDS_TO_REUNITE = 3
 SHARE_OF_TWO = 0.25  # of the seeds, which draw two sites
-ONE_MODEL = "one model again"
-NOBODY_LOST = "no site is lost"
-TIMELY_COUNT = "timely chunks count"
-# The checks that a run can switch off.
-DEADLINE_INVARIANTS = (ONE_MODEL, NOBODY_LOST, TIMELY_COUNT)
-SPLIT_ROUNDS = "split rounds among healthy sites"
-ROUNDS = "rounds with an average"
-FORKS = "rounds with several averages"
-SLOW_LEAD = "a lead's link is slow in that round"
-OTHER_START = "an update was trained from another start"
-SLOW_FOR_GOOD = "a link is slow for good"
-FINAL_MODELS_DIFFER = "the final models differ"
 LAYERS = {"chunk.compression": "progressive", "chunk.progressive_share": 0.1}
 DELTA = {"chunk.compression": "int8", "chunk.delta": True}
 TOPK = {"chunk.compression": "topk", "chunk.topk_share": 0.2}
 CODECS = ({}, LAYERS, LAYERS, DELTA, TOPK, *({"chunk.compression": c} for c in ("int8", "none")))
+
+
+@dataclass(frozen=True)
+class SlowLink:
+    """A site's bytes per second from its round ``first`` to ``last``, or else for good."""
+
+    site: int
+    rate: float
+    first: int
+    last: int | None
+    is_uplink_only: bool = False
+
+    def of_usual_rate(self, rate: float) -> Link:
+        cut = tuple(range(self.first, (self.last or self.first) + 1))
+        stays_cut = self.last is None
+        return Link(rate, cut, self.rate, stays_cut=stays_cut, is_cut_upwards=self.is_uplink_only)
+
+
+def slow_links_case(
+    trainings: tuple[float, ...], slow_links: tuple[SlowLink, ...], rate: float = 1e6, **fields: Any
+) -> Case:
+    """Return a case whose model shows with every codec which chunks of which updates have counted.
+
+    Args:
+        rate: the bytes per second of the links while they are not slow.
+    """
+    links = [Link(rate)] * len(trainings)
+    for slow in slow_links:
+        links[slow.site] = slow.of_usual_rate(rate)
+    return unattended_case(
+        trainings,
+        tuple(links),
+        task="ledger from zero",
+        steps=20,
+        leaves_when_alone=True,
+        link_lag=1,
+        longest_run=900,
+        **fields,
+    )
 
 
 def deadline_case(
@@ -46,7 +74,7 @@ def deadline_case(
     settings = {"topology.type": "mesh", "bittorrent.timeout": 5, "chunk.num_chunks": 4} | settings
     # The others may have begun the next round when a slow link recovers.
     last_slow = max(link.last + 1 if link.last else 0 for link in slow_links)
-    return Case(
+    return slow_links_case(
         trainings=(settings["bittorrent.timeout"],) * sites,
         rounds=last_slow + ROUNDS_TO_REUNITE + 1,  # the last one may be exact, and need no bases
         settings=settings,

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import random
 from collections.abc import Sequence
-from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
-from tests.virtual.cases import draw_spread
+from tests.virtual.cases import Case, Link, draw_spread, unattended_case
 
 DRIFT = 3.0  # a link's best rate divided by its worst
 LEAST_RATE = 32_000  # bytes per second
@@ -26,46 +25,39 @@ ROUTES = (
 )
 
 
-@dataclass(frozen=True)
-class HealthySite:
-    """A site and its link.
+class Training(NamedTuple):
+    """A site's seconds for a round, and the ``drift`` and ``delay`` of its ``Link``."""
 
-    Attributes:
-        training: its seconds for a round.
-        rates: the bytes per second of its link in each round.
-        delay: as in ``Machine``. A round trip is twice the sum of two delays.
-    """
-
-    training: float
+    seconds: float
     rates: tuple[float, ...]
     delay: float = 0.02
 
 
-@dataclass(frozen=True)
-class HealthyCase:
-    """A run of sites that meet at a bootstrap node, which could relay.
+def healthy_case(
+    sites: Sequence[Training],
+    settings: dict[str, Any] | None = None,
+    model_bytes: int = 150_000,
+    **fields: Any,
+) -> Case:
+    """Return a run of sites that meet at a bootstrap node, which could relay."""
+    rounds = len(sites[0].rates)
+    return unattended_case(
+        tuple(site.seconds for site in sites),
+        tuple(Link(site.rates[0], delay=site.delay, drift=site.rates) for site in sites),
+        rounds=rounds,
+        settings=settings or {},
+        task="noise",
+        values=model_bytes // 4,
+        has_node=True,
+        link_lag=rounds,
+        start_gap=(0, 0.2),
+        is_strict=True,
+        longest_run=LONGEST_RUN,
+        **fields,
+    )
 
-    Attributes:
-        settings: further keys for all sites.
-        planted_wait: as for ``plant_idle_wait``, to show that the checks notice it.
-    """
 
-    sites: tuple[HealthySite, ...]
-    settings: dict[str, Any] = field(default_factory=dict)
-    model_bytes: int = 150_000
-    planted_wait: float = 0.0
-    seed: int = 0
-
-    @property
-    def rounds(self) -> int:
-        return len(self.sites[0].rates)
-
-    @property
-    def deadline(self) -> float | None:
-        return self.settings.get("bittorrent.timeout")
-
-
-def draw_healthy_case(seed: int, sizes: Sequence[int] = range(2, 13)) -> HealthyCase:
+def draw_healthy_case(seed: int, sizes: Sequence[int] = range(2, 13)) -> Case:
     """Return the case of a seed. Large swarms and long trainings are rare, since they take long."""
     rng = random.Random(f"healthy {seed}")
     [count] = rng.choices(sizes, [max(4, size) ** -3 for size in sizes])
@@ -89,5 +81,5 @@ def draw_healthy_case(seed: int, sizes: Sequence[int] = range(2, 13)) -> Healthy
         own_drift = [draw_spread(rng, 1, DRIFT) for _ in range(rounds)]
         rates = tuple(rate * each for each in (common_drift if drift_together else own_drift))
         training = draw_spread(rng, longest / 5, longest)
-        sites.append(HealthySite(training, rates, longest_delay * rng.uniform(0.7, 1)))
-    return HealthyCase(tuple(sites), settings, model_bytes, seed=seed)
+        sites.append(Training(training, rates, longest_delay * rng.uniform(0.7, 1)))
+    return healthy_case(tuple(sites), settings, model_bytes, seed=seed)

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import argparse
 import sys
-from dataclasses import replace
 from statistics import fmean
 
-from tests.virtual.cases import draw_slowdowns
-from tests.virtual.learning_cases import LearningCase, draw_learning_case
+from tests.virtual.cases import Case, draw_slowdowns, with_min_work
+from tests.virtual.learning_cases import draw_learning_case, model_bytes, with_slowdowns
+from tests.virtual.machine_options import add_machine_options
 from tests.virtual.runner import open_runner
-from tests.virtual.stepwise import add_machine_options, with_min_work
 
 LEAST_REFERENCE = 20  # percent; below it, even the reference has hardly learned the rare digits
 MEAN_RARE_LOSS = 5  # points
@@ -51,24 +50,24 @@ def main() -> int:
         for seed in range(options.seed, options.seed + options.seeds):
             case = with_min_work(draw_learning_case(seed), options.min_work)
             if options.unequal or options.min_work < 1:
-                case = replace(case, slowdowns=tuple(draw_slowdowns(seed, len(case.links))))
+                case = with_slowdowns(case, draw_slowdowns(seed, len(case.links)))
             outcome = run(case)
             if options.log:
                 print(case, *outcome.log, sep="\n")
             print(describe(case, outcome.figures), *outcome.problems, sep="\n  ", flush=True)
             has_problems |= bool(outcome.problems)
-            if outcome.figures:
+            if "swarm rare" in outcome.figures:
                 results[seed] = outcome.figures
     return 0 if results and _print_verdict(results) and not has_problems else 1
 
 
-def describe(case: LearningCase, figures: Figures) -> str:
+def describe(case: Case, figures: Figures) -> str:
     """Return a row of the table."""
     row = (
-        f"{case.seed:<6}{len(case.links):<7}{case.model_bytes // 1000:<6}{case.deadline:<10}"
-        f"{case.training:<10}{case.label:<16}"
+        f"{case.seed:<6}{len(case.links):<7}{model_bytes(case.width) // 1000:<6}"
+        f"{case.deadline:<10}{min(case.trainings):<10.1f}{case.label:<16}"
     )
-    if not figures:
+    if "swarm rare" not in figures:
         return row
     for digits in ("rare", "others"):
         for run in ("swarm", "dropping", "undisturbed"):

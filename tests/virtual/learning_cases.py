@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-import math
 import random
-from dataclasses import dataclass, field
+from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
+from tests.virtual.cases import FAST, KBIT, Case, Link, unattended_case
+
 ROUNDS = 20
-KBIT = 125  # bytes per second
-FAST = 20_000 * KBIT
+STEPS = 10  # in a round
 LEAST_SHARE = 0.04  # of every update, which a link must carry in a round for its site to take part
 USUAL_SECONDS = 20  # stand for the deadline when the links of a run without one are drawn
 DEVICE_SHARE = 0.2  # of the seeds
@@ -22,67 +23,39 @@ ROUTES = {
 }
 
 
-@dataclass(frozen=True)
-class Link:
-    """A site's link.
+def learning_case(
+    links: tuple[Link, ...], *, training: float = 2.0, first_training: float = 0.0, **fields: Any
+) -> Case:
+    """Return a run in which the sites learn digits.
 
-    Attributes:
-        rate: bytes per second of the downlink.
-        cut_rate: the same in the rounds of ``cut``.
-        downlink_factor: how many times as fast as the uplink the downlink is.
-    """
-
-    rate: float = FAST
-    cut: tuple[int, ...] = ()
-    cut_rate: float = 0.0
-    downlink_factor: float = 1.0
-
-    def rate_in(self, round: int) -> float:
-        return self.cut_rate if round in self.cut else self.rate
-
-
-@dataclass(frozen=True)
-class LearningCase:
-    """A run.
-
-    Attributes:
-        links: one for each site.
-        rare_sites: so many sites, the last ones, alone have the digits 8 and 9. With 0, all sites
-            have alike data.
-        width: of the model's two hidden layers.
-        training: seconds of each site's training.
+    Args:
+        training: the seconds of each site's training.
         first_training: those of the first site, if it is slower.
-        slowdowns: a factor for each site's seconds, if the machines are unequal.
-        settings: keys for all sites, beside ``federate.mode: auto``.
-        false_downlink: the bytes per second that site 1 claims for its downlink, if it lies.
-        label: describes how the links were drawn.
     """
+    usual = unattended_case(
+        (max(training, first_training), *[training] * (len(links) - 1)),
+        tuple(replace(link, is_slow=link.rate < FAST) for link in links),
+        rounds=ROUNDS,
+        task="digits",
+        steps=STEPS,
+        leaves_when_alone=True,
+        is_strict=True,
+        longest_run=4000,
+    )
+    return replace(usual, **fields)
 
-    links: tuple[Link, ...]
-    rare_sites: int = 1
-    width: int = 128
-    training: float = 2.0
-    first_training: float = 0.0
-    settings: dict[str, Any] = field(default_factory=dict)
-    rounds: int = ROUNDS
-    false_downlink: int = 0
-    seed: int = 0
-    label: str = ""
-    slowdowns: tuple[float, ...] = ()
 
-    @property
-    def model_bytes(self) -> int:
-        return model_bytes(self.width)
+def with_slowdowns(case: Case, factors: Sequence[float]) -> Case:
+    """Return a case in which each site's training takes so many times as long."""
+    trainings = tuple(each * factor for each, factor in zip(case.trainings, factors, strict=True))
+    return replace(case, trainings=trainings, longest_run=case.longest_run * max(factors))
 
-    @property
-    def deadline(self) -> float:
-        return self.settings.get("bittorrent.timeout", math.inf)
 
-    def can_take_part(self, site: int, round: int) -> bool:
-        """Whether a site's link can carry ``LEAST_SHARE`` of every update by the deadline."""
-        link = self.links[site]
-        updates = max(len(self.links) - 1, link.downlink_factor)
-        return LEAST_SHARE * self.model_bytes * updates <= link.rate_in(round) * self.deadline
+def can_take_part(case: Case, site: int, round: int) -> bool:
+    """Whether a site's link can carry ``LEAST_SHARE`` of every update by the deadline."""
+    link = case.links[site]
+    updates = max(len(case.links) - 1, link.downlink_factor)
+    return LEAST_SHARE * model_bytes(case.width) * updates <= link.rate_in(round) * case.deadline
 
 
 def model_bytes(width: int) -> int:
@@ -90,14 +63,14 @@ def model_bytes(width: int) -> int:
     return 4 * (width * width + 76 * width + 10)
 
 
-def draw_learning_case(seed: int) -> LearningCase:
+def draw_learning_case(seed: int) -> Case:
     """Return the case of a seed."""
     if (device_rng := random.Random(f"device {seed}")).random() < DEVICE_SHARE:
         return _draw_device_case(device_rng, seed)
     return draw_slow_links_case(seed)
 
 
-def draw_slow_links_case(seed: int) -> LearningCase:
+def draw_slow_links_case(seed: int) -> Case:
     """Return a case on any route, in which some or all links are slow."""
     rng = random.Random(f"learning {seed}")
     sizes = range(4, 11)
@@ -113,10 +86,10 @@ def draw_slow_links_case(seed: int) -> LearningCase:
     else:
         slow = [_draw_link(rng, needed, _draw_cut(rng, pattern)) for _ in range(rare_sites)]
         links = [Link()] * (sites - rare_sites) + slow
-    return LearningCase(
+    return learning_case(
         tuple(links),
-        rare_sites,
-        width,
+        rare_sites=rare_sites,
+        width=width,
         training=round(2 * 30 ** (rng.random() ** 2), 1),  # up to a minute; long ones take long
         settings=ROUTES[route] | ({"bittorrent.timeout": deadline} if deadline else {}),
         seed=seed,
@@ -124,12 +97,12 @@ def draw_slow_links_case(seed: int) -> LearningCase:
     )
 
 
-def _draw_device_case(rng: random.Random, seed: int) -> LearningCase:
+def _draw_device_case(rng: random.Random, seed: int) -> Case:
     """Draw a run in the mode reduce, in which a device needs seconds to send 4 % of its update."""
     deadline = rng.choice((20, 30, None, None))
     pattern = rng.choice(("once", "always"))
     device = Link(512 * KBIT, _draw_cut(rng, pattern), 128 * KBIT, downlink_factor=4)
-    return LearningCase(
+    return learning_case(
         (*[Link()] * rng.choice((3, 4, 5)), device),
         width=round(_draw_between(rng, 400, 670)),
         settings={"bittorrent.timeout": deadline} if deadline else {},

@@ -11,11 +11,11 @@ from typing import NamedTuple
 
 import numpy as np
 
-from tests.virtual.learning_cases import LearningCase
+from tests.virtual.cases import Case
+from tests.virtual.learning_cases import STEPS
 
 FIRST_RARE = 8  # this digit and the next are the rare ones
 TRAINING_SAMPLES = 1200
-STEPS = 10  # in a round
 BATCH = 32
 LEARNING_RATE = 0.2
 JUDGED_ROUNDS = 5  # the last ones
@@ -31,10 +31,10 @@ class Scores(NamedTuple):
     others: float
 
 
-class Task:
+class Digits:
     """The data of a case's sites. A site draws the same batches in a round, whatever its model."""
 
-    def __init__(self, case: LearningCase) -> None:
+    def __init__(self, case: Case) -> None:
         # Importing sklearn would take longer than a short run.
         folder = Path(find_spec("sklearn").origin).parent
         table = np.loadtxt(folder / "datasets/data/digits.csv.gz", np.float32, delimiter=",")
@@ -42,14 +42,17 @@ class Task:
         self._case = case
         self._images = table[:, :64] / 16
         self._labels = table[:, 64].astype(int)
-        sites = len(case.links)
+        sites = len(case.trainings)
         labels = self._labels[:TRAINING_SAMPLES]
         owners = np.arange(TRAINING_SAMPLES) % sites
         if case.rare_sites:
             owners = np.where(labels >= FIRST_RARE, sites - 1 - labels % case.rare_sites, owners)
         self.samples = [np.flatnonzero(owners == site) for site in range(sites)]
 
-    def start_weights(self) -> Weights:
+    def samples_of(self, site: int) -> int:
+        return len(self.samples[site])
+
+    def start_weights(self, site: int = 0) -> Weights:
         """Return random weights, drawn as ``torch.nn.Linear`` does."""
         rng = np.random.default_rng(self._case.seed)
         weights = {}
@@ -93,7 +96,7 @@ class Task:
         weights = self.start_weights()
         scores = []
         for round in range(1, case.rounds + 1):
-            sites = [site for site in range(len(case.links)) if counts(site, round)]
+            sites = [site for site in range(len(case.trainings)) if counts(site, round)]
             total = sum(len(self.samples[site]) for site in sites)
             updates = [(len(self.samples[n]) / total, self.train(weights, n, round)) for n in sites]
             if updates:

@@ -6,6 +6,8 @@ from collections.abc import Collection, Iterator, Mapping
 
 import numpy as np
 
+from tests.virtual.cases import Case
+
 TENSORS = ("a", "b")
 STEP = 0.01  # what a training adds to its values
 TOLERANCE = 0.002  # of a share; secure sums round
@@ -26,29 +28,39 @@ class Ledger:
 
     Attributes:
         trainers: the sites that have begun to train each round.
-        has_layers: whether `auto` has rounded values for a link that seemed slow.
     """
 
-    def __init__(self, sites: int, rounds: int, values: int, momentum: float) -> None:
-        self._momentum = momentum
-        self.trainers: dict[int, set[int]] = {round: set() for round in range(1, rounds + 1)}
-        self.has_layers = False
+    def __init__(self, case: Case) -> None:
+        self._case = case
+        self._sites = len(case.trainings)
+        self._rounds = case.rounds
+        self.trainers: dict[int, set[int]] = {round: set() for round in range(1, case.rounds + 1)}
         self._work: dict[int, dict[int, float]] = {round: {} for round in self.trainers}
-        self._sites, self._rounds, self._values = sites, rounds, values
+
+    def samples_of(self, site: int) -> int:
+        return samples_of(site)
 
     def start_weights(self, site: int) -> dict[str, np.ndarray]:
-        rng = np.random.default_rng(site)
-        return {name: rng.random(self._values, np.float32) for name in TENSORS}
+        if self._case.task == "ledger from zero":
+            return {name: np.zeros(self._case.values, np.float32) for name in TENSORS}
+        rng = np.random.default_rng(0 if self._case.uses_init else site)
+        return {name: rng.random(self._case.values, np.float32) for name in TENSORS}
 
-    def train(
-        self, weights: Weights, site: int, round: int, parts: float = 1
-    ) -> dict[str, np.ndarray]:
-        """Return a copy of the weights after one of so many parts of a training."""
+    def train(self, start: Weights, site: int, round: int, steps: int) -> dict[str, np.ndarray]:
+        """Return a copy of the weights after so many steps of a training."""
         self.trainers[round].add(site)
-        trained = {name: weights[name].copy() for name in TENSORS}
+        # A codec could round the marks of a few steps away.
+        parts = 1 if self._case.task == "ledger from zero" else self._case.steps / steps
+        trained = {name: start[name].copy() for name in TENSORS}
         for values in trained.values():
             values[self._places(site, round)] += STEP / parts
         return trained
+
+    def change_of(self, site: int, round: int) -> dict[str, np.ndarray]:
+        """Return what a whole training adds to the weights."""
+        change = np.zeros(self._case.values)
+        change[self._places(site, round)] = STEP
+        return dict.fromkeys(TENSORS, change)
 
     def note_short_round(self, site: int, round: int, share: float) -> None:
         """Record that a site has ended a round after this share of its steps."""
@@ -60,6 +72,7 @@ class Ledger:
         round: int,
         excused: Collection[int] = (),
         lost: Collection[int] = (),
+        has_layers: bool = False,
     ) -> Iterator[str]:
         """Describe where a model differs from FedAvg in the trainings of a round.
 
@@ -67,17 +80,19 @@ class Ledger:
             excused: sites that may be missing, which raises the shares of the others. A training
                 of an earlier round may also count in this one, which lowers them.
             lost: rounds without an average, which take no outer step.
+            has_layers: whether `auto` has rounded values for a link that seemed slow.
         """
         change = self._change(final)
         later_steps = sum(later not in lost for later in range(round + 1, self._rounds + 1))
-        change /= sum(self._momentum**power for power in range(later_steps + 2))
+        change /= sum(self._case.momentum**power for power in range(later_steps + 2))
         trainers = self.trainers[round]
+        weight_of = (lambda site: 1) if self._case.has_noise else samples_of
         for site in sorted(set(range(self._sites)) - set(excused)):
             least = most = 0.0
             if site in trainers:
-                own = samples_of(site)
-                least = own / sum(map(samples_of, trainers | set(excused)))
-                most = own / sum(map(samples_of, trainers - set(excused)))
+                own = weight_of(site)
+                least = own / sum(map(weight_of, trainers | set(excused)))
+                most = own / sum(map(weight_of, trainers - set(excused)))
                 # A short round has less training, and may have more weight. After a restart, either
                 # attempt may count.
                 work = self._work[round]
@@ -85,7 +100,9 @@ class Ledger:
                 least *= work.get(site, 1) * others_work**0.5
                 most /= work.get(site, 1) ** 0.5
             shares, tolerance = change[:, self._places(site, round)] / STEP, TOLERANCE
-            if self.has_layers:
+            if self._case.has_noise:
+                shares, tolerance = shares.mean(), 5 * TOLERANCE
+            elif has_layers:
                 shares, tolerance = shares.mean(), LAYER_BIAS + 4 * shares.std() / shares.size**0.5
             if not least - tolerance <= shares.min() <= shares.max() <= most + tolerance:
                 yield (

@@ -6,37 +6,44 @@ Real peers with ``attach`` and a deadline learn scikit-learn's digits on virtual
 from __future__ import annotations
 
 import argparse
-from dataclasses import dataclass
 from itertools import product
 from statistics import fmean
+
+from tests.virtual.cases import Case, Link, unattended_case
+from tests.virtual.runner import open_runner
 
 MISSED_SHARES = (0.0, 0.3)
 
 
-@dataclass(frozen=True)
-class MissedRoundsCase:
-    """A run of ``StallingSwarm``.
+def missed_rounds_case(missed_share: float, has_schedule: bool, seed: int) -> Case:
+    """Return a run of ``stalling_loop.py``.
 
-    Attributes:
+    Args:
         missed_share: the chance that a site stalls beyond the deadline in a round.
         has_schedule: whether the rate falls from twice the constant rate to zero, along a cosine.
     """
-
-    missed_share: float
-    has_schedule: bool
-    seed: int
+    return unattended_case(
+        (10.0,) * 4,
+        (Link(delay=0.015),) * 4,
+        rounds=32,
+        settings={"bittorrent.timeout": 5.0},
+        task="noise",  # which the program does not use
+        program="falling rate" if has_schedule else "constant rate",
+        steps=15,
+        stalled_share=missed_share,
+        seed=seed,
+    )
 
 
 def main() -> None:
     """Print the accuracy of the final model, for each seed and in the mean."""
-    from tests.virtual.runner import open_runner  # which imports the case
-
     parser = argparse.ArgumentParser("python -m tests.virtual.missed_rounds", description=__doc__)
     parser.add_argument("--seeds", type=int, default=6, help="how many to run (default: 6)")
     seeds = range(parser.parse_args().seeds)
     with open_runner() as run:
         for share, has_schedule in product(MISSED_SHARES, (False, True)):
-            figures = [run(MissedRoundsCase(share, has_schedule, seed)).figures for seed in seeds]
+            cases = (missed_rounds_case(share, has_schedule, seed) for seed in seeds)
+            figures = [run(case).figures for case in cases]
             accuracies = [each["accuracy"] for each in figures]
             print(
                 f"stalls in {share:.0%} of the rounds, {'cosine' if has_schedule else 'constant'}: "

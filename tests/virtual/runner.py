@@ -17,15 +17,11 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
-from typing import NoReturn, get_args
+from typing import NoReturn
 
 import msgspec
 
 from tests.virtual.cases import Case, Outcome
-from tests.virtual.healthy_cases import HealthyCase
-from tests.virtual.learning_cases import LearningCase
-from tests.virtual.missed_rounds import MissedRoundsCase
-from tests.virtual.scene_cases import Scene
 
 ROOT = Path(__file__).resolve().parents[2]
 ENVIRONMENT = {"PYTHONHASHSEED": "0", "P2PFL_TORRENT_KERNELS": "off", "OPENBLAS_NUM_THREADS": "1"}
@@ -36,12 +32,10 @@ if CPU_INFO.exists() and " avx2 " in CPU_INFO.read_text():
 MEMORY_DISK = "/dev/shm"  # where SQLite need not wait for a disk
 CPU_LIMIT = 100  # seconds for a case; a peer may be in an endless loop
 LONG_CPU_LIMIT = 400
-AnyCase = Case | HealthyCase | LearningCase | Scene | MissedRoundsCase
-KINDS = {kind.__name__: kind for kind in get_args(AnyCase)}
 
 
 @contextmanager
-def open_runner(*program: str) -> Iterator[Callable[[AnyCase], Outcome]]:
+def open_runner(*program: str) -> Iterator[Callable[[Case], Outcome]]:
     """Yield a function that runs a case; ``program`` is a module that calls ``serve``, if any."""
     with subprocess.Popen(
         [sys.executable, "-m", *(program or ["tests.virtual.runner"])],
@@ -51,8 +45,8 @@ def open_runner(*program: str) -> Iterator[Callable[[AnyCase], Outcome]]:
         stdout=subprocess.PIPE,
     ) as server:
 
-        def run(case: AnyCase) -> Outcome:
-            server.stdin.write(msgspec.json.encode((type(case).__name__, case)) + b"\n")
+        def run(case: Case) -> Outcome:
+            server.stdin.write(msgspec.json.encode(case) + b"\n")
             server.stdin.flush()
             return msgspec.json.decode(server.stdout.readline(), type=Outcome)
 
@@ -75,13 +69,9 @@ def serve(prepare: Callable[[], None] = lambda: None) -> None:
     with _in_new_folder():
         write_files("--site=a", "--site=b")  # imports its modules once for all forks
     for line in sys.stdin:
-        kind, fields = msgspec.json.decode(line)
-        case = msgspec.convert(fields, KINDS[kind])
-        if isinstance(case, Case):
-            load_program(case)
-        elif isinstance(case, MissedRoundsCase):
-            import tests.virtual.stalling_swarm  # noqa: F401 - torch, once for all forks
-        else:
+        case = msgspec.json.decode(line, type=Case)
+        load_program(case)
+        if _is_long(case):
             _install_kernels()
         with _in_new_folder():
             if (child := os.fork()) == 0:
@@ -89,6 +79,10 @@ def serve(prepare: Callable[[], None] = lambda: None) -> None:
                 _run_and_exit(case)
             if code := os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]):
                 _answer(Outcome([f"the run has ended with exit code {code}"], [], [], 0, 0, ""))
+
+
+def _is_long(case: Case) -> bool:
+    return not case.task.startswith("ledger")
 
 
 @cache
@@ -110,45 +104,25 @@ def _in_new_folder() -> Iterator[None]:
         os.chdir(ROOT)
 
 
-def _run_and_exit(case: AnyCase) -> NoReturn:
+def _run_and_exit(case: Case) -> NoReturn:
     import trio
 
     from tests.virtual import world
-    from tests.virtual.cut_swarm import CutSwarm
-    from tests.virtual.deadline_swarm import DeadlineSwarm
-    from tests.virtual.healthy_swarm import HealthySwarm
-    from tests.virtual.learning_swarm import LearningSwarm
-    from tests.virtual.scene_swarm import SceneSwarm
     from tests.virtual.swarm import Swarm
 
     async def run() -> None:
         world.begin(case.seed)
-        if isinstance(case, Case):
-            world.timeline.held_share = case.held_share
+        world.timeline.held_share = case.held_share
         async with trio.open_nursery() as nursery:
             try:
-                if isinstance(case, Scene):
-                    swarm = SceneSwarm(case, nursery)
-                elif isinstance(case, MissedRoundsCase):
-                    from tests.virtual.stalling_swarm import StallingSwarm
-
-                    swarm = StallingSwarm(case)
-                elif isinstance(case, LearningCase):
-                    swarm = LearningSwarm(case)
-                elif isinstance(case, HealthyCase):
-                    swarm = HealthySwarm(case, nursery)
-                elif case.cut is not None:
-                    swarm = CutSwarm(case, nursery)
-                else:
-                    swarm = DeadlineSwarm(case) if case.slow_links else Swarm(case, nursery)
-                _answer(await swarm.run())
+                _answer(await Swarm(case, nursery).run())
                 os._exit(0)
             finally:
                 traceback.print_exc()
                 os._exit(1)
 
     try:
-        limit = CPU_LIMIT if isinstance(case, Case) else LONG_CPU_LIMIT
+        limit = LONG_CPU_LIMIT if _is_long(case) else CPU_LIMIT
         resource.setrlimit(resource.RLIMIT_CPU, (limit, limit))
         trio.run(run, clock=world.timeline)
     finally:

@@ -7,27 +7,28 @@ from itertools import pairwise
 
 import numpy as np
 
-from tests.virtual.learning_cases import LearningCase
-from tests.virtual.learning_task import STEPS, Scores, Task, Weights
+from tests.virtual.cases import Case
+from tests.virtual.learning_cases import STEPS
+from tests.virtual.learning_task import Digits, Scores, Weights
 from tests.virtual.ledger import STEP
 
 COLUMNS = 13  # of each matrix; a prime, so that a site and round get values in all of them
 
 
-class MarkedTask:
-    """Adds columns to each matrix of a ``Task``, which the network does not use.
+class MarkedDigits:
+    """Adds columns to each matrix of ``Digits``, which the network does not use.
 
     As in ``Ledger``, each site and round have their own values in these columns, the *marks*. They
     are in every chunk, so they share the fate of the real weights.
     """
 
-    def __init__(self, case: LearningCase) -> None:
-        self._task = Task(case)
+    def __init__(self, case: Case) -> None:
+        self._task = Digits(case)
         self._sites = len(case.links)
         self._period = self._sites * case.rounds
-        self.samples = self._task.samples
+        self.samples_of = self._task.samples_of
 
-    def start_weights(self) -> Weights:
+    def start_weights(self, site: int = 0) -> Weights:
         weights = self._task.start_weights()
         rows = sum(len(each) for each in weights.values() if each.ndim == 2)
         return _joined(weights, np.zeros(rows * COLUMNS, np.float32))
@@ -72,7 +73,7 @@ class MarkedTask:
         return STEP * self._count([site]) / self._count(range(self._sites))
 
     def _count(self, sites: Collection[int]) -> int:
-        return sum(len(self.samples[site]) for site in sites)
+        return sum(map(self.samples_of, sites))
 
     def _places(self, site: int, round: int) -> slice:
         return slice((round - 1) * self._sites + site, None, self._period)

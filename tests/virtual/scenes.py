@@ -48,7 +48,8 @@ def main() -> int:
 
 def _describe(name: str, outcome: Outcome) -> str:
     verdict = "FAILED" if outcome.problems else "passed"
-    figures = (f"{key} {value:{FORMATS[key]}}" for key, value in outcome.figures.items())
+    shown = (key for key in FORMATS if key in outcome.figures)
+    figures = (f"{key} {outcome.figures[key]:{FORMATS[key]}}" for key in shown)
     return "\n  ".join([f"{verdict}; {name}: {', '.join(figures)}", *outcome.problems])
 
 

@@ -1,8 +1,9 @@
-"""One site: its machine, what its program prints, and what faults do to them."""
+"""One site: its machine, what its program does and prints, and what faults do to them."""
 
 from __future__ import annotations
 
 import json
+import math
 import re
 import shutil
 import traceback
@@ -10,8 +11,9 @@ from collections.abc import Callable, Collection, Set
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
+import numpy as np
 import trio
 
 from p2pfl_torrent import PeerConfig, PeerStoppedError
@@ -23,16 +25,20 @@ from p2pfl_torrent.peer.peer_runner import PeerRunner
 from p2pfl_torrent.runlog.history.own_site import OwnSite
 from simulation.wait_watch import Terminal, WaitEvent, WaitWatch
 from tests.virtual import threads
-from tests.virtual.cases import FOR_GOOD, PAUSES, Case, Fault
+from tests.virtual.cases import FOR_GOOD, PAUSES, Case, Fault, Link
 from tests.virtual.disks import State, write_state
-from tests.virtual.ledger import TENSORS, Ledger, Weights
+from tests.virtual.exchanges import Exchange, Model, RouteFacts
+from tests.virtual.ledger import Ledger, Weights
 from tests.virtual.network import Machine
+from tests.virtual.tasks import Task
 from tests.virtual.timeline import PROCESS, Process
 from tests.virtual.world import network, timeline
 
-STEPS = 4  # of a training
+JAMMED_RATE = 300  # bytes per second; enough for signs of life
 CHECK_BOOTSTRAP = "that the peer there is running"
 START_ALL = "start all sites again"  # what a site prints that ends for lack of members
+
+Event = TypeVar("Event")
 
 
 class ProgramError(Exception):
@@ -68,6 +74,14 @@ class Site:
         is_gone: whether a fault has ended the site for good, or is about to.
         has_gone_on: whether its user has ever created ``go-on``.
         errors: what the library has raised.
+        exchanges: the calls of ``exchange`` that have returned.
+        trained: the rounds whose training it has ended.
+        route: what it has decided and led.
+        is_lost: whether it has ended a round alone, and then left the run.
+        slow_since: when its link has become slow; infinite if it has not.
+        fast_since: when its link has stopped being slow; infinite while it is.
+        costs: the bytes and writes of its sockets, and the seconds without training, by phase.
+        figures: what its program has measured.
     """
 
     config: PeerConfig
@@ -78,7 +92,7 @@ class Site:
         self,
         number: int,
         case: Case,
-        ledger: Ledger,
+        task: Task,
         waits: WaitWatch,
         make_program: Callable[[Site], Program],
         on_phase: Callable[[], None],
@@ -86,12 +100,21 @@ class Site:
         self.number = number
         self.name = f"s{number}"
         self.case = case
-        self.ledger = ledger
-        self.step_seconds = case.trainings[number] / STEPS
+        self.task = task
+        self.step_seconds = case.trainings[number] / case.steps
         self.state_dir = Path(f"state-{self.name}")
         self.id = identity_of(self.state_dir)
-        link = (case.rate * timeline.rng.uniform(1, 4), timeline.rng.uniform(0.001, 0.03))
-        self.machine = network.add(Machine(f"198.18.{number}.1", *link, number in case.hidden))
+        self.link = link = case.links[number] if case.links else _draw_link(case.rate)
+        ip = f"198.18.{number}.1"
+        self.machine = Machine(
+            ip, link.rate, link.delay, number in case.hidden, link.downlink_factor
+        )
+        network.add(self.machine)
+        self.slow_since = math.inf
+        self.fast_since = 0.0
+        self._link_round = -1
+        self._is_jammed = False
+        self.set_link_round(0)
         self.phase = "ended"
         self.changed_at = 0.0
         self.round = 0
@@ -99,22 +122,26 @@ class Site:
         self.history: list[tuple[float, object]] = []
         self.printed: list[str] = []
         self.checkpoint: tuple[int, Weights] | None = None
-        self.final: Weights | None = None
+        self.final: Model | None = None
         self.sums: list[tuple[int, int]] = []
         self.suffered: list[tuple[Fault, int]] = []
         self.is_gone = False
         self.has_gone_on = False
         self.lost_secrets: set[int] = set()
         self.errors: list[str] = []
+        self.exchanges: list[Exchange] = []
+        self.trained: set[int] = set()
+        self.route = RouteFacts()
+        self.is_lost = False
+        self.costs: dict[str, np.ndarray] = {}
+        self.figures: dict[str, float] = {}
+        self._training_seconds = 0.0
         self._state_after_cut: State | None = None
         self._waits = waits
         self._make_program = make_program
         self._on_phase = on_phase
 
     # --- called by the program ---------------------------------------------------------------
-
-    def start_weights(self) -> Weights:
-        return self.ledger.start_weights(0 if self.case.uses_init else self.number)
 
     def observe(self, peer: PeerRunner) -> PeerRunner:
         """Follow the events of the program's peer, and return it."""
@@ -125,6 +152,7 @@ class Site:
         async def join_and_follow(*arguments: Any) -> Any:
             other_swarm = await join(*arguments)
             self._follow_short_rounds(peer.member)
+            self._follow_exchanges(peer.member)
             return other_swarm
 
         peer._join = join_and_follow
@@ -135,16 +163,46 @@ class Site:
 
         def note_if_due() -> bool:
             if is_due := check_due():
-                self.ledger.note_short_round(
-                    self.number, self.round, member.work.steps.done / STEPS
-                )
+                if isinstance(self.task, Ledger):
+                    share = member.work.steps.done / self.case.steps
+                    self.task.note_short_round(self.number, self.round, share)
                 if self.case.program != "rounds":  # which enters that phase itself
                     threads.call(self.enter, "waiting")
             return is_due
 
         member.check_due = note_if_due
 
+    def _follow_exchanges(self, member: SwarmMember) -> None:
+        exchange = member.exchange
+
+        async def exchange_and_note(arrays: Weights, *arguments: Any) -> Any:
+            round = self.round
+            began_at = timeline.now
+            self.trained.add(round)
+            neighbours = {each.peer for each in member.statistics().neighbours}
+            result = await exchange(arrays, *arguments)
+            model = Model.of(result.weights or arrays)
+            average = Model.of(result.aggregate) if result.aggregate else model
+            call = Exchange(
+                round, began_at, timeline.now, result.report, model, average, neighbours
+            )
+            self.exchanges.append(call)
+            self._note_costs(f"round {round}")
+            return result
+
+        member.exchange = exchange_and_note
+
+    def _note_costs(self, phase: str) -> None:
+        """Charge a phase with all costs since the previous one."""
+        seconds = timeline.now - self._training_seconds
+        totals = np.array([self.machine.bytes_written, self.machine.writes, seconds])
+        self.costs[phase] = self.costs.get(phase, 0) + totals - sum(self.costs.values())
+
     def enter(self, phase: str) -> None:
+        if self.phase == "training":
+            self._training_seconds += timeline.now - self.changed_at
+        elif self.phase in ("joining", "leaving"):
+            self._note_costs(self.phase)
         self.phase = phase
         self.changed_at = timeline.now
         self.note(f"PROGRAM: {phase}, round {self.round}")
@@ -154,8 +212,9 @@ class Site:
     def note(self, what: object) -> None:
         self.history.append((timeline.now, what))
         if isinstance(what, events.RoundFinished):
-            self.ledger.has_layers |= what.report.is_exact is False and not self.case.is_secure
             self._waits.record_change()  # a schedule may begin the next exchange in the same call
+        elif isinstance(what, events.RoundClosed) and self.case.task == "ledger from zero":
+            self.route.note_closed(what.round, self.peer.member, self.id)
         elif isinstance(what, events.Joined) and what.peer != self.id:
             self._waits.terminals[what.peer] = replace(self._waits.terminals[self.id])
             self.id = what.peer
@@ -164,6 +223,50 @@ class Site:
         elif isinstance(what, WaitEvent) and (lines := _lines_of(what)):
             self.printed += lines
             self._waits.record_event(self.id, what)
+
+    # --- what has happened -------------------------------------------------------------------
+
+    @property
+    def shared_exchanges(self) -> list[Exchange]:
+        """The calls of ``exchange`` except those that it has ended alone."""
+        return [call for call in self.exchanges if not call.report.solo]
+
+    def events(self, *kinds: type[Event]) -> list[tuple[float, Event]]:
+        """Return its events of some kinds, with their times."""
+        return [(when, event) for when, event in self.history if isinstance(event, kinds)]
+
+    def warnings(self, topic: str) -> list[str]:
+        """Return the messages of the peer's warnings on a topic."""
+        issued = self.events(events.WarningIssued)
+        return [warning.message for _, warning in issued if warning.topic == topic]
+
+    # --- its link ----------------------------------------------------------------------------
+
+    def set_link_round(self, round: int) -> None:
+        """Give its link the rate of a round, unless it has had that of a later one."""
+        if round <= self._link_round:
+            return
+        self._link_round = round
+        self._set_rates()
+        host = self.machine.host
+        if self.link.is_slow or self.link.is_cut_in(round):
+            self.slow_since = min(self.slow_since, timeline.now)
+            self.fast_since = math.inf
+        else:  # queued bytes keep the old rate
+            drained_at = max(timeline.now, host.up.free_at, host.down.free_at)
+            self.fast_since = min(self.fast_since, drained_at)
+
+    def _set_rates(self) -> None:
+        link = self.link
+        self.machine.rate = link.rate_in(self._link_round) / link.downlink_factor
+        if self._is_jammed:
+            self.machine.host.down.rate = JAMMED_RATE
+        elif link.is_cut_upwards:
+            self.machine.host.down.rate = link.rate
+
+    def _jam_downlink(self, is_jammed: bool) -> None:
+        self._is_jammed = is_jammed
+        self._set_rates()
 
     # --- its user and its faults -------------------------------------------------------------
 
@@ -218,7 +321,7 @@ class Site:
             self.note(f"FAULT: {fault.kind} for {fault.seconds} s")
             self._waits.record_change()
             self.is_gone = fault.kind in FOR_GOOD
-            self.machine.is_online = fault.kind not in ("outage", "power cut")
+            self.machine.is_online = fault.kind not in ("outage", "power cut", "sleep")
             await self._disturb_process(fault)
             if self.is_gone:
                 return
@@ -227,6 +330,7 @@ class Site:
             self._waits.record_change()
             self.changed_at = timeline.now
             self.machine.is_online = True
+            self._jam_downlink(False)
             if fault.kind in PAUSES:
                 timeline.thaw(self._process)
             else:
@@ -240,8 +344,10 @@ class Site:
         self.checkpoint = None
 
     async def _disturb_process(self, fault: Fault) -> None:
-        if fault.kind == "freeze":
+        if fault.kind in ("freeze", "sleep"):
             self._process.is_frozen = True
+        elif fault.kind == "jammed downlink":
+            self._jam_downlink(True)
         elif fault.kind in ("interrupt", "error"):
             self._program.stop(KeyboardInterrupt() if fault.kind == "interrupt" else ProgramError())
             await self._ended.wait()
@@ -269,7 +375,7 @@ class Site:
         try:
             weights = await program.run()
             if weights is not None and not (self.is_gone or self.has_printed(START_ALL)):
-                self.final = self.final or {name: weights[name].copy() for name in TENSORS}
+                self.final = self.final or Model.of(weights)
         except Exception as error:  # noqa: BLE001 - reported as a problem of the run
             # Without a state directory, a site knows only the first site, which may be away.
             if not self.config.storage.state_dir and CHECK_BOOTSTRAP in str(error):
@@ -279,6 +385,11 @@ class Site:
             self.note(traceback.format_exc())
         self.enter("ended")
         self._ended.set()
+
+
+def _draw_link(least_rate: float) -> Link:
+    rate = least_rate * timeline.rng.uniform(1, 4)
+    return Link(rate, delay=timeline.rng.uniform(0.001, 0.03))
 
 
 def _lines_of(event: WaitEvent) -> list[str]:

@@ -23,7 +23,7 @@ from p2pfl_torrent.peer.model import program_sensor
 from p2pfl_torrent.peer.peer_runner import PeerRunner
 from tests.virtual import threads
 from tests.virtual.ledger import Weights, samples_of
-from tests.virtual.sites import START_ALL, STEPS, ProgramError, Site
+from tests.virtual.sites import START_ALL, ProgramError, Site
 
 _SITE: ContextVar[Site] = ContextVar("site")
 
@@ -38,19 +38,12 @@ def _show_warning(message: Warning, *_: object) -> None:
     _SITE.get().note(WarningIssued("program", str(message)))
 
 
-class TorchProgram(ABC):
-    """Implements ``sites.Program``. It saves a checkpoint after each step."""
+class BlockingProgram(ABC):
+    """Implements ``sites.Program`` for a program that runs in a thread."""
 
     def __init__(self, site: Site) -> None:
         self._site = site
-        self._step, weights = site.checkpoint or (0, site.start_weights())
-        self._total = STEPS * site.case.rounds
-        self._model = torch.nn.ParameterDict({n: torch.tensor(w) for n, w in weights.items()})
-        # The peer corrects its gradients, but only the ledger may move the weights.
-        self._optimizer = torch.optim.SGD(self._model.parameters(), lr=0.0)
-        self._options = {"config": site.config, "show_progress": False, "on_address": None}
         self._thread = threads.Thread(self._main)
-        self._summed_round = 0
 
     def stop(self, error: BaseException) -> None:
         self._thread.interrupt(error)
@@ -74,6 +67,24 @@ class TorchProgram(ABC):
     def _main(self) -> None:
         """Run the program in its thread."""
 
+    @abstractmethod
+    def _weights(self) -> Weights:
+        """Return a copy of the model's weights."""
+
+
+class TorchProgram(BlockingProgram):
+    """Trains the ledger, and saves a checkpoint after each step."""
+
+    def __init__(self, site: Site) -> None:
+        super().__init__(site)
+        self._step, weights = site.checkpoint or (0, site.task.start_weights(site.number))
+        self._total = self._site.case.steps * site.case.rounds
+        self._model = torch.nn.ParameterDict({n: torch.tensor(w) for n, w in weights.items()})
+        # The peer corrects its gradients, but only the ledger may move the weights.
+        self._optimizer = torch.optim.SGD(self._model.parameters(), lr=0.0)
+        self._options = {"config": site.config, "show_progress": False, "on_address": None}
+        self._summed_round = 0
+
     def _weights(self) -> Weights:
         return {name: each.detach().numpy().copy() for name, each in self._model.items()}
 
@@ -88,18 +99,18 @@ class TorchProgram(ABC):
             site.sums.append((round, total["value"]))
         threads.call(site.enter, "training")
         threads.wait(trio.sleep, site.step_seconds)
-        for name, values in site.ledger.train(self._weights(), site.number, round, STEPS).items():
+        for name, values in site.task.train(self._weights(), site.number, round, 1).items():
             self._model[name].data.copy_(torch.from_numpy(values))
             self._model[name].grad = torch.full(values.shape, 0.001 * site.number)
         self._optimizer.step()
         if site.is_gone:
             return
         self._step += 1
-        if self._step % STEPS == 0:
+        if self._step % self._site.case.steps == 0:
             threads.call(site.enter, "waiting")
         count_step()
         # With overlap, only a checkpoint from between two rounds keeps all training.
-        if self._step % STEPS == 0 or not site.config.federate.overlap:
+        if self._step % self._site.case.steps == 0 or not site.config.federate.overlap:
             site.checkpoint = self._step, self._weights()
 
 
@@ -109,7 +120,7 @@ class AttachedLoop(TorchProgram):
             self._model,
             num_samples=samples_of(self._site.number),
             total_steps=self._total,
-            steps_per_round=STEPS,
+            steps_per_round=self._site.case.steps,
             steps_done=self._step,
             optimizer=self._optimizer,
             **self._options,
@@ -158,7 +169,7 @@ class Trainer(TorchProgram):
         training = Training(
             self._model,
             samples=lambda: None,
-            epoch=STEPS,
+            epoch=self._site.case.steps,
             total=self._total,
             step=self._step,
             skip=self._skip,

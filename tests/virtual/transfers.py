@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable
 
 from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
 from p2pfl_torrent.core.transfer.messages import Piece
+from p2pfl_torrent.overlay.reach.relay_server import RelayServer
 from p2pfl_torrent.overlay.stream import Stream
 from p2pfl_torrent.protocols import piece_protocol, state_protocol
 from p2pfl_torrent.protocols.chunk_protocol import ChunkChannel
@@ -22,15 +23,24 @@ class Transfers:
     """Taps the streams of this process for good. Only weights that have arrived count.
 
     Args:
-        ids: the peer at each IP address.
+        peer_at: returns the peer at an IP address.
+
+    Attributes:
+        circuits: how many the peers have requested from relays.
     """
 
-    def __init__(self, ids: Mapping[str, str]) -> None:
+    def __init__(self, peer_at: Callable[[str], str]) -> None:
         self._spans: list[tuple[float, float]] = []
         self._busy: dict[int, list[tuple[float, float]]] = defaultdict(list)
         self._tap_lanes()
-        self._tap_pieces(ids)
+        self._tap_pieces(peer_at)
         self._tap_downloads()
+        self.circuits = 0
+        self._tap_relays()
+
+    def has_moved_since(self, time: float) -> bool:
+        """Whether any weights have arrived since a time."""
+        return bool(self._spans) and self._spans[-1][1] >= time
 
     def pauses(self, start: float, end: float, lanes: Iterable[Lane] = ()) -> list[float]:
         """Return the seconds of each stretch between two times in which no weights have moved.
@@ -46,6 +56,15 @@ class Transfers:
             start = max(start, arrived_at)
         return pauses
 
+    def _tap_relays(self) -> None:
+        connect = RelayServer._connect
+
+        async def tapped_connect(*arguments):
+            self.circuits += 1
+            return await connect(*arguments)
+
+        RelayServer._connect = tapped_connect
+
     def _tap_lanes(self) -> None:
         occupy = Lane.occupy
 
@@ -56,7 +75,7 @@ class Transfers:
 
         Lane.occupy = tapped_occupy
 
-    def _tap_pieces(self, ids: Mapping[str, str]) -> None:
+    def _tap_pieces(self, peer_at: Callable[[str], str]) -> None:
         sent_at = {}
         send_batch = ChunkChannel.send_batch
         receive = ChunkChannel.receive
@@ -64,13 +83,16 @@ class Transfers:
         async def tapped_send_batch(channel, messages, max_joined):
             for message in messages:
                 if isinstance(message, Piece):
-                    sent_at[ids[PROCESS.get().ip], channel.remote, message.number] = timeline.now
+                    sent_at[peer_at(PROCESS.get().ip), channel.remote, message.number] = (
+                        timeline.now
+                    )
             return await send_batch(channel, messages, max_joined)
 
         async def tapped_receive(channel):
             message, size = await receive(channel)
             if isinstance(message, Piece):
-                began_at = sent_at[channel.remote, ids[PROCESS.get().ip], message.number]
+                key = channel.remote, peer_at(PROCESS.get().ip), message.number
+                began_at = sent_at.get(key, timeline.now)  # a new key is known after joining
                 self._spans.append((began_at, timeline.now))
             return message, size
 

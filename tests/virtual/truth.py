@@ -97,11 +97,11 @@ class Witness:
         from p2pfl_torrent.peer.member.round_reports import RoundReports
         from p2pfl_torrent.peer.node.event_feed import EventFeed
         from testnet.virtual.links import Lane
-        from tests.virtual.scene_task import MarkedTask
+        from tests.virtual.scene_task import MarkedDigits
         from tests.virtual.world import network
 
         _after(Ledger, "train", self._note_training)
-        _after(MarkedTask, "train", self._note_training)
+        _after(MarkedDigits, "train", self._note_training)
         _after(EventFeed, "__init__", self._write_events)
         _after(network, "kill", self._note_kill)
         _after(Lane, "occupy", self._note_segment)

@@ -18,7 +18,7 @@ from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from p2pfl_torrent.peer.peer_runner import PeerRunner
 from testnet.virtual.messages import Close, Connect, Credit, Data
 from tests.peer.swarms import until
-from tests.virtual.checks import ACCUSATIONS
+from tests.virtual.accusations import ACCUSATIONS
 from tests.virtual.network import Machine
 from tests.virtual.plugin import WORLD
 from tests.virtual.timeline import PROCESS, Process

@@ -1,4 +1,4 @@
-"""The tests in this folder use the harnesses in the folder above."""
+"""The tests in this folder use the harness in the folder above."""
 
 from dataclasses import replace
 

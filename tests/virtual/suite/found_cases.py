@@ -1,7 +1,7 @@
 """Cases that seeds have drawn, and that have found a fault. They stay when the drawing changes."""
 
-from tests.virtual.cases import PATIENCE, SHORT_PATIENCE, Case, Fault, SlowLink
-from tests.virtual.deadline_cases import DELTA, TOPK, deadline_case
+from tests.virtual.cases import PATIENCE, SHORT_PATIENCE, Case, Fault
+from tests.virtual.deadline_cases import DELTA, TOPK, SlowLink, deadline_case
 
 SWARM = {"federate.mode": "swarm", PATIENCE: 600}
 

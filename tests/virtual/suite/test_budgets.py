@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import pytest
 
-from tests.virtual.healthy_cases import HealthyCase, HealthySite
+from tests.virtual.healthy_cases import Training, healthy_case
 
 
 class Budget(NamedTuple):
@@ -31,13 +31,15 @@ class Budget(NamedTuple):
 pytestmark = pytest.mark.slow
 SEEDS = range(5)
 ONE_SEED_SLACK = 1.25  # times the budget, since a single run varies more than the mean
-SITE = HealthySite(training=10, rates=(40_000,) * 3)
-DEVICE = HealthySite(training=2, rates=(62_500,) * 3)
+SITE = Training(seconds=10, rates=(40_000,) * 3)
+DEVICE = Training(seconds=2, rates=(62_500,) * 3)
 FLEETS = {
-    "reduce": HealthyCase((SITE,) * 10),
-    "mesh": HealthyCase((SITE,) * 6, {"topology.type": "mesh", "bittorrent.timeout": 30}),
-    "neighbour": HealthyCase((SITE,) * 10, {"federate.mode": "neighbour", "topology.type": "ring"}),
-    "sixteen": HealthyCase((DEVICE,) * 16),
+    "reduce": healthy_case((SITE,) * 10),
+    "mesh": healthy_case((SITE,) * 6, {"topology.type": "mesh", "bittorrent.timeout": 30}),
+    "neighbour": healthy_case(
+        (SITE,) * 10, {"federate.mode": "neighbour", "topology.type": "ring"}
+    ),
+    "sixteen": healthy_case((DEVICE,) * 16),
 }
 BUDGETS = {
     "reduce": Budget(685_000, 1760, 940_000, 44),
@@ -73,8 +75,8 @@ def test_a_fleet_keeps_its_budget(fleet, run):
 
 
 def test_a_small_update_costs_about_one_write_on_each_edge_of_its_way(run):
-    site = HealthySite(training=0.02, rates=(12_500_000,) * 5, delay=0.005)
+    site = Training(seconds=0.02, rates=(12_500_000,) * 5, delay=0.005)
     settings = {"federate.mode": "swarm", "topology.type": "mesh"}
-    outcome = run(HealthyCase((site,) * 20, settings, model_bytes=36_000))
+    outcome = run(healthy_case((site,) * 20, settings, model_bytes=36_000))
     assert not outcome.problems
     assert fmean(outcome.figures[f"round {round} mean_writes"] for round in (3, 4, 5)) <= 45

@@ -1,4 +1,4 @@
-"""A deadline on a ring, tree or mesh keeps its promises; ``deadline_swarm.py`` lists them."""
+"""A deadline on a ring, tree or mesh keeps its promises; ``invariants/deadlines.py`` lists them."""
 
 from __future__ import annotations
 
@@ -7,19 +7,16 @@ from dataclasses import replace
 
 import pytest
 
-from tests.virtual.cases import SlowLink, with_drawn_mode, with_holds, with_slow_machines
+from tests.virtual.cases import with_drawn_mode, with_holds, with_min_work, with_slow_machines
 from tests.virtual.deadline_cases import (
     DELTA,
-    FORKS,
     LAYERS,
-    NOBODY_LOST,
-    ONE_MODEL,
-    SLOW_FOR_GOOD,
     TOPK,
+    SlowLink,
     deadline_case,
     draw_deadline_case,
 )
-from tests.virtual.stepwise import with_min_work
+from tests.virtual.outcome_names import FORKS, NOBODY_LOST, ONE_MODEL, SLOW_FOR_GOOD
 from tests.virtual.suite.found_cases import FOUND_AT_DEADLINES
 
 pytestmark = pytest.mark.slow
@@ -167,7 +164,9 @@ def test_a_slow_site_that_trains_beyond_the_deadline_keeps_the_common_model(pass
     links = (SlowLink(3, 8000, 1, None), SlowLink(2, 2000, 1, 1))
     case = deadline_case(5, links, {**LAYERS, "bittorrent.timeout": 10})
     outcome = passes(replace(case, trainings=(2, 2, 2, 13, 2), rounds=4))
-    merges = dict(re.findall(r"(s\d) ROUND 3: \w+, model (\w+)", "\n".join(outcome.log)))
+    merges = dict(
+        re.findall(r"(s\d) ROUND 3: \w+ after \S+ s, model (\w+)", "\n".join(outcome.log))
+    )
     assert merges["s3"] == merges["s0"]
 
 

@@ -7,9 +7,10 @@ from dataclasses import replace
 
 import pytest
 
-from tests.virtual.cases import Case, SlowLink, with_holds
-from tests.virtual.deadline_cases import FORKS, NOBODY_LOST, deadline_case
+from tests.virtual.cases import with_holds
+from tests.virtual.deadline_cases import SlowLink, deadline_case, slow_links_case
 from tests.virtual.ledger import TENSORS
+from tests.virtual.outcome_names import FORKS, NOBODY_LOST
 
 pytestmark = pytest.mark.slow
 
@@ -19,7 +20,7 @@ REDUCE = {"federate.mode": "reduce"}
 
 def slow_case(settings, kilobytes, kbits):
     """Three rounds with a deadline of 10 s, in which the last of four sites is slow."""
-    return Case(
+    return slow_links_case(
         trainings=(2, 2, 2, 2),
         rounds=3,
         settings={"bittorrent.timeout": 10, **settings},
@@ -30,7 +31,9 @@ def slow_case(settings, kilobytes, kbits):
 
 
 def final_models(outcome):
-    return dict(re.findall(r"(s\d) ROUND \d+: [\w ]+, model (\w+)", "\n".join(outcome.log)))
+    return dict(
+        re.findall(r"(s\d) ROUND \d+: [\w ]+ after \S+ s, model (\w+)", "\n".join(outcome.log))
+    )
 
 
 def last_event_at(outcome, site):

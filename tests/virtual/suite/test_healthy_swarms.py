@@ -1,4 +1,4 @@
-"""A swarm in which nothing fails neither idles nor warns; ``healthy_swarm.py`` has the checks."""
+"""A swarm in which nothing fails neither idles nor warns; ``invariants/health.py`` checks it."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from tests.virtual.healthy_cases import HealthyCase, HealthySite, draw_healthy_case
+from tests.virtual.healthy_cases import Training, draw_healthy_case, healthy_case
 from tests.virtual.unused_deadlines import (
     draw_case_without_deadline,
     ring_with_slow_trainer,
@@ -54,20 +54,20 @@ def test_a_late_site_with_its_own_model_is_not_advised_to_compare_models(problem
 @pytest.mark.parametrize("mode", ["reduce", "swarm", "neighbour", "fragment"])
 def test_the_checks_notice_an_idle_wait(mode, problems_of):
     settings = {"federate.mode": mode, "topology.type": "full"}
-    case = HealthyCase((HealthySite(1, (MBIT,)),) * 2, settings, 20_000, planted_wait=11)
+    case = healthy_case((Training(1, (MBIT,)),) * 2, settings, 20_000, planted_wait=11)
     assert any("has idled" in problem for problem in problems_of(case))
 
 
 @pytest.mark.first_level
 def test_sites_whose_links_all_get_slower_do_not_wait_for_each_other(problems_of):
-    site = HealthySite(10, (3 * MBIT, 3 * MBIT, MBIT, MBIT))
-    assert not problems_of(HealthyCase((site,) * 4, RING | {"bittorrent.timeout": 30}, 1_200_000))
+    site = Training(10, (3 * MBIT, 3 * MBIT, MBIT, MBIT))
+    assert not problems_of(healthy_case((site,) * 4, RING | {"bittorrent.timeout": 30}, 1_200_000))
 
 
 @pytest.mark.first_level
 def test_a_deadline_holds_although_the_site_with_the_best_link_still_trains(problems_of):
-    sites = (*[HealthySite(20, (MBIT,) * 2)] * 3, HealthySite(70, (20 * MBIT,) * 2))
-    assert not problems_of(HealthyCase(sites, MESH | {"bittorrent.timeout": 10}, 1_200_000))
+    sites = (*[Training(20, (MBIT,) * 2)] * 3, Training(70, (20 * MBIT,) * 2))
+    assert not problems_of(healthy_case(sites, MESH | {"bittorrent.timeout": 10}, 1_200_000))
 
 
 @pytest.mark.first_level
@@ -77,9 +77,9 @@ def test_ten_sites_without_a_firewall_use_no_relay(problems_of):
 
 @pytest.mark.first_level
 def test_a_small_model_tells_fast_uplinks_from_usual_ones(run):
-    fast = HealthySite(1, (50 * MBIT,) * 2, delay=0.001)
-    usual = HealthySite(1, (6 * MBIT,) * 2, delay=0.001)
-    outcome = run(HealthyCase((fast,) * 2 + (usual,) * 5))
-    found = re.findall(r"s(\d) ChoiceMade.* uplink counts as ([\d.]+)", "\n".join(outcome.log))
+    fast = Training(1, (50 * MBIT,) * 2, delay=0.001)
+    usual = Training(1, (6 * MBIT,) * 2, delay=0.001)
+    outcome = run(healthy_case((fast,) * 2 + (usual,) * 5))
+    found = re.findall(r"s(\d) chose in .* uplink counts as ([\d.]+)", "\n".join(outcome.log))
     rates = [float(rate) for _, rate in sorted(dict(found).items())]
     assert min(rates[:2]) > max(rates[2:])

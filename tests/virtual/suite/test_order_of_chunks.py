@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from tests.virtual.cases import Case, SlowLink
+from tests.virtual.deadline_cases import SlowLink, slow_links_case
 from tests.virtual.ledger import TENSORS
 
 pytestmark = pytest.mark.slow
@@ -29,7 +29,9 @@ def test_a_slow_site_sends_its_important_chunks_and_each_only_once(topology, pro
     values = CHUNKS * CHUNK_BYTES // (4 * len(TENSORS))
     slow = SlowLink(3, RATE, 1, None)
     # The slow site publishes first. Otherwise requests can wait behind chunks in its downlink.
-    case = Case((2, 2, 2, 1.5), rounds=1, settings=settings, values=values, slow_links=(slow,))
+    case = slow_links_case(
+        (2, 2, 2, 1.5), rounds=1, settings=settings, values=values, slow_links=(slow,)
+    )
 
     def can_deliver_most(log):  # an inner site of a tree must send each chunk several times
         receivers = set(re.findall(r"(s\d) ChunkReceived.*source='s3'", log))

@@ -6,7 +6,8 @@ import re
 
 import pytest
 
-from tests.virtual.learning_cases import LearningCase, Link
+from tests.virtual.cases import Link
+from tests.virtual.learning_cases import learning_case
 
 pytestmark = pytest.mark.slow
 
@@ -15,7 +16,7 @@ pytestmark = pytest.mark.slow
 def run_ring(run):
     def run_ring(mode, deadline, sites, **fields):
         settings = {"federate.mode": mode, "topology.type": "ring", "bittorrent.timeout": deadline}
-        outcome = run(LearningCase((Link(),) * sites, width=64, settings=settings, **fields))
+        outcome = run(learning_case((Link(),) * sites, width=64, settings=settings, **fields))
         print(*outcome.log, sep="\n")
         assert not outcome.problems
         return outcome

@@ -6,15 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from tests.virtual.cases import (
-    PATIENCE,
-    SHORT_PATIENCE,
-    Case,
-    Fault,
-    draw_case,
-    with_holds,
-    with_new_key,
-)
+from tests.virtual.cases import PATIENCE, SHORT_PATIENCE, Case, Fault, with_holds
+from tests.virtual.fault_cases import draw_case, with_new_key
 from tests.virtual.runner import open_runner
 from tests.virtual.suite.found_cases import FOUND
 

@@ -1,4 +1,4 @@
-"""Ordinary swarms with a deadline keep their training; ``scene_swarm.py`` explains the figures."""
+"""Ordinary swarms with a deadline keep their training; ``figures.py`` explains the figures."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from typing import NamedTuple
 
 import pytest
 
+from tests.virtual.cases import KBIT, Link
 from tests.virtual.deadline_cases import DELTA, LAYERS
-from tests.virtual.learning_cases import KBIT, Link
-from tests.virtual.missed_rounds import MissedRoundsCase
-from tests.virtual.scene_cases import ATTACH, RING, SCENES, Mishap, fast, scene
+from tests.virtual.missed_rounds import missed_rounds_case
+from tests.virtual.scene_cases import ATTACH, RING, SCENES, fast, mishap, scene
 
 pytestmark = pytest.mark.slow
 
@@ -71,7 +71,7 @@ def test_a_scene_keeps_its_limits(name, run):
 @pytest.mark.first_level
 def test_a_late_lead_of_a_group_costs_no_training_and_none_counts_twice(run):
     groups = {"topology.type": "groups", "topology.group_size": 3}
-    late = scene(fast(6), ATTACH | groups, mishap=Mishap("slow averages", 15, 2, 2))
+    late = scene(fast(6), ATTACH | groups, mishap=mishap("slow averages", 15, 2, 2))
     outcome = run(replace(late, rounds=4))
     print(*outcome.log, sep="\n")
     assert not outcome.problems
@@ -80,17 +80,17 @@ def test_a_late_lead_of_a_group_costs_no_training_and_none_counts_twice(run):
 
 @pytest.mark.parametrize("codec", [LAYERS, DELTA], ids=["layers", "delta"])
 @pytest.mark.parametrize(
-    "mishap",
+    "fault",
     [
         # The others have averages of its update, of which this site knows nothing.
-        pytest.param(Mishap("jammed downlink", 12, 2), id="jam", marks=pytest.mark.first_level),
+        pytest.param(mishap("jammed downlink", 12, 2), id="jam", marks=pytest.mark.first_level),
         # The lead signs after another member has averaged its chunks.
-        pytest.param(Mishap("slow averages", 11, 2, 2), id="just too late"),
-        pytest.param(Mishap("slow averages", 15, 2, 2), id="far too late"),
+        pytest.param(mishap("slow averages", 11, 2, 2), id="just too late"),
+        pytest.param(mishap("slow averages", 15, 2, 2), id="far too late"),
     ],
 )
-def test_a_change_that_is_carried_over_does_not_count_twice(mishap, codec, run):
-    outcome = run(replace(scene(fast(3), ATTACH | codec, mishap=mishap), rounds=4, width=56))
+def test_a_change_that_is_carried_over_does_not_count_twice(fault, codec, run):
+    outcome = run(replace(scene(fast(3), ATTACH | codec, mishap=fault), rounds=4, width=56))
     print(*outcome.log, sep="\n")
     assert any("before it have signed no usable average" in line for line in outcome.log)
     assert not outcome.problems
@@ -100,7 +100,7 @@ def test_a_change_that_is_carried_over_does_not_count_twice(mishap, codec, run):
 @pytest.mark.parametrize("codec", [{}, LAYERS], ids=["exact", "layers"])
 def test_a_lead_that_is_a_round_behind_ends_it_with_the_others_model(codec, run):
     settings = ATTACH | codec | {"bittorrent.timeout": 30}
-    case = scene(fast(3), settings, mishap=Mishap("slow merges", 45, 2, 2))
+    case = scene(fast(3), settings, mishap=mishap("slow merges", 45, 2, 2))
     outcome = run(replace(case, rounds=4, width=56))
     log = "\n".join(outcome.log)
     print(log)
@@ -127,6 +127,6 @@ def test_a_site_whose_download_takes_several_rounds_still_counts(route, run):
 
 
 def test_a_falling_rate_keeps_the_accuracy_of_sites_that_miss_rounds(run):
-    figures = run(MissedRoundsCase(0.3, has_schedule=True, seed=0)).figures
+    figures = run(missed_rounds_case(0.3, has_schedule=True, seed=0)).figures
     assert figures["counted"] < 0.95
     assert figures["accuracy"] > 92

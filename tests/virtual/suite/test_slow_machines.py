@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.virtual.cases import draw_case, with_slow_machines
+from tests.virtual.cases import with_min_work, with_slow_machines
 from tests.virtual.deadline_cases import draw_deadline_case
-from tests.virtual.stepwise import with_min_work
+from tests.virtual.fault_cases import draw_case
 
 
 @pytest.mark.slow

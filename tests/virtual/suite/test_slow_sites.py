@@ -7,14 +7,13 @@ from dataclasses import replace
 
 import pytest
 
+from tests.virtual.cases import KBIT, Link
 from tests.virtual.learning import MEAN_OTHERS_LOSS, MOST_RARE_LOSS, others_loss, rare_loss
 from tests.virtual.learning_cases import (
-    KBIT,
     ROUTES,
-    LearningCase,
-    Link,
     draw_learning_case,
     draw_slow_links_case,
+    learning_case,
 )
 
 pytestmark = pytest.mark.slow
@@ -35,7 +34,7 @@ def run(run):
 def case_with(*last, route="ring", sites=4, deadline=10, **fields):
     """Return a case whose last sites have these links."""
     settings = ROUTES[route] | ({"bittorrent.timeout": deadline} if deadline else {})
-    return LearningCase((FAST,) * (sites - len(last)) + last, settings=settings, **fields)
+    return learning_case((FAST,) * (sites - len(last)) + last, settings=settings, **fields)
 
 
 def depths(outcome, round):

@@ -6,9 +6,9 @@ import re
 
 import pytest
 
-from tests.virtual.cases import Case, SlowLink
-from tests.virtual.deadline_cases import FORKS
+from tests.virtual.deadline_cases import SlowLink, slow_links_case
 from tests.virtual.ledger import TENSORS
+from tests.virtual.outcome_names import FORKS
 
 pytestmark = pytest.mark.slow
 
@@ -33,7 +33,7 @@ def test_the_fast_sites_average_the_same_part_of_each_update(topology, sites, an
         "chunk.architecture": "uniform",
     }
     fast = sites - 1
-    case = Case(
+    case = slow_links_case(
         (1,) * sites,
         rounds=ROUNDS,
         settings=settings,
@@ -46,7 +46,9 @@ def test_the_fast_sites_average_the_same_part_of_each_update(topology, sites, an
     print(log)
     assert not outcome.problems
     for round in STEADY:
-        ends = re.findall(rf"s[0-{fast - 1}] ROUND {round}: \w+, model (\w+), (.*)", log)
+        ends = re.findall(
+            rf"s[0-{fast - 1}] ROUND {round}: \w+ after \S+ s, model (\w+), (.*)", log
+        )
         assert len(ends) == fast
         assert len({model for model, _ in ends}) == 1
         assert all(f"s{fast}:partial" in owners for _, owners in ends)
