@@ -21,6 +21,7 @@ from p2pfl_torrent.peer.model.program_sensor import ProgramSensor
 from tests.integrations.test_site import QUIET
 from tests.learning.test_input_checksum import saves_our_code
 from tests.peer.swarms import TEST_TIMEOUT
+from tests.torchscript import scripted
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]  # of torch and the trainers
 
@@ -83,7 +84,7 @@ class Program:
         elif kind == "in place":
             self.model.compile(backend=self._compile)
         elif kind == "scripted":
-            self.model = torch.jit.script(self.model)
+            self.model = scripted(self.model)
 
     def _compile(self, graph, inputs):
         def run(*values):

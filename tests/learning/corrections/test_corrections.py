@@ -16,6 +16,7 @@ from p2pfl_torrent.learning.corrections.corrected_steps import CorrectedSteps
 from p2pfl_torrent.learning.corrections.round_corrections import Corrections
 from p2pfl_torrent.learning.demo.sgd import SGD
 from p2pfl_torrent.learning.state import describe, load_arrays, snapshot
+from tests.torchscript import scripted
 
 SWARM, OWN, EARLIER_STEPS = 0.75, 0.25, 2
 X = torch.randn(32, 3, generator=torch.Generator().manual_seed(0))
@@ -265,7 +266,7 @@ def train(model, optimizer, steps):
 
 
 @pytest.mark.filterwarnings("ignore:.*jit.script")
-@pytest.mark.parametrize("wrap", [lambda model: model, torch.jit.script, nn.DataParallel])
+@pytest.mark.parametrize("wrap", [lambda model: model, scripted, nn.DataParallel])
 def test_the_first_step_gives_a_layer_the_sites_statistics_and_keeps_its_function(wrap):
     model = wrap(norm())
     Site(model, optimizer := optim.SGD(model.parameters(), lr=0), corrects_drift=False)
@@ -277,7 +278,7 @@ def test_the_first_step_gives_a_layer_the_sites_statistics_and_keeps_its_functio
 
 
 @pytest.mark.filterwarnings("ignore:.*jit.script")
-@pytest.mark.parametrize("wrap", [lambda model: model, torch.jit.script])
+@pytest.mark.parametrize("wrap", [lambda model: model, scripted])
 @pytest.mark.parametrize("momentum", [0.1, 1.0, None])
 @pytest.mark.parametrize("passes", [1, 3])
 def test_the_statistics_keep_what_was_measured_before_the_first_step(passes, momentum, wrap):

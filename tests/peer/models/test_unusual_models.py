@@ -14,6 +14,7 @@ from torch import nn
 from p2pfl_torrent import GradientStats, Peer, PeerConfig, Scaffold
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.peer.model.local_model import LocalModel
+from tests.torchscript import scripted
 
 
 def with_buffer(value: torch.Tensor) -> nn.Module:
@@ -67,7 +68,7 @@ def test_a_torchscript_model_has_the_same_tensors_as_its_module(policy: str) -> 
     def local(model: nn.Module) -> LocalModel:
         return LocalModel(config, model, evaluate=None, optimizer=None, calibration=[])
 
-    script = local(torch.jit.script(model))
+    script = local(scripted(model))
     assert script.spec == replace(local(model).spec, compared=())  # its layers hide their classes
     changed = {name: np.asarray(array + 1) for name, array in script.copy().items()}
     script.load(changed)
