@@ -77,9 +77,10 @@ test-alone: setup
 test-environments: setup  ## chosen tests with the oldest versions, Python 3.15, Wine, ARM, netem and the recipes (ARGS=oldest for one)
 	$(BIN)/python -m tests.environments $(ARGS)
 
-check: setup  ## lint, format and types
+check: setup  ## lint, format, imports and types
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
+	if [ -x $(BIN)/lint-imports ]; then $(BIN)/lint-imports --no-cache; else echo "Imports are not checked: import-linter needs Python 3.11"; fi
 	$(BIN)/mypy
 
 format: setup  ## put imports and layout in order

@@ -3,14 +3,22 @@
 from __future__ import annotations
 
 import ast
+import os
+import subprocess
+import sys
+from graphlib import TopologicalSorter
 from pathlib import Path
 
 import pytest
 
-from tests.import_rules import RULES, everywhere_violations, import_circle, package_violations
+from tests.environments.lower_bounds import tomllib
+from tests.source_rules import everywhere_violations, package_violations
 
 ROOT = Path(__file__).parent.parent
 FOLDERS = ("p2pfl_torrent", "testnet", "simulation", "benchmarks", "scripts", "tests")
+SETTINGS = (ROOT / "pyproject.toml").read_text(encoding="utf-8")
+CONTRACTS = tomllib.loads(SETTINGS)["tool"]["importlinter"]["contracts"]
+[ALLOWED] = (each for each in CONTRACTS if each["type"] == "allowed")
 
 
 def plant(root: Path, path: str, source: str) -> None:
@@ -19,9 +27,26 @@ def plant(root: Path, path: str, source: str) -> None:
     file.write_text(source, encoding="utf-8")
 
 
+def run_tool(name: str, *arguments: str, folder: Path) -> subprocess.CompletedProcess[str]:
+    """Run a tool of ``make check``. The environments with other versions do not have them."""
+    tool = Path(sys.executable).with_name(name)
+    if not tool.exists():
+        pytest.skip(f"{name} is not installed")
+    variables = {**os.environ, "PYTHONPATH": str(ROOT), "COLUMNS": "1000"}
+    command = [tool, *arguments, "--no-cache"]
+    return subprocess.run(
+        command, cwd=folder, env=variables, capture_output=True, text=True, check=False
+    )
+
+
+def test_all_contracts_are_kept() -> None:
+    result = run_tool("lint-imports", folder=ROOT)
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
 def test_every_package_follows_its_rules() -> None:
     assert (ROOT / "p2pfl_torrent" / "core").is_dir()
-    found = package_violations(ROOT)
+    found = package_violations(ROOT, ALLOWED["pure"])
     assert not found, "the import rule is broken:\n" + "\n".join(map(str, found))
 
 
@@ -66,59 +91,87 @@ def test_no_schedule_uses_a_private_name_of_a_peer() -> None:
         assert found <= of_other_libraries.get(file.name, set()), f"{file.name}: use ScheduleLink"
 
 
-def test_packages_of_the_same_layer_do_not_import_each_other() -> None:
-    layer = {"protocols", "overlay", "learning", "store"}
+@pytest.fixture
+def rules() -> dict[str, set[str]]:
+    pytest.importorskip("importlinter")
+    from tests.import_contracts import read_rules
+
+    return {f".{name}": allowed for name, allowed in read_rules(ALLOWED["packages"]).items()}
+
+
+def test_packages_of_the_same_layer_do_not_import_each_other(rules) -> None:
+    layer = {".protocols", ".overlay", ".learning", ".store"}
     for name in layer:
-        assert not RULES[name].packages & layer
-    assert [name for name, rules in RULES.items() if "torch" in rules.third_party] == ["learning"]
+        assert not rules[name] & layer
+    assert [name for name, allowed in rules.items() if "torch" in allowed] == [".learning"]
 
 
-def test_no_packages_import_each_other_in_a_circle() -> None:
-    def below(name: str, above: tuple[str, ...]) -> None:
-        assert name not in above, f"packages import each other: {' -> '.join((*above, name))}"
-        for lower in RULES[name].packages:
-            below(lower, (*above, name))
-
-    for name in RULES:
-        below(name, ())
+def test_no_packages_import_each_other_in_a_circle(rules) -> None:
+    TopologicalSorter(rules).prepare()
 
 
-def test_no_modules_import_each_other_in_a_circle() -> None:
-    circle = import_circle(ROOT)
-    assert not circle, f"modules import each other: {' -> '.join(circle)}"
+FORBIDDEN = {
+    "core/a": ("import json\nimport trio", "core.a:2: core may not import trio"),
+    "core/b": ("def f():\n    import torch", "core.b:2: core may not import torch"),
+    "core/c": ("if TYPE_CHECKING:\n    import torch", "core.c:2: core may not import torch"),
+    "core/d": ("try: f()\nexcept E: import torch", "core.d:2: core may not import torch"),
+    "core/e": ("match x:\n    case 1: import torch", "core.e:2: core may not import torch"),
+    "core/f": ("import time", "core.f:1: core is sans-IO"),
+    "core/g": ("from pathlib import Path", "core.g:1: core is sans-IO"),
+    "core/h": ("import logging", "core.h:1: core is sans-IO"),
+    "core/i": ("from p2pfl_torrent import Peer", "core.i:1: core may not import p2pfl_torrent"),
+    "core/j": ("from .. import overlay", "core.j:1: core may not import p2pfl_torrent.overlay"),
+    "core/k": ("import benchmarks", "core.k:1: core may not import benchmarks"),
+    "core/model/a": ("import p2pfl_torrent.core.transfer", "core.model.a -> "),
+    "core/transfer/a": ("from p2pfl_torrent.core import exchange", "core.transfer.a -> "),
+    "core/membership/a": ("def f():\n    from ..exchange import x", "core.membership.a -> "),
+    "core/attic/__init__": ("", "- p2pfl_torrent.core.attic"),
+    "peer/member/a": ("from p2pfl_torrent.peer.model import x", "peer.member.a -> "),
+    "peer/node/a": ("from p2pfl_torrent.peer.base_peer import x", "peer.node.a -> "),
+    "drivers/a": ("import libp2p", "drivers.a:1: drivers may not import libp2p"),
+    "drivers/b": ("import asyncio", "drivers.b:1: drivers imports asyncio"),
+    "protocols/a": ("import p2pfl_torrent.overlay", "protocols.a:1: protocols may not import"),
+    "overlay/a": ("from p2pfl_torrent.learning import x", "overlay.a:1: overlay may not import"),
+    "learning/a": ("import trio", "learning.a:1: learning may not import trio"),
+    "peer/a": ("import torch", "peer.a:1: peer may not import torch"),
+    "runlog/view/a": ("import p2pfl_torrent.store", "runlog.view.a:1: runlog.view may not import"),
+    "attic": ("", "p2pfl_torrent.attic has no rules"),
+    "store/a": ("from p2pfl_torrent.store.b import y", "a circle: p2pfl_torrent.store."),
+    "store/b": ("def f():\n    from .a import x", "a circle: p2pfl_torrent.store."),
+}
+"""A planted module's source, and a part of what import-linter must print about it."""
 
 
-@pytest.mark.parametrize(
-    "source",
-    [
-        "from p2pfl_torrent.core.a import x\n",
-        "from p2pfl_torrent.core import a\n",
-        "from p2pfl_torrent.core import x\n",
-        "def f():\n    import p2pfl_torrent.core.a\n",
-        "if TYPE_CHECKING:\n    from .a import x\n",
-    ],
-)
-def test_a_circle_of_imports_is_found(tmp_path: Path, source: str) -> None:
-    plant(tmp_path, "p2pfl_torrent/core/__init__.py", "from .a import x\n")
-    plant(tmp_path, "p2pfl_torrent/core/a.py", "from p2pfl_torrent.core.b import y\n")
-    plant(tmp_path, "p2pfl_torrent/core/b.py", "y = 1\n")
-    assert import_circle(tmp_path) == []
-    plant(tmp_path, "p2pfl_torrent/core/b.py", source)
-    assert {"p2pfl_torrent.core.a", "p2pfl_torrent.core.b"} <= set(import_circle(tmp_path))
+def test_import_linter_finds_forbidden_imports(tmp_path: Path) -> None:
+    plant(tmp_path, "pyproject.toml", SETTINGS)
+    for file in ROOT.glob("p2pfl_torrent/**/*.py"):
+        plant(tmp_path, str(file.relative_to(ROOT)), "")
+    for module, (source, _) in FORBIDDEN.items():
+        plant(tmp_path, f"p2pfl_torrent/{module}.py", f"{source}\n")
+    result = run_tool("lint-imports", folder=tmp_path)
+    assert result.returncode == 1
+    assert [words for _, words in FORBIDDEN.values() if words not in result.stdout] == []
+
+
+def test_ruff_finds_banned_and_relative_imports(tmp_path: Path) -> None:
+    sources = [
+        "import pickle\n",
+        "def f():\n    from cloudpickle import loads\n",
+        "import torch as t\nt.load('x')\n",
+        "from torch import load\n",
+        "import builtins\nrun = builtins.exec\n",
+        "from ..core import x\n",
+    ]
+    plant(tmp_path, "pyproject.toml", SETTINGS)
+    for number, source in enumerate(sources):
+        plant(tmp_path, f"p2pfl_torrent/store/a{number}.py", source)
+    found = run_tool("ruff", "check", "--select=TID", folder=tmp_path).stdout
+    assert [each for number, each in enumerate(sources) if f"a{number}.py" not in found] == []
 
 
 @pytest.mark.parametrize(
     ("path", "source", "line", "what"),
     [
-        ("core/a.py", "import json\nimport trio\n", 2, "may not import trio"),
-        ("core/a.py", "def f():\n    import torch\n", 2, "may not import torch"),
-        ("core/a.py", "try: f()\nexcept E: import torch\n", 2, "may not import torch"),
-        ("core/a.py", "try: f()\nfinally: import torch\n", 2, "may not import torch"),
-        ("core/a.py", "if x: f()\nelse: import torch\n", 2, "may not import torch"),
-        ("core/a.py", "match x:\n    case 1: import torch\n", 2, "may not import torch"),
-        ("core/a.py", "import time\n", 1, "sans-IO"),
-        ("core/a.py", "from pathlib import Path\n", 1, "sans-IO"),
-        ("core/a.py", "import logging\n", 1, "sans-IO"),
         ("core/a.py", "import random\n\nrandom.random()\n", 3, "random.random"),
         ("core/a.py", "from random import shuffle\n", 1, "random.shuffle"),
         ("core/a.py", "import random as chance\nchance.shuffle([])\n", 2, "random.shuffle"),
@@ -130,18 +183,6 @@ def test_a_circle_of_imports_is_found(tmp_path: Path, source: str) -> None:
         ("core/a.py", "from safetensors.torch import save\n", 1, "framework"),
         ("core/a.py", "from safetensors.numpy import save_file\n", 1, "save_file"),
         ("core/a.py", "x = 1\nopen('x')\n", 2, "calls open()"),
-        ("core/a.py", "from p2pfl_torrent.store import x\n", 1, "p2pfl_torrent.store"),
-        ("core/a.py", "from p2pfl_torrent import Peer\n", 1, "may not import p2pfl_torrent"),
-        ("core/a.py", "from p2pfl_torrent import overlay\n", 1, "p2pfl_torrent.overlay"),
-        ("core/a.py", "from .. import overlay\n", 1, "p2pfl_torrent.overlay"),
-        ("core/model/a.py", "from ...store import x\n", 1, "relative import"),
-        ("core/model/a.py", "from p2pfl_torrent.core.transfer.b import x\n", 1, "core.transfer"),
-        ("core/transfer/a.py", "import p2pfl_torrent.core.exchange.b\n", 1, "core.exchange"),
-        ("core/transfer/a.py", "from p2pfl_torrent.core import exchange\n", 1, "core.exchange"),
-        ("core/membership/a.py", "def f():\n    from ..exchange import x\n", 2, "core.exchange"),
-        ("core/exchange/a.py", "from .. import lifecycle\n", 1, "core.lifecycle"),
-        ("core/attic/a.py", "x = 1\n", 1, "has no rules"),
-        ("store/a.py", "from ..core import x\n", 1, "relative import"),
         ("store/a.py", "from p2pfl_torrent.core.b import _x\n", 1, "private"),
         ("store/a.py", "from p2pfl_torrent.core._b import x\n", 1, "private"),
         ("store/a.py", "import importlib\nimportlib.import_module('torch')\n", 2, "import_module"),
@@ -152,22 +193,13 @@ def test_a_circle_of_imports_is_found(tmp_path: Path, source: str) -> None:
             3,
             "p2pfl_torrent.peer",
         ),
-        ("drivers/a.py", "import libp2p\n", 1, "may not import libp2p"),
-        ("drivers.py", "import asyncio\n", 1, "trio"),
-        ("protocols/a.py", "import p2pfl_torrent.overlay.b\n", 1, "p2pfl_torrent.overlay"),
-        ("overlay/a.py", "from p2pfl_torrent.learning import x\n", 1, "p2pfl_torrent.learning"),
-        ("learning/a.py", "import trio\n", 1, "may not import trio"),
-        ("peer.py", "import torch\n", 1, "may not import torch"),
-        ("runlog/view/a.py", "from p2pfl_torrent.store import x\n", 1, "p2pfl_torrent.store"),
-        ("core/a.py", "import benchmarks\n", 1, "may not import benchmarks"),
-        ("attic.py", "x = 1\n", 1, "has no rules"),
     ],
 )
 def test_a_forbidden_import_is_found(
     tmp_path: Path, path: str, source: str, line: int, what: str
 ) -> None:
     plant(tmp_path, f"p2pfl_torrent/{path}", source)
-    found = package_violations(tmp_path)
+    found = package_violations(tmp_path, ALLOWED["pure"])
     assert any(
         violation.path == f"p2pfl_torrent/{path}"
         and violation.line == line
@@ -195,7 +227,7 @@ def test_a_forbidden_import_is_found(
 )
 def test_allowed_imports_are_not_reported(tmp_path: Path, path: str, source: str) -> None:
     plant(tmp_path, f"p2pfl_torrent/{path}", source)
-    assert package_violations(tmp_path) == []
+    assert package_violations(tmp_path, ALLOWED["pure"]) == []
 
 
 @pytest.mark.parametrize(
@@ -203,10 +235,6 @@ def test_allowed_imports_are_not_reported(tmp_path: Path, path: str, source: str
     [
         ("testnet/utils.py", "", "does not say"),
         ("testnet/net_helpers/a.py", "", "does not say"),
-        ("testnet/a.py", "import pickle\n", "pickle"),
-        ("testnet/a.py", "def f():\n    from cloudpickle import loads\n", "cloudpickle"),
-        ("testnet/a.py", "import torch as t\nt.load('x')\n", "torch.load"),
-        ("testnet/a.py", "from torch import load\n", "torch.load"),
         ("testnet/a.py", "eval('1')\n", "eval"),
         ("testnet/a.py", "run = exec\n", "exec"),
         ("testnet/a.py", "import numpy as np\nnp.load('x', allow_pickle=True)\n", "unpickle"),
@@ -223,10 +251,3 @@ def test_unsafe_code_is_found(tmp_path: Path, path: str, source: str, what: str)
 def test_a_models_eval_and_numpys_safe_load_are_allowed(tmp_path: Path) -> None:
     plant(tmp_path, "testnet/a.py", "model.eval()\nnp.load('x', allow_pickle=False)\n")
     assert everywhere_violations(tmp_path, ("testnet",)) == []
-
-
-def test_a_folder_of_peer_may_not_import_a_higher_one(tmp_path: Path) -> None:
-    source = "from p2pfl_torrent.peer.node import ports\nfrom p2pfl_torrent.peer.model import x\n"
-    plant(tmp_path, "p2pfl_torrent/peer/member/rounds.py", source)
-    [violation] = package_violations(tmp_path)
-    assert violation.what == "peer.member may not import peer.model, which is above it"

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.import_rules import PACKAGE, all_nodes, dotted, imports
+from tests.source_rules import PACKAGE, all_nodes, dotted, imports
 from tests.system.stdlib_names import MODULES, SYSTEMS, missing_names
 
 ROOT = Path(__file__).parents[2]
