@@ -3,23 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
+
+import msgspec
 
 from p2pfl_torrent.core.errors import quoted
 from p2pfl_torrent.core.parsing import quantities
 from p2pfl_torrent.wording import suggest
 from testnet import sites
-from testnet.plans.fleet_schema import FleetTable, read_toml
+from testnet.plans.fleet_schema import key_error, one_of, quantity, read_table, read_toml
 from testnet.plans.plan import LinkShape
 from testnet.testnet_errors import DescriptionError
 
 FILE = Path(__file__).with_name("data") / "profiles.toml"
-KEYS = (
-    "like", "cpus", "memory", "up", "down", "delay", "loss", "gpu", "disk", "site", "step_time",
-    "round_time",
-)  # fmt: skip
 
 LEAST_RATE, MOST_RATE = 1e3, 1e12  # bit/s: the minimum of htb; more than any link has
 LEAST_CPUS, MOST_CPUS = 0.01, 4096.0  # the kernel's smallest quota; more cores than machines have
@@ -28,6 +26,26 @@ LEAST_DISK = 2.0**20  # for the database of an empty state directory
 MOST_DELAY = 60.0  # seconds: longer delays are outages
 MOST_WORK = 7 * 86400.0  # seconds of a step or a round
 MOST_LOSS = 0.99  # losing all packets is a partition
+
+WorkTime = Annotated[float, quantity(quantities.TIME, 0.0, MOST_WORK)]
+Rate = Annotated[float, quantity(quantities.RATE, LEAST_RATE, MOST_RATE)]
+
+
+class ProfileTable(msgspec.Struct, frozen=True):
+    """The keys of a profile in a file. A missing one is taken from the profile ``like``."""
+
+    like: str | None = None
+    cpus: Annotated[float, quantity(quantities.NUMBER, LEAST_CPUS, MOST_CPUS)] | None = None
+    memory: Annotated[float, quantity(quantities.SIZE, LEAST_MEMORY, MOST_MEMORY)] | None = None
+    up: Rate | None = None
+    down: Rate | None = None
+    delay: Annotated[float, quantity(quantities.TIME, 0.0, MOST_DELAY)] | None = None
+    loss: Annotated[float, quantity(quantities.SHARE, 0.0, MOST_LOSS)] | None = None
+    gpu: Annotated[float, quantity(quantities.SHARE, 0.0, 1.0)] | None = None
+    disk: Annotated[float, quantity(quantities.SIZE, LEAST_DISK, MOST_MEMORY)] | None = None
+    site: Annotated[str, one_of(("", *sites.KINDS))] | None = None
+    step_time: WorkTime | None = None
+    round_time: WorkTime | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +91,8 @@ def load(own: Mapping[str, Any]) -> dict[str, Profile]:
         DescriptionError: a profile is wrong; the message names its key.
     """
     package = {
-        name: _read(FleetTable(raw, name, KEYS), Profile()) for name, raw in read_toml(FILE).items()
+        name: _applied(read_table(raw, name, ProfileTable), Profile())
+        for name, raw in read_toml(FILE).items()
     }
     return {name: _profile(name, own, package, ()) for name in {**package, **own}}
 
@@ -88,34 +107,23 @@ def _profile(
     """
     if name not in own or name in above[-1:]:
         return package[name]  # a fleet's raspberry_pi may be based on the package's
-    table = FleetTable(own[name], f"profiles.{name}", KEYS)
+    table = read_table(own[name], f"profiles.{name}", ProfileTable)
     base = Profile()
-    if "like" in table.data:
-        other = table.text("like", "")
+    if (other := table.like) is not None:
+        key = f"profiles.{name}.like"
         if other not in own and other not in package:
-            raise table.error("like", f"is {quoted(other)}: {suggest(other, [*package, *own])}")
+            raise key_error(key, f"is {quoted(other)}: {suggest(other, [*package, *own])}")
         if other in above or (other == name and name not in package):
-            raise table.error("like", f"is {quoted(other)}, which is itself based on {name}")
+            raise key_error(key, f"is {quoted(other)}, which is itself based on {name}")
         base = _profile(other, own, package, (*above, name))
-    return _read(table, base)
+    return _applied(table, base)
 
 
-def _read(table: FleetTable, base: Profile) -> Profile:
-    memory = table.quantity("memory", quantities.SIZE, LEAST_MEMORY, MOST_MEMORY, base.memory)
-    disk = table.quantity("disk", quantities.SIZE, LEAST_DISK, MOST_MEMORY, base.disk)
-    return Profile(
-        cpus=table.quantity("cpus", quantities.NUMBER, LEAST_CPUS, MOST_CPUS, base.cpus),
-        memory=None if memory is None else round(memory),
-        up=table.quantity("up", quantities.RATE, LEAST_RATE, MOST_RATE, base.up),
-        down=table.quantity("down", quantities.RATE, LEAST_RATE, MOST_RATE, base.down),
-        delay=table.quantity("delay", quantities.TIME, 0.0, MOST_DELAY, base.delay),
-        loss=table.quantity("loss", quantities.SHARE, 0.0, MOST_LOSS, base.loss),
-        gpu=table.quantity("gpu", quantities.SHARE, 0.0, 1.0, base.gpu),
-        disk=None if disk is None else round(disk),
-        site=table.choice("site", ("", *sites.KINDS), base.site),
-        step_time=table.quantity("step_time", quantities.TIME, 0.0, MOST_WORK, base.step_time),
-        round_time=table.quantity("round_time", quantities.TIME, 0.0, MOST_WORK, base.round_time),
-    )
+def _applied(table: ProfileTable, base: Profile) -> Profile:
+    values = msgspec.structs.asdict(table)
+    given = {key: value for key, value in values.items() if value is not None and key != "like"}
+    whole_bytes = {key: round(given[key]) for key in ("memory", "disk") if key in given}
+    return replace(base, **given | whole_bytes)
 
 
 def look_up(name: str, profiles: Mapping[str, Profile], key: str) -> Profile:

@@ -10,7 +10,9 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from fractions import Fraction
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
+
+import msgspec
 
 from p2pfl_torrent.config import PeerConfig, coerce
 from p2pfl_torrent.config.open_keys import means_unset
@@ -20,20 +22,24 @@ from p2pfl_torrent.core.parsing import quantities
 from p2pfl_torrent.core.parsing.user_input import match_word
 from p2pfl_torrent.core.terms.topology_names import BUILT_IN
 from testnet import profiles, units
-from testnet.plans.fleet_schema import FleetTable, read_toml
+from testnet.plans.fleet_schema import (
+    Table,
+    key_error,
+    known_keys,
+    one_of,
+    quantity,
+    read_table,
+    read_toml,
+    read_value,
+)
 from testnet.plans.plan import VIRTUAL, Plan
-from testnet.profiles import MOST_WORK, Profile
+from testnet.profiles import Profile, WorkTime
 from testnet.programs import peer_files
 from testnet.programs.own_methods import check_own_methods, own_methods
 from testnet.programs.workload import SET_BY_TESTNET, Workload, checked_keys
 from testnet.testnet_errors import DescriptionError
 from testnet.virtual.node.callers import PEER_PACKAGES, is_within
 
-KEYS = (
-    "name", "seed", "backend", "peers", "devices", "profiles", "topology", "connections", "rounds",
-    "deadline", "network_simulation", "tolerance", "congestion", "swarm", "task", "faults",
-    "packages", "start_timeout", "step_time", "round_time", "real_clock", "importance",
-)  # fmt: skip
 BACKENDS = ("netns", "docker", "process", "ray", VIRTUAL)
 SECTIONS = (
     "federate",
@@ -46,6 +52,51 @@ SECTIONS = (
     "network",
 )
 """Sections of the peers' configuration that may appear under ``[swarm]``."""
+
+PACKAGE = re.compile(r"[A-Za-z0-9][\w.-]*(\[[\w,. -]+\])? *([<>=!~][\w<>=!~.,*+ -]+)?")
+START_TIMEOUT = 300.0  # seconds for a program to load its data and model, and to join
+STEP_TIME = 0.1  # seconds of an optimizer's step on one simulated core
+MAX_PEERS = 1000  # processes on one machine; for more peers there is the simulation
+MAX_ROUNDS = 1_000_000
+WEEK = 7 * 86400.0  # seconds; the peers accept no longer deadline
+DEADLINE = 60.0  # seconds: enough for a small model on the slowest link of the fleet `mixed`
+TOLERANCE = 0.1  # by which a link's rate and round trip may differ from the plan
+JOIN_LEAST, JOIN_EACH = 120.0, 6.0  # seconds to join: at least, and for each peer. They share cores
+
+PeerCount = Annotated[int, msgspec.Meta(ge=1, le=MAX_PEERS)]
+DeviceCount = Annotated[int, msgspec.Meta(ge=0, le=MAX_PEERS)]
+DeviceShare = Annotated[float, quantity(quantities.SHARE, 0.0, 1.0)]
+Deadline = Annotated[float, quantity(quantities.TIME, 0.1, WEEK)]
+
+
+class FleetFile(msgspec.Struct, frozen=True):
+    """The keys at the top of a fleet's file. Those of any type have several spellings."""
+
+    name: str | None = None
+    seed: Annotated[int, msgspec.Meta(ge=0, le=1 << 53)] = 0
+    backend: Annotated[str, one_of(("", *BACKENDS))] = ""
+    peers: PeerCount | None = None
+    devices: Table = {}
+    profiles: Table = {}
+    topology: str = "mesh"
+    connections: PeerCount = 3
+    rounds: Annotated[int, msgspec.Meta(ge=1, le=MAX_ROUNDS)] = 3
+    deadline: Any = DEADLINE
+    network_simulation: bool = True
+    tolerance: Annotated[float, quantity(quantities.SHARE, 0.001, 10.0)] = TOLERANCE
+    congestion: str = ""
+    swarm: Table = {}
+    task: Table = {}
+    faults: tuple[Table, ...] = ()
+    packages: Any = ()
+    start_timeout: Annotated[float, quantity(quantities.TIME, 1.0, WEEK)] | None = None
+    step_time: WorkTime = STEP_TIME
+    round_time: WorkTime = 0.0
+    real_clock: Any = ()
+    importance: str = ""
+
+
+KEYS = FleetFile.__struct_fields__
 
 CONFIGURED_BY = {
     "seed": "swarm.seed",
@@ -69,16 +120,6 @@ KEYS_SET_ELSEWHERE: Mapping[str, str] = {
     **{f"swarm.{key}": "" for key in SET_BY_TESTNET if key.startswith("network.")},
 }
 """Configuration keys that a fleet's file sets by another key, or that differ from peer to peer."""
-
-PACKAGE = re.compile(r"[A-Za-z0-9][\w.-]*(\[[\w,. -]+\])? *([<>=!~][\w<>=!~.,*+ -]+)?")
-START_TIMEOUT = 300.0  # seconds for a program to load its data and model, and to join
-STEP_TIME = 0.1  # seconds of an optimizer's step on one simulated core
-MAX_PEERS = 1000  # processes on one machine; for more peers there is the simulation
-MAX_ROUNDS = 1_000_000
-WEEK = 7 * 86400.0  # seconds; the peers accept no longer deadline
-DEADLINE = 60.0  # seconds: enough for a small model on the slowest link of the fleet `mixed`
-TOLERANCE = 0.1  # by which a link's rate and round trip may differ from the plan
-JOIN_LEAST, JOIN_EACH = 120.0, 6.0  # seconds to join: at least, and for each peer. They share cores
 
 
 @dataclass(frozen=True, slots=True)
@@ -196,39 +237,37 @@ def from_mapping(
     given = {key: value for key, value in changes.items() if value is not None}
     for key, value in given.items():
         data = _with_value(data, key, value)
-    table = FleetTable(data, "", KEYS)
-    known = profiles.load(table.table("profiles"))
-    devices = _devices(table, known, scaled="peers" in given)
+    file = read_table(data, "", FleetFile)
+    known = profiles.load(file.profiles)
+    devices = _devices(file, known, scaled="peers" in given)
     peers = sum(count for _, count in devices)
     fleet = Fleet(
-        name=_name(table, name),
-        seed=table.integer("seed", 0, 1 << 53, 0),
-        backend=table.choice("backend", ("", *BACKENDS), ""),
+        name=_checked_name(name if file.name is None else file.name),
+        seed=file.seed,
+        backend=file.backend,
         peers=peers,
         devices=devices,
         profiles=known,
-        topology=_topology(table, workload),
-        connections=min(table.integer("connections", 1, MAX_PEERS, 3), max(1, peers - 1)),
-        rounds=table.integer("rounds", 1, MAX_ROUNDS, 3),
-        deadline=_deadline(table),
-        network_simulation=table.boolean("network_simulation", True),
-        tolerance=table.quantity("tolerance", quantities.SHARE, 0.001, 10.0, TOLERANCE),
-        congestion=_congestion(table),
-        swarm=_sections(table),
-        task=_own_keys(table.table("task"), "task"),
-        faults=table.tables("faults"),
-        packages=checked_packages(table.data.get("packages", [])),
-        start_timeout=table.quantity(
-            "start_timeout", quantities.TIME, 1.0, WEEK, max(START_TIMEOUT, JOIN_EACH * peers)
-        ),
+        topology=_topology(file.topology, workload),
+        connections=min(file.connections, max(1, peers - 1)),
+        rounds=file.rounds,
+        deadline=_deadline(file.deadline),
+        network_simulation=file.network_simulation,
+        tolerance=file.tolerance,
+        congestion=_checked_congestion(file.congestion),
+        swarm=_sections(file.swarm),
+        task=_own_keys(file.task, "task"),
+        faults=file.faults,
+        packages=checked_packages(file.packages),
+        start_timeout=file.start_timeout or max(START_TIMEOUT, JOIN_EACH * peers),
         workload=workload or Workload(),
-        step_time=table.quantity("step_time", quantities.TIME, 0.0, MOST_WORK, STEP_TIME),
-        round_time=table.quantity("round_time", quantities.TIME, 0.0, MOST_WORK, 0.0),
-        real_clock=_real_clock(table),
-        importance=table.text("importance", ""),
+        step_time=file.step_time,
+        round_time=file.round_time,
+        real_clock=_real_clock(file.real_clock),
+        importance=file.importance,
     )
     try:
-        fleet = _with_written_keys(fleet, table.data.keys(), given.keys())
+        fleet = _with_written_keys(fleet, data.keys(), given.keys())
         _check_config(fleet)
     except ConfigError as error:
         section, _, rest = str(error).partition(".")
@@ -237,14 +276,11 @@ def from_mapping(
     return fleet
 
 
-def _deadline(table: FleetTable) -> float | None:
-    if means_unset(table.data.get("deadline", DEADLINE)):
-        return None
-    return table.quantity("deadline", quantities.TIME, 0.1, WEEK, DEADLINE)
+def _deadline(given: object) -> float | None:
+    return None if means_unset(given) else float(read_value(given, "deadline", Deadline))
 
 
-def _real_clock(table: FleetTable) -> tuple[str, ...]:
-    given = table.data.get("real_clock", [])
+def _real_clock(given: object) -> tuple[str, ...]:
     if isinstance(given, str):
         given = given.replace(",", " ").split()
     modules = given if isinstance(given, (list, tuple)) else [given]
@@ -376,42 +412,41 @@ def _check_config(fleet: Fleet) -> None:
 
 
 def _devices(
-    table: FleetTable, known: Mapping[str, Profile], *, scaled: bool
+    file: FleetFile, known: Mapping[str, Profile], *, scaled: bool
 ) -> tuple[tuple[str, int], ...]:
     raw = {
         name: coerce(value, int) if isinstance(value, str) else value
-        for name, value in table.table("devices").items()
+        for name, value in file.devices.items()
     }
-    peers = table.integer("peers", 1, MAX_PEERS, None)
+    peers = file.peers
     if not raw:
-        raise table.error(
+        raise key_error(
             "devices",
             'is missing: add [devices], and below it for example smartphone_high = 2 or "20 %"',
         )
     for name in raw:
         profiles.look_up(name, known, f"devices.{name}")
-    inner = FleetTable(raw, "devices", tuple(raw))
     if all(isinstance(value, int) and not isinstance(value, bool) for value in raw.values()):
-        numbers = [inner.integer(name, 0, MAX_PEERS, 0) for name in raw]
+        numbers = [read_value(raw[name], f"devices.{name}", DeviceCount) for name in raw]
         if not 1 <= sum(numbers) <= MAX_PEERS:
-            raise table.error("devices", f"must be from 1 to {MAX_PEERS} peers in total")
+            raise key_error("devices", f"must be from 1 to {MAX_PEERS} peers in total")
         if peers is not None and peers != sum(numbers):
             if not scaled:
-                raise table.error(
+                raise key_error(
                     "devices",
                     f"add up to {sum(numbers)}, but peers is {peers}: leave peers out, or give "
                     'shares such as "20 %"',
                 )
             numbers = list(apportion_peers(numbers, peers))
     else:
-        parts = [inner.quantity(name, quantities.SHARE, 0.0, 1.0, 0.0) for name in raw]
+        parts = [read_value(raw[name], f"devices.{name}", DeviceShare) for name in raw]
         if abs(sum(parts) - 1) > 1e-3:  # allows for rounded thirds
-            raise table.error(
+            raise key_error(
                 "devices",
                 f"add up to {units.percent(round(sum(parts), 4))}: shares must make 100 %",
             )
         if peers is None:
-            raise table.error("peers", "is missing: [devices] has shares, but of how many peers?")
+            raise key_error("peers", "is missing: [devices] has shares, but of how many peers?")
         numbers = list(apportion_peers(parts, peers))
     return tuple((name, count) for name, count in zip(raw, numbers, strict=True) if count)
 
@@ -437,12 +472,11 @@ def apportion_peers(shares: Sequence[float], peers: int) -> tuple[int, ...]:
     return tuple(given)
 
 
-def _name(table: FleetTable, otherwise: str) -> str:
+def _checked_name(name: str) -> str:
     from testnet.runs.run_directory import NAME
 
-    name = table.text("name", otherwise)
     if NAME.fullmatch(name) is None:
-        raise table.error(
+        raise key_error(
             "name",
             f"is {quoted(name)}: take up to 40 letters, digits, '-' and '_', and begin with a "
             "letter or digit",
@@ -450,22 +484,23 @@ def _name(table: FleetTable, otherwise: str) -> str:
     return name
 
 
-def _topology(table: FleetTable, workload: Workload | None) -> str:
+def _topology(given: str, workload: Workload | None) -> str:
     if workload is None or not workload.program:
-        return table.choice("topology", BUILT_IN, "mesh")
-    return match_word(table.text("topology", "mesh"), BUILT_IN)  # the program may register others
+        return str(read_value(given, "topology", Annotated[str, one_of(BUILT_IN)]))
+    return match_word(given, BUILT_IN)  # the program may register others
 
 
-def _congestion(table: FleetTable) -> str:
-    value = table.text("congestion", "")
+def _checked_congestion(value: str) -> str:
     if value and not value.replace("_", "").replace("-", "").isalnum():
-        raise table.error("congestion", f"must be a name such as 'cubic', not {quoted(value)}")
+        raise key_error("congestion", f"must be a name such as 'cubic', not {quoted(value)}")
     return value
 
 
-def _sections(table: FleetTable) -> Mapping[str, Any]:
-    given = FleetTable(table.table("swarm"), "swarm", SECTIONS)
-    return {name: _own_keys(given.table(name), f"swarm.{name}") for name in given.data}
+def _sections(swarm: Table) -> Mapping[str, Any]:
+    return {
+        name: _own_keys(read_value(section, f"swarm.{name}", Table), f"swarm.{name}")
+        for name, section in known_keys(swarm, "swarm", SECTIONS).items()
+    }
 
 
 def _own_keys(values: Mapping[str, Any], path: str) -> Mapping[str, Any]:

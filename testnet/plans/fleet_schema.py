@@ -1,14 +1,19 @@
-"""Reads and checks the keys of a fleet's file. Every error names the key."""
+"""Reads a fleet's file, and converts its tables to structs. Every error names the key."""
 
 from __future__ import annotations
 
 import re
 import sys
 from collections.abc import Collection, Mapping, Sequence
+from functools import cache
 from pathlib import Path
-from typing import Any, TypeVar
+from types import UnionType
+from typing import Annotated, Any, TypeVar, Union, get_args, get_origin
+
+import msgspec
 
 from p2pfl_torrent.config import coerce, read_text
+from p2pfl_torrent.core.decoding import prepared
 from p2pfl_torrent.core.errors import ConfigError, quoted
 from p2pfl_torrent.core.parsing import quantities
 from p2pfl_torrent.core.parsing.quantities import QuantityKind
@@ -22,10 +27,12 @@ if sys.version_info >= (3, 11):
 else:
     import tomli as tomllib
 
-T = TypeVar("T")
+S = TypeVar("S", bound=msgspec.Struct)
+Table = dict[str, Any]
 MAX_FILE_BYTES = 1 << 20  # a custom graph of 1,000 peers with 200 neighbours each
 MAX_KEY_PARTS = 32  # a fleet's keys have 4; the parser's memory grows with the square of the parts
 
+_EXPECTED = {int: "a whole number", str: "a text in quotes", bool: "true or false"}
 _KEY_PART = r"""(?:[\w-]+|'[^'\n]*'|"(?:[^"\\\n]|\\.)*")"""
 _LONG_KEY = re.compile(rf"(?:\.[ \t]*{_KEY_PART}[ \t]*){{{MAX_KEY_PARTS}}}")
 _LONG_NUMBER = re.compile(rf"[=,\[\n][ \t]*[+-]?(?:0[xob]|\d)[\da-fA-F_]{{{MAX_DIGITS}}}")
@@ -61,101 +68,109 @@ def _check_lengths(file: Path, text: str) -> None:
             raise DescriptionError(f"{file}: line {line} has {problem}; is it the right file?")
 
 
-class FleetTable:
-    """A table of a fleet's file, whose values are checked when they are read.
+def quantity(kind: QuantityKind, least: float, most: float) -> msgspec.Meta:
+    """Annotate a float that may be written with a unit, such as "20 Mbit"."""
+    return msgspec.Meta(ge=least, le=most, extra={"kind": kind})
+
+
+def one_of(words: Collection[str]) -> msgspec.Meta:
+    """Annotate a text that must be one of some words."""
+    pattern = rf"^({'|'.join(map(re.escape, words))})\Z"
+    return msgspec.Meta(pattern=pattern, extra={"words": tuple(words)})
+
+
+def read_table(data: object, path: str, schema: type[S]) -> S:
+    """Convert a table of a fleet's file to the struct that declares its keys.
 
     Args:
         path: key of this table in the file, "" for the top.
-        known: all keys that the table may have.
 
     Raises:
-        DescriptionError: the value is not a table, or it has an unknown key.
+        DescriptionError: the value is not a table, or a key is unknown or has a wrong value.
     """
+    hints = _hints_of(schema)
+    values = {
+        key: read_value(value, _joined(path, key), hints[key])
+        for key, value in known_keys(data, path, list(hints)).items()
+    }
+    return schema(**values)
 
-    def __init__(self, data: object, path: str, known: Sequence[str]) -> None:
-        if not isinstance(data, Mapping):
-            raise DescriptionError(
-                f"{path} must be a table of keys and values, not {quoted(data)}."
-            )
-        self.data: Mapping[str, Any] = data
-        self.path = path
-        for key in data:
-            if key not in known:
-                raise DescriptionError(f"{self.name(key)} is not a key; {suggest(key, known)}")
 
-    def name(self, key: str) -> str:
-        """Return the full name of a key, as in ``devices.attic``."""
-        return f"{self.path}.{key}" if self.path else key
+def known_keys(data: object, path: str, known: Sequence[str]) -> Mapping[str, Any]:
+    """Return a table; DescriptionError if it is none, or has another key than the known ones."""
+    if not isinstance(data, Mapping):
+        raise key_error(path, f"must be a table of keys and values, not {quoted(data)}")
+    for key in data:
+        if key not in known:
+            raise DescriptionError(f"{_joined(path, key)} is not a key; {suggest(key, known)}")
+    return data
 
-    def error(self, key: str, why: str) -> DescriptionError:
-        """Return an error that names one of the keys."""
-        end = "" if why.endswith((".", "?")) else "."
-        return DescriptionError(f"{self.name(key)} {why}{end}")
 
-    def quantity(
-        self, key: str, kind: QuantityKind, least: float, most: float, default: T
-    ) -> float | T:
-        """Return a quantity after checking its bounds, or the default if the key is missing."""
-        if key not in self.data:
-            return default
-        try:
-            value = quantities.parse_quantity(self.data[key], kind)
-        except ValueError as error:
-            raise self.error(key, str(error)) from None
-        if not least <= value <= most:
-            raise self.error(
-                key, f"is {quoted(self.data[key])}: it must be {_range(least, most, kind)}"
-            )
-        return value
+def read_value(given: object, key: str, hint: Any) -> Any:
+    """Convert a key's value to a type, which may have bounds; DescriptionError if it fails."""
+    kind, limits = _parts_of(hint)
+    try:
+        value = _as_meant(given, kind, limits)
+    except ValueError as error:
+        raise key_error(key, str(error)) from None
+    try:
+        return msgspec.convert(value, prepared(Annotated[kind, limits]))
+    except msgspec.ValidationError:
+        raise key_error(key, _expectation(key, given, value, kind, limits)) from None
 
-    def integer(self, key: str, least: int, most: int, default: T) -> int | T:
-        """Return an integer after checking its bounds, or the default if the key is missing."""
-        if key not in self.data:
-            return default
-        value = coerce(self.data[key], int)
-        if not isinstance(value, int) or isinstance(value, bool):
-            raise self.error(key, f"must be a whole number, not {quoted(value)}")
-        if not least <= value <= most:
-            raise self.error(key, f"is {value}: it must be from {least} to {most}")
-        return value
 
-    def text(self, key: str, default: str) -> str:
-        """Return a string, or the default if the key is missing."""
-        value = coerce(self.data.get(key, default), str)
-        if not isinstance(value, str):
-            raise self.error(key, f"must be a text in quotes, not {quoted(value)}")
-        return value
+def key_error(key: str, why: str) -> DescriptionError:
+    """Return an error that names a key, as in ``devices.attic``."""
+    end = "" if why.endswith((".", "?")) else "."
+    return DescriptionError(f"{key} {why}{end}")
 
-    def choice(self, key: str, known: Collection[str], default: str) -> str:
-        """Return a string that must be one of the known ones."""
-        value = match_word(self.text(key, default), known)
-        if value not in known:
-            hint = suggest(value, [word for word in known if word])
-            raise self.error(key, f"may not be {quoted(value)}: {hint}")
-        return value
 
-    def boolean(self, key: str, default: bool) -> bool:
-        """Return a boolean, or the default if the key is missing."""
-        value = coerce(self.data.get(key, default), bool)
-        if not isinstance(value, bool):
-            raise self.error(key, f"must be true or false, not {quoted(value)}")
-        return value
+def _joined(path: str, key: str) -> str:
+    return f"{path}.{key}" if path else key
 
-    def table(self, key: str) -> Mapping[str, Any]:
-        """Return an inner table, empty if the key is missing."""
-        value = self.data.get(key, {})
-        if not isinstance(value, Mapping):
-            raise self.error(
-                key, f"must be a table, as under [{self.name(key)}], not {quoted(value)}"
-            )
-        return value
 
-    def tables(self, key: str) -> tuple[Mapping[str, Any], ...]:
-        """Return a list of tables, empty if the key is missing."""
-        value = self.data.get(key, [])
-        if not isinstance(value, list) or not all(isinstance(each, Mapping) for each in value):
-            raise self.error(key, f"must be tables, each begun by [[{self.name(key)}]]")
-        return tuple(value)
+@cache
+def _hints_of(schema: type[msgspec.Struct]) -> dict[str, Any]:
+    return {each.name: each.type for each in msgspec.structs.fields(schema)}
+
+
+def _parts_of(hint: Any) -> tuple[Any, msgspec.Meta]:
+    """Return a hint's type and limits. None is only a default, since TOML cannot express it."""
+    if get_origin(hint) in (Union, UnionType):
+        hint = get_args(hint)[0]
+    if get_origin(hint) is Annotated:
+        kind, limits = get_args(hint)
+        return kind, limits
+    return hint, msgspec.Meta()
+
+
+def _as_meant(given: object, kind: Any, limits: msgspec.Meta) -> object:
+    """Resolve units and spellings as the peers' configuration does; ValueError for a bad unit."""
+    extra = limits.extra or {}
+    if "kind" in extra:
+        return quantities.parse_quantity(given, extra["kind"])
+    value = coerce(given, kind) if kind in (int, str, bool) else given
+    if "words" in extra and isinstance(value, str):
+        return match_word(value, extra["words"])
+    return value
+
+
+def _expectation(key: str, given: object, value: object, kind: Any, limits: msgspec.Meta) -> str:
+    """Return what is wrong with a value that msgspec has refused, in the terms of the file."""
+    extra = limits.extra or {}
+    if "kind" in extra:
+        least = float(limits.ge or 0)
+        most = float(limits.le or 0)
+        return f"is {quoted(given)}: it must be {_range(least, most, extra['kind'])}"
+    if "words" in extra and isinstance(value, str):
+        words = [word for word in extra["words"] if word]
+        return f"may not be {quoted(value)}: {suggest(value, words)}"
+    if kind is int and type(value) is int:
+        return f"is {value}: it must be from {limits.ge} to {limits.le}"
+    if get_origin(kind) is tuple:
+        return f"must be tables, each begun by [[{key}]]"
+    expected = _EXPECTED.get(kind, f"a table, as under [{key}]")
+    return f"must be {expected}, not {quoted(value)}"
 
 
 def _range(least: float, most: float, kind: QuantityKind) -> str:
