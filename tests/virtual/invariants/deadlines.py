@@ -76,6 +76,10 @@ def _check_return(run: Run, site: Site, call: Exchange) -> Iterator[str]:
         lanes = site.machine.host.up, site.machine.host.down
         # On a full link, even the requests for the others' model take long.
         allowed += min(run.case.deadline, call.report.download_seconds)
+    slow = [each.machine.host for each in run.sites if not each.link.is_healthy]
+    if 2 * len(slow) > len(run.sites):
+        # A minority seals no round by itself, so it must wait for what is queued on slow links.
+        lanes += tuple(lane for host in slow for lane in (host.up, host.down))
     if (idle := sum(run.transfers.pauses(due, call.ended_at, lanes))) > allowed:
         yield f"exchange has idled for {idle:.1f} s after its deadline"
 
