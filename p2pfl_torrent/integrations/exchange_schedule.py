@@ -10,7 +10,7 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -27,10 +27,8 @@ from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.value_sums.origins import TrainerPhase
 from p2pfl_torrent.integrations.program_end import ProgramEnd
 from p2pfl_torrent.integrations.round_counts import how_to_set_rounds
-from p2pfl_torrent.integrations.sample_counts import SampleCount
-from p2pfl_torrent.learning.optimizers import Optimizers
+from p2pfl_torrent.integrations.training import Training
 from p2pfl_torrent.learning.ranks.rank_group import count_ranks
-from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer import DistributedPeer, Peer
 from p2pfl_torrent.peer.entry_point import PeerPlan
 from p2pfl_torrent.peer.model.same_values import with_data_classes
@@ -47,59 +45,6 @@ SAVE_AGAIN = (
 
 _joined: dict[ExchangeSchedule, tuple[int, threading.Thread]] = {}
 """The schedules that run a peer of their own, each with its trainer's process and thread."""
-
-
-@dataclass(frozen=True, slots=True)
-class Training:
-    """What a trainer is about to do.
-
-    Attributes:
-        samples: counts the samples that the site trains on now; None if they have no length.
-        epoch: steps per epoch; infinite if the trainer does not know.
-        total: steps after which the trainer stops; infinite if it has no limit.
-        processes: number of processes that the trainer uses.
-        step: steps that the trainer has done, according to the checkpoint that it has loaded.
-        skip: advances the trainer's step and its schedule by so many steps.
-        counts_epochs: whether ``total`` is a number of epochs times ``epoch``.
-        converts_steps: whether ``step`` is right even if the epochs have changed their length.
-        validates: whether the trainer may validate at the end of a round.
-        validation_steps: between two of the trainer's own validations; infinite if it makes none,
-            or not at regular steps.
-        adds_validations: whether the callback makes the trainer validate when the swarm needs that.
-        how_to_share: how the program comes to have a metric that can be shared, as a sentence
-            without its full stop.
-        is_stopping: whether the trainer will end because of a signal or a time limit. It is called
-            in another thread.
-        classes: the ``class_to_idx`` of the training set, if it has one.
-        obstacle: returns why the site must take all steps of a plan, and what to do; or else "".
-        unfreezes: whether the trainer plans to train parameters that are frozen now.
-        saving_steps: between two of the trainer's checkpoints; infinite as ``validation_steps``.
-        skipped: of ``step``, those by which the loader lags behind.
-        accumulation: the steps in one step of the optimizer.
-    """
-
-    model: Module
-    samples: Callable[[], SampleCount | None]
-    epoch: float
-    total: float
-    processes: int = 1
-    step: int = 0
-    skip: Callable[[int], object] = lambda steps: None
-    optimizer: Optimizers | None = None
-    uses_deepspeed: bool = False
-    counts_epochs: bool = False
-    converts_steps: bool = False
-    validates: bool = False
-    validation_steps: float = math.inf
-    adds_validations: bool = False
-    how_to_share: str = "Let the trainer validate at the end of a round"
-    is_stopping: Callable[[], bool] = lambda: False
-    classes: Mapping[Any, Any] | None = None
-    obstacle: Callable[[StepPlan], str] = lambda plan: ""
-    unfreezes: bool = False
-    saving_steps: float = math.inf
-    skipped: int = 0
-    accumulation: int = 1
 
 
 class ExchangeSchedule(ABC):

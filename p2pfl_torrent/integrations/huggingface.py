@@ -14,7 +14,6 @@ from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.lifecycle.ending import Ending
 from p2pfl_torrent.core.program.step_plan import StepPlan
 from p2pfl_torrent.integrations.callback_arguments import PeerSource
-from p2pfl_torrent.integrations.exchange_schedule import Training
 from p2pfl_torrent.integrations.huggingface_flow import PlannedFlow
 from p2pfl_torrent.integrations.logged_losses import LoggedLosses
 from p2pfl_torrent.integrations.reference_models import (
@@ -25,6 +24,7 @@ from p2pfl_torrent.integrations.reference_models import (
 from p2pfl_torrent.integrations.sample_counts import count_samples
 from p2pfl_torrent.integrations.sigterm_watch import SigtermWatch
 from p2pfl_torrent.integrations.trainer_schedule import TrainerSchedule
+from p2pfl_torrent.integrations.training import Training
 from p2pfl_torrent.learning.class_labels import classes_of_data
 from p2pfl_torrent.learning.lr_schedules import advance_scheduler, follows_metric
 from p2pfl_torrent.learning.state import Module

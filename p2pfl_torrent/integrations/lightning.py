@@ -16,11 +16,11 @@ from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.lifecycle.ending import Ending
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.integrations.callback_arguments import PeerSource
-from p2pfl_torrent.integrations.exchange_schedule import Training
 from p2pfl_torrent.integrations.forked_reports import ForkedReports
 from p2pfl_torrent.integrations.lightning_progress import LightningProgress
 from p2pfl_torrent.integrations.sample_counts import SampleCount, count_samples
 from p2pfl_torrent.integrations.trainer_schedule import RESUME, TrainerSchedule
+from p2pfl_torrent.integrations.training import Training
 from p2pfl_torrent.learning.class_labels import classes_of_data
 from p2pfl_torrent.learning.running_loss import RunningLoss
 from p2pfl_torrent.peer import DistributedPeer, Peer

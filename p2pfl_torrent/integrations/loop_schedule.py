@@ -15,11 +15,12 @@ from p2pfl_torrent.core.program.pauses import Forecast, Stops, epoch_ends, steps
 from p2pfl_torrent.core.program.step_plan import StepPlan
 from p2pfl_torrent.core.value_sums.origins import TrainerPhase
 from p2pfl_torrent.integrations.caller_advice import advice_for_loop
-from p2pfl_torrent.integrations.exchange_schedule import ExchangeSchedule, Training
+from p2pfl_torrent.integrations.exchange_schedule import ExchangeSchedule
 from p2pfl_torrent.integrations.loop_checks import ShortRoundCheck, ValidationCheck
 from p2pfl_torrent.integrations.loop_pauses import LoopPauses
 from p2pfl_torrent.integrations.loop_schedulers import LoopScheduler
 from p2pfl_torrent.integrations.round_counts import check_plan
+from p2pfl_torrent.integrations.training import Training
 from p2pfl_torrent.peer import DistributedPeer, Peer
 from p2pfl_torrent.peer.entry_point import PeerPlan
 from p2pfl_torrent.peer.outputs.departures import STOP_TOGETHER, LoopEnded

@@ -12,10 +12,10 @@ from typing import Any
 from p2pfl_torrent.config import ConfigSources
 from p2pfl_torrent.core.errors import ConfigError, PeerStoppedError, SumError, UpdateError, quoted
 from p2pfl_torrent.core.parsing.number_conversion import as_float, as_int
-from p2pfl_torrent.integrations.exchange_schedule import Training
 from p2pfl_torrent.integrations.loop_schedule import LoopSchedule
 from p2pfl_torrent.integrations.loop_schedulers import list_schedulers
 from p2pfl_torrent.integrations.round_counts import with_default_rounds
+from p2pfl_torrent.integrations.training import Training
 from p2pfl_torrent.learning.gradient_stats import GradientStats
 from p2pfl_torrent.learning.ranks.rank_group import count_ranks
 from p2pfl_torrent.learning.running_loss import RunningLoss

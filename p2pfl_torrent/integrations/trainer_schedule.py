@@ -21,7 +21,7 @@ from p2pfl_torrent.core.program.pauses import steps_of
 from p2pfl_torrent.core.program.step_plan import StepPlan
 from p2pfl_torrent.integrations.callback_arguments import CallbackArguments, PeerSource
 from p2pfl_torrent.integrations.caller_advice import advice_for_trainer
-from p2pfl_torrent.integrations.exchange_schedule import ExchangeSchedule, Training
+from p2pfl_torrent.integrations.exchange_schedule import ExchangeSchedule
 from p2pfl_torrent.integrations.round_counts import (
     advised_rounds,
     check_plan,
@@ -29,6 +29,7 @@ from p2pfl_torrent.integrations.round_counts import (
     rounds_for_epochs,
     with_default_rounds,
 )
+from p2pfl_torrent.integrations.training import Training
 from p2pfl_torrent.integrations.validation_rates import (
     describe_mismatch,
     rounds_between_validations,

@@ -9,9 +9,9 @@ import pytest
 from torch import nn
 
 from p2pfl_torrent import ConfigError, Peer, PeerConfig
-from p2pfl_torrent.integrations.exchange_schedule import Training
 from p2pfl_torrent.integrations.sample_counts import SampleCount
 from p2pfl_torrent.integrations.trainer_schedule import TrainerSchedule
+from p2pfl_torrent.integrations.training import Training
 
 ROUNDS = 2
 

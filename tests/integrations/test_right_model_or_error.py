@@ -14,9 +14,9 @@ from torch.optim import SGD
 from torch.optim.swa_utils import AveragedModel
 
 from p2pfl_torrent import ConfigError, P2PFLWarning, UpdateError, attach
-from p2pfl_torrent.integrations.exchange_schedule import Training
 from p2pfl_torrent.integrations.sample_counts import SampleCount
 from p2pfl_torrent.integrations.trainer_schedule import TrainerSchedule
+from p2pfl_torrent.integrations.training import Training
 from p2pfl_torrent.peer.model.replaced_buffers import seem_random
 from tests.integrations.entry_points import (
     ENTRY_POINTS,

@@ -10,9 +10,9 @@ from torch.optim import SGD
 from torch.utils.data import DataLoader
 
 from p2pfl_torrent import P2PFLWarning, SumError, attach
-from p2pfl_torrent.integrations.exchange_schedule import Training
 from p2pfl_torrent.integrations.sample_counts import SampleCount
 from p2pfl_torrent.integrations.trainer_schedule import TrainerSchedule
+from p2pfl_torrent.integrations.training import Training
 from tests.integrations.entry_points import at_two_sites, network
 from tests.integrations.test_delivered_model import recorded_warnings
 from tests.integrations.test_site import ALONE, alone, round_ends

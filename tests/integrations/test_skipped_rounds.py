@@ -6,8 +6,8 @@ from torch import nn
 
 import p2pfl_torrent
 from p2pfl_torrent import Peer
-from p2pfl_torrent.integrations.exchange_schedule import Training
 from p2pfl_torrent.integrations.trainer_schedule import TrainerSchedule
+from p2pfl_torrent.integrations.training import Training
 from tests.integrations.test_trainer_numbers import alone
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # the trainers' own

@@ -12,8 +12,8 @@ from torch.utils.data import ConcatDataset, DataLoader, Subset, TensorDataset
 
 import p2pfl_torrent
 from p2pfl_torrent import ConfigError, PeerStoppedError, attach
-from p2pfl_torrent.integrations.exchange_schedule import Training
 from p2pfl_torrent.integrations.trainer_schedule import TrainerSchedule
+from p2pfl_torrent.integrations.training import Training
 from p2pfl_torrent.learning.class_labels import classes_of_data
 from p2pfl_torrent.learning.weight_sample import WeightSample
 from tests.integrations.test_site import ALONE, alone, round_ends, together

@@ -11,8 +11,8 @@ from p2pfl_torrent.core.value_sums.call import SumCall
 from p2pfl_torrent.core.value_sums.messages import Result
 from p2pfl_torrent.core.value_sums.origins import Fingerprint, Origin
 from p2pfl_torrent.core.value_sums.places import Stage
-from p2pfl_torrent.integrations.exchange_schedule import Training
 from p2pfl_torrent.integrations.trainer_schedule import TrainerSchedule
+from p2pfl_torrent.integrations.training import Training
 from tests.peer.sites import SECURE, Sites
 from tests.peer.test_sum import AUTO, MODEL, loop
 

@@ -16,8 +16,8 @@ import trio
 
 from p2pfl_torrent import P2PFLWarning, Peer, PeerStoppedError, WarningIssued, attach
 from p2pfl_torrent import Site as AttachedSite
-from p2pfl_torrent.integrations.exchange_schedule import Training
 from p2pfl_torrent.integrations.trainer_schedule import TrainerSchedule
+from p2pfl_torrent.integrations.training import Training
 from p2pfl_torrent.peer import base_peer
 from p2pfl_torrent.peer.model import program_sensor
 from p2pfl_torrent.peer.peer_runner import PeerRunner

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -13,7 +13,7 @@ import msgspec
 import numpy as np
 
 from p2pfl_torrent.config import ChunkSection, PeerConfig, config_warnings
-from p2pfl_torrent.core.errors import ConfigError, P2PFLError, UpdateError, quoted, shorten
+from p2pfl_torrent.core.errors import ConfigError, UpdateError, shorten
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunking_by_architecture import Architecture
 from p2pfl_torrent.core.model.own_tensors import own_part
@@ -52,10 +52,11 @@ from p2pfl_torrent.learning.state import (
     weights_hash,
 )
 from p2pfl_torrent.learning.weight_copies import Pair
-from p2pfl_torrent.learning.wrappers import OPACUS_PREFIX, name_unwrapper, without_opacus
+from p2pfl_torrent.learning.wrappers import name_unwrapper
 from p2pfl_torrent.peer.joining.start_weights import Heir, check_previous_base
 from p2pfl_torrent.peer.member.departure import FinalWeights
 from p2pfl_torrent.peer.member.inputs import check_evaluate, scores
+from p2pfl_torrent.peer.model.model_setup import PRUNED, exchanged_module, explained, stored_ties
 from p2pfl_torrent.peer.model.optimizer_checks import (
     kept_weights_warnings,
     optimizer_warnings,
@@ -76,9 +77,8 @@ from p2pfl_torrent.peer.model.unshared_part import UnsharedPart
 from p2pfl_torrent.peer.model.weak_calls import weakly
 from p2pfl_torrent.peer.outputs.event_logging import log_event
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
-from p2pfl_torrent.store import StoreError, load_genesis
+from p2pfl_torrent.store import StoreError
 from p2pfl_torrent.store.kept_arrays import copy_arrays
-from p2pfl_torrent.store.stored_model import load_spec
 from p2pfl_torrent.wording import some_of
 
 Evaluate = Callable[[Any], Mapping[str, Any]]  # a function may ask for its model's own class
@@ -101,10 +101,6 @@ NOT_AVERAGED = (
     f"{FOR_ROUNDS.add_round}."
 )
 NOT_LOADED = "The final model was not loaded, so this site's model may differ from the swarm's."
-PRUNED = (
-    "AdaLoRA prunes the ranks that matter least on this site's data, so each site prunes others, "
-    "and undoes a part of every average. The sites may save different models. Use LoRA instead."
-)
 
 
 class LocalModel:
@@ -167,14 +163,14 @@ class LocalModel:
         self.model = model
         declared = split_data_classes(same)[0] or ()
         self.knows_data_classes = "class_to_idx" in declared or bool(config.storage.agreement_dir)
-        self._exchanged = _exchanged_module(config, model)
+        self._exchanged = exchanged_module(config, model)
         self._tasks = frozen_tasks(self._exchanged)
         self._config = config
         self._same = same
         self._heirs: dict[str, _Description] = {}  # by the swarm's entry ``INHERITED``
-        with _explained(self._exchanged):
+        with explained(self._exchanged):
             self._unshared, self.spec, self.architecture = self._describe_all()
-            by_storage = describe_by_storage(self._exchanged, self.spec, _stored_ties(config))
+            by_storage = describe_by_storage(self._exchanged, self.spec, stored_ties(config))
         self.spec_by_storage = None if by_storage == self.spec else by_storage
         self._check_left_out(config.chunk)
         check_previous_base(config, partial(self._unshared.changes_since, spec=self.spec))
@@ -639,37 +635,3 @@ class LocalModel:
             )
             self._emit(WarningIssued("final scores", message))
             return report
-
-
-@contextmanager
-def _explained(model: object) -> Iterator[None]:
-    """Raise ConfigError if this is no model, or if the block fails to read it."""
-    if not isinstance(model, Module):
-        raise ConfigError(f"The model is {quoted(model)}: it must be a torch.nn.Module.")
-    try:
-        yield
-    except P2PFLError:
-        raise
-    except Exception as error:  # a module's state_dict() may return anything
-        raise ConfigError(
-            f"This {type(model).__name__} cannot be exchanged ({type(error).__name__}: "
-            f"{shorten(str(error))}): give the module inside that holds the weights."
-        ) from error
-
-
-def _stored_ties(config: PeerConfig) -> tuple[tuple[str, str], ...]:
-    with suppress(StoreError):  # the peer writes the file again
-        if config.storage.state_dir and (stored := load_spec(Path(config.storage.state_dir))):
-            return stored.aliases
-    return ()
-
-
-def _exchanged_module(config: PeerConfig, model: Module) -> Module:
-    """Return the model without the wrapper of Opacus, unless a stored run has it in its names."""
-    inner = without_opacus(model, [*config.chunk.include, *config.chunk.exclude])
-    if inner is not model and config.storage.state_dir:
-        with suppress(StoreError):  # reported when the peer starts
-            stored = load_genesis(Path(config.storage.state_dir))
-            if stored is not None and f'"{OPACUS_PREFIX}' in stored.terms.model:
-                return model
-    return inner

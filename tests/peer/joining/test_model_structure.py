@@ -15,8 +15,8 @@ from p2pfl_torrent.config import explain_differences
 from p2pfl_torrent.config.swarm_terms import swarm_terms
 from p2pfl_torrent.core.terms.genesis import encode_terms
 from p2pfl_torrent.core.terms.meanings import adopt_meanings
-from p2pfl_torrent.integrations.exchange_schedule import Training
 from p2pfl_torrent.integrations.trainer_schedule import TrainerSchedule
+from p2pfl_torrent.integrations.training import Training
 from p2pfl_torrent.peer.joining import swarm_search
 from p2pfl_torrent.peer.model.local_model import LocalModel
 from p2pfl_torrent.peer.model.unshared_part import UnsharedPart
