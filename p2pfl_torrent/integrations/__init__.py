@@ -1,6 +1,7 @@
 """Exchanges the model from training loops that belong to a program or to another library.
 
 exchange_schedule  counts steps into rounds, and keeps the trainer in step with the swarm
+training           what a loop or a trainer tells that schedule
 loop_schedule      adds what a loop needs, which cannot be stopped
 trainer_schedule   adds what a trainer reports: its length, its scores and why it ends
 round_counts       chooses and checks the number of rounds

@@ -85,6 +85,10 @@ class CallbackArguments:
             raise ConfigError(f"The callback's first argument is its {name}: leave out {name}=.")
         self._options[name] = value
 
+    def note_training(self) -> None:
+        """Record that a callback with these arguments has begun to train."""
+        self.usage.has_trained = True
+
     def plan_peer(
         self, model: Module, optimizer: Optimizers | None, *, unfreezes: bool = False
     ) -> PeerPlan:

@@ -11,32 +11,31 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
-from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.config.open_keys import proposes_rounds, with_rounds
 from p2pfl_torrent.core.errors import ConfigError, PeerStoppedError
-from p2pfl_torrent.core.exchange.short_rounds import least_steps
 from p2pfl_torrent.core.lifecycle.ending import Ending
 from p2pfl_torrent.core.program.advice import Advice
 from p2pfl_torrent.core.program.resumption import Weights, decide_resumption
 from p2pfl_torrent.core.program.step_plan import PlanHistory, StepPlan
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.value_sums.origins import TrainerPhase
+from p2pfl_torrent.integrations.plan_text import describe_plan, describe_resumption
 from p2pfl_torrent.integrations.program_end import ProgramEnd
 from p2pfl_torrent.integrations.round_counts import how_to_set_rounds
-from p2pfl_torrent.integrations.training import Training
-from p2pfl_torrent.learning.ranks.rank_group import count_ranks
+from p2pfl_torrent.integrations.training import Training, check_training
 from p2pfl_torrent.peer import DistributedPeer, Peer
 from p2pfl_torrent.peer.entry_point import PeerPlan
+from p2pfl_torrent.peer.joining.site_return import Program
 from p2pfl_torrent.peer.model.same_values import with_data_classes
 from p2pfl_torrent.peer.outputs.departures import describe_open_round, how_to_export
 from p2pfl_torrent.peer.outputs.replaced_model import ReplacementWatch
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
+from p2pfl_torrent.peer.restart_link import RestartLink
 from p2pfl_torrent.peer.schedule_link import ScheduleLink
-from p2pfl_torrent.wording import counted
 
 SAVE_AGAIN = (
     "the last round has ended without a further step, so the checkpoint lacks its average: save "
@@ -107,6 +106,10 @@ class ExchangeSchedule(ABC):
     def _link(self) -> ScheduleLink:
         return self.peer.schedule_link
 
+    @property
+    def _restart(self) -> RestartLink:
+        return self.peer.restart_link
+
     # --- the beginning -----------------------------------------------------------------------
 
     def begin(self, training: Training) -> None:
@@ -120,24 +123,21 @@ class ExchangeSchedule(ABC):
         self.ending = None
         self._has_own_training = False
         self._round = 0
-        self._check_trainer()
+        check_training(training, None if self._joins else self._peer)
         self._plan = self._make_plan()
         self.may_shorten = self.config.federate.min_work < 1 and self.config.bittorrent.enable
         if self._joins:
             self._join()
         else:
-            self._stored = self._link.load_plans()
+            self._stored = self._restart.load_plans()
         self._place_ends()
-        self._state_dir = self._link.state_dir
-        self._link.set_phase(TrainerPhase.RUNNING)
-        self._link.set_advice(self._advice())
-        if self._plan.steps_per_round is None and self._plan.total > self._plan.rounds:
-            self._link.place_rounds()
+        self._state_dir = self._restart.state_dir
+        places_rounds = self._plan.steps_per_round is None and self._plan.total > self._plan.rounds
+        self._link.begin(self._advice(), self.reports, places_rounds=places_rounds)
         self._link.compare_classes(training.classes)
-        self._link.reports = self.reports
         self._result_warnings = self._link.result_warnings
         try:
-            self.peer.schedule_link.use_optimizer(training.optimizer, trains=self._num_samples != 0)
+            self._link.use_optimizer(training.optimizer, trains=self._num_samples != 0)
             if self.may_shorten and self._num_samples != 0:
                 self._link.check_round_length(self._plan.end_of(1))
                 if reason := training.obstacle(self._plan):
@@ -179,7 +179,7 @@ class ExchangeSchedule(ABC):
         """Let this round and later ones end at further steps too, if ``_is_at_planned_start``."""
         self._plan = self._plan.with_stops([*self._known_stops(), *further_stops], self._round)
         self._round_end = self._plan.end_of(self._round)
-        self._link.save_plans(self._history)
+        self._restart.save_plans(self._history)
 
     @abstractmethod
     def _advice(self) -> Advice:
@@ -215,7 +215,11 @@ class ExchangeSchedule(ABC):
         step = self._first_step
         round = self._round
         resumption = decide_resumption(
-            self._plan, step, round, self._link.kept_training(), is_restart=self._stored is not None
+            self._plan,
+            step,
+            round,
+            self._restart.kept_training(),
+            is_restart=self._stored is not None,
         )
         if resumption.is_ahead or self._training.total < self.planned_steps:
             self._check_late_start(round)
@@ -223,7 +227,7 @@ class ExchangeSchedule(ABC):
         if resumption.weights is Weights.START:
             self._undo_loading()
         elif resumption.weights is Weights.STORED:
-            self._link.resume_unfinished()
+            self._restart.resume_unfinished()
         else:
             self._kept_steps = step - self._plan.end_of(round - 1)
         if resumption.loses_training:
@@ -233,7 +237,7 @@ class ExchangeSchedule(ABC):
                 f"{step}. To train the whole round, keep the site's storage.state_dir, and "
                 "start from a checkpoint that was saved between two rounds."
             )
-        self._link.save_plans(self._history)
+        self._restart.save_plans(self._history)
         if resumption.exchanges:
             self._end_round(lambda: None)
             if self.ending is Ending.FINISHED:
@@ -266,7 +270,7 @@ class ExchangeSchedule(ABC):
         """Warn if a finished run is resumed with more steps, but with no more rounds."""
         plan = self._plan
         done = plan.total
-        if self._stored is None and self._link.follows_checkpoint(plan.rounds + 1):
+        if self._stored is None and self._restart.follows_checkpoint(plan.rounds + 1):
             done = self._training.step
         elif self._stored is not None and not self._history.is_resized:
             done = self._stored.current.total
@@ -294,80 +298,23 @@ class ExchangeSchedule(ABC):
             self._result_warnings.append(message)
 
     def _print_plan(self) -> None:
-        rounds = self._plan.rounds
-        steps = self.planned_steps
-        first = self._plan.end_of(1)
-        lengths = {
-            end - begin for begin, end in pairwise(map(self._plan.end_of, range(rounds + 1)))
-        }
-        self._link.print(
-            f"plan: {counted(steps, 'step')} in {counted(rounds, 'round')} of "
-            f"{'' if len(lengths) == 1 else 'up to '}{counted(max(lengths), 'step')}"
+        lines = describe_plan(self._plan, self.config, may_shorten=self.may_shorten)
+        lines += [f"  {line}" for line in self._link.describe_corrections()]
+        lines += describe_resumption(
+            self._round,
+            range(self.step_count + 1, self._round_end + 1),
+            saved_step=self._training.step,
+            first_step=self._first_step,
+            is_restart=self._stored is not None,
         )
-        if steps < rounds:
-            self._link.print(f"  this site sits out {counted(rounds - steps, 'round')}")
-        if self.config.bittorrent.enable and (self.config.federate.overlap or steps > rounds):
-            which = "the last round" if self.config.federate.overlap else "a round"
-            self._link.print(f"  the model is the swarm's only at the end of {which}")
-        if (
-            self.may_shorten
-            and (least := least_steps(self.config.federate.min_work, first)) < first
-        ):
-            self._link.print(f"  if this site is slow, it ends a round after {least} steps or more")
-        self._link.print_corrections()
-        if self._first_step != self._training.step:
-            self._link.print(
-                f"  in this plan, the checkpoint's step {self._training.step} counts as "
-                f"{self._first_step}"
-            )
-        if self.step_count:
-            skipped = self.step_count - self._first_step
-            self._link.print(
-                f"  continues with steps {self.step_count + 1} to {self._round_end} in round "
-                f"{self._round}" + (f", and skips {counted(skipped, 'step')}" if skipped else "")
-            )
-        if self.step_count and self._stored is not None and not self._training.step:
-            self._link.print(
-                "  without a checkpoint, the optimizer starts anew, which can cost accuracy: save "
-                "it after each round, and resume from that"
-            )
+        for line in lines:
+            self._link.print(line)
 
     def _warn_of_result(self, message: str) -> None:
         """Warn once that the result may not be the swarm's model, and again in the last line."""
         if message not in self._result_warnings:
             self._result_warnings.append(message)
             warn_user(message)
-
-    def _check_trainer(self) -> None:
-        training, peer = self._training, self._peer
-        if training.uses_deepspeed:
-            raise ConfigError(
-                "DeepSpeed keeps copies of the weights, which undo each average: use FSDP2."
-            )
-        if self._joins and training.processes != count_ranks():
-            raise ConfigError(
-                f"The trainer uses {training.processes} processes, but torch.distributed has "
-                f"{count_ranks()}: train with DDP or FSDP2 on all ranks, or in one process."
-            )
-        if self._joins or peer is None:
-            return
-        if training.processes > 1 and isinstance(peer, Peer):
-            raise ConfigError(
-                f"The trainer uses {training.processes} processes, but a Peer needs a single one: "
-                "give the callback the configuration instead."
-            )
-        if not any(part is peer.model for part in training.model.modules()):
-            raise ConfigError(
-                "The trainer trains another model than the peer exchanges: pass the same to both."
-            )
-        if isinstance(peer, Peer):
-            try:
-                self._link.check_model()
-            except ConfigError as error:
-                raise ConfigError(
-                    f"{error} The model was rebuilt after the peer was created, for instance with "
-                    "an adapter: give the callback the configuration instead."
-                ) from None
 
     def stranding_error(self) -> PeerStoppedError | None:
         """Return the error for a run that is unfinished because other sites have stayed away."""
@@ -409,7 +356,9 @@ class ExchangeSchedule(ABC):
             is_extended = missed < (self._plan.steps_per_round or math.inf)
         else:
             is_extended = not self._history.is_resized
-        return 0 if missed > 0 and is_extended and self._link.follows_checkpoint(round) else missed
+        return (
+            0 if missed > 0 and is_extended and self._restart.follows_checkpoint(round) else missed
+        )
 
     def _skip(self, steps: int) -> None:
         if steps:
@@ -428,18 +377,17 @@ class ExchangeSchedule(ABC):
         options = self._peer_plan.options
         same = with_data_classes(options.get("same"), self._training.classes)
         peer = replace(self._peer_plan, options={**options, "same": same}).make_peer()
-        peer.schedule_link.expect_checkpoint(self._checkpoint_round)
-        peer.schedule_link.expect_steps(self._plan.total)
         found = self._training.samples() if self._num_samples is None else None
         samples = self._num_samples if found is None else found.count
-        peer.schedule_link.describe_program(samples, self._training.step)
+        program = Program(samples, self._training.step)
+        peer.restart_link.describe_program(program, self._plan.total, self._checkpoint_round)
         with self._waiting(peer):
             self._peer = peer.__enter__()
         self._take_rounds(peer.config.rounds)
         _joined[self] = os.getpid(), threading.current_thread()
         # Not every trainer tells its callbacks of an error.
         atexit.register(self._at_exit, os.getpid(), ProgramEnd())
-        self._stored = peer.schedule_link.load_plans()  # now at every rank
+        self._stored = peer.restart_link.load_plans()  # now at every rank
 
     def _take_rounds(self, rounds: int) -> None:
         """Divide the steps among the swarm's rounds, which may not be those that were proposed."""

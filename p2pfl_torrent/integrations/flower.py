@@ -70,7 +70,7 @@ def run_client_app(
             hashlib.sha256(peer.statistics().peer.encode()).digest()[:7], "big"
         )
         context = Context(1, node_id, dict(node_config or {}), RecordDict(), dict(run_config or {}))
-        state_dir = peer.schedule_link.state_dir
+        state_dir = peer.restart_link.state_dir
         saved = state_dir / "flower-context" if state_dir else None
         if saved and (stored := load_program_state(saved)) is not None:
             context.state = context_from_bytes(stored).state

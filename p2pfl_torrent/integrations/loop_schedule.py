@@ -160,7 +160,9 @@ class LoopSchedule(ExchangeSchedule):
         is_same_plan = self._stored is not None and self._stored.current == plan
         if not (is_same_plan and step >= plan.total and round < plan.rounds):
             return step
-        if self._link.has_unfinished(plan.rounds):  # with overlap, the loop has really got so far
+        if self._restart.has_unfinished(
+            plan.rounds
+        ):  # with overlap, the loop has really got so far
             return step
         start = plan.end_of(round - 1)
         warn_user(
@@ -219,7 +221,9 @@ class LoopSchedule(ExchangeSchedule):
     def _watch_pauses(self) -> None:
         link = self._link
         plan = self._plan
-        if link.parts is None or self.config.federate.overlap:  # then only the last model is common
+        if (
+            not link.is_first_rank or self.config.federate.overlap
+        ):  # then only the last model is common
             return
         is_even = self._has_set_rounds and plan.total % plan.rounds == 0
         self._pauses = LoopPauses(

@@ -122,7 +122,7 @@ class TrainerSchedule(ExchangeSchedule):
     def begin(self, training: Training) -> None:
         """As in the base class; SystemExit if the job is stopped before the site can train."""
         if self._arguments is not None:
-            self._arguments.usage.has_trained = True
+            self._arguments.note_training()
         elif self._joins:
             raise ConfigError(SAVED_COPY)
         self.is_interrupted = self._awaits_scores = False

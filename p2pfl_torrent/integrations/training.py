@@ -7,10 +7,13 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.program.step_plan import StepPlan
 from p2pfl_torrent.integrations.sample_counts import SampleCount
 from p2pfl_torrent.learning.optimizers import Optimizers
+from p2pfl_torrent.learning.ranks.rank_group import count_ranks
 from p2pfl_torrent.learning.state import Module
+from p2pfl_torrent.peer import DistributedPeer, Peer
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,3 +67,35 @@ class Training:
     saving_steps: float = math.inf
     skipped: int = 0
     accumulation: int = 1
+
+
+def check_training(training: Training, peer: Peer | DistributedPeer | None) -> None:
+    """Raise ConfigError if the training does not fit the peer; None if the schedule makes one."""
+    if training.uses_deepspeed:
+        raise ConfigError(
+            "DeepSpeed keeps copies of the weights, which undo each average: use FSDP2."
+        )
+    if peer is None and training.processes != count_ranks():
+        raise ConfigError(
+            f"The trainer uses {training.processes} processes, but torch.distributed has "
+            f"{count_ranks()}: train with DDP or FSDP2 on all ranks, or in one process."
+        )
+    if peer is None:
+        return
+    if training.processes > 1 and isinstance(peer, Peer):
+        raise ConfigError(
+            f"The trainer uses {training.processes} processes, but a Peer needs a single one: "
+            "give the callback the configuration instead."
+        )
+    if not any(part is peer.model for part in training.model.modules()):
+        raise ConfigError(
+            "The trainer trains another model than the peer exchanges: pass the same to both."
+        )
+    if isinstance(peer, Peer):
+        try:
+            peer.schedule_link.check_model()
+        except ConfigError as error:
+            raise ConfigError(
+                f"{error} The model was rebuilt after the peer was created, for instance with "
+                "an adapter: give the callback the configuration instead."
+            ) from None

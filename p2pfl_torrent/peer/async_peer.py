@@ -59,7 +59,7 @@ class AsyncPeer(BasePeer):
         try:
             trio.lowlevel.current_trio_token()
         except RuntimeError:
-            self._model.corrections.close()
+            self._model.end_corrections()
             raise ConfigError(
                 "AsyncPeer runs only under trio. With asyncio, run `with Peer(...)` in "
                 "asyncio.to_thread, and end it with peer.stop()."

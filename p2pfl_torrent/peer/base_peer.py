@@ -231,7 +231,7 @@ class BasePeer(ABC):
         """End the corrections after the last round, so that the site can tune the model."""
         member = self._member
         if member.round > member.total_rounds:
-            self._model.corrections.close()
+            self._model.end_corrections()
 
     def _score_adopted(self) -> None:
         """Add scores to ``Departure.adopted``, if there is such a report."""
@@ -263,5 +263,5 @@ class BasePeer(ABC):
         """
         self._model.release()
         self._gradients = None
-        self._restart.checkpoint_round = None
+        self._restart.expect_checkpoint(None)
         self._runner.failure = None

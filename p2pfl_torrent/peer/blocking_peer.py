@@ -22,7 +22,9 @@ from p2pfl_torrent.peer.member.inputs import (
 from p2pfl_torrent.peer.model.network_thread import NetworkThread
 from p2pfl_torrent.peer.model.weak_calls import weakly
 from p2pfl_torrent.peer.progress_output import EXCHANGING, JOINING, LEAVING, SUMMING
-from p2pfl_torrent.peer.schedule_link import ScheduleLink, SiteParts
+from p2pfl_torrent.peer.restart_link import RestartLink
+from p2pfl_torrent.peer.schedule_link import ScheduleLink
+from p2pfl_torrent.peer.site_parts import SiteParts
 from p2pfl_torrent.peer.sum_arguments import SumArguments
 from p2pfl_torrent.peer.sum_result import SumResult
 from p2pfl_torrent.store import StoreError
@@ -78,9 +80,12 @@ class Peer(BasePeer):
     def _prepare(self) -> None:
         self._thread = NetworkThread(self._runner.run)
         self._progress_at = 0.0
-        parts = SiteParts(self._model, self._runner, self._restart, self._output, self._thread)
+        self._parts = SiteParts(
+            self._model, self._runner, self._restart, self._output, self._thread, self._feed
+        )
         leave = partial(weakly(self.__exit__), None, None, None)
-        self.schedule_link = ScheduleLink(parts, self._origins, leave)
+        self.schedule_link = ScheduleLink(self._parts, self._origins, leave)
+        self.restart_link = RestartLink(self._parts)
 
     def __enter__(self) -> Peer:
         self._origins.enter_block()
@@ -140,12 +145,12 @@ class Peer(BasePeer):
 
     def _leave_in_order(self) -> None:
         """Upload what the neighbours still need, and leave."""
-        self._model.corrections.close()
+        self._model.end_corrections()
         self._thread.finish(self._score_adopted)
         self._release()
 
     def _leave_at_once(self) -> None:
-        self._model.corrections.close()
+        self._model.end_corrections()
         self._thread.cancel()
         self._release()
 

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.user_events import PeerEvent, RoundFinished, WaitingForMembers
+from p2pfl_torrent.peer.member.swarm_member import SwarmMember
 from p2pfl_torrent.peer.outputs.error_output import repeat_at_exit
 from p2pfl_torrent.peer.peer_runner import PeerRunner
 from p2pfl_torrent.runlog.history.own_site import OwnSite
@@ -56,11 +57,13 @@ class ProgressOutput:
 
     def __init__(self, runner: PeerRunner, *, is_on: bool) -> None:
         self._runner = runner
-        self._events = runner.feed.subscribe() if is_on else None
+        feed = runner.feed
+        self._last_line = feed.warnings.about_result
+        self._events = feed.subscribe() if is_on else None
         self._reported: set[str] = set()  # advice
         self._site = OwnSite(
-            runner.feed.names.shown,
-            lambda rounds: runner.member.status.sites.seconds_for(rounds),
+            feed.names.shown,
+            lambda rounds: runner.member.seconds_for(rounds),
             _utc_time,
         )
         self._snapshot: PeerStatistics | None = None
@@ -68,7 +71,11 @@ class ProgressOutput:
         self._idle_rounds = 0  # the last ones, in a row
         self._has_trained = False
         if is_on:
-            repeat_at_exit(runner.feed.warnings.about_result)
+            repeat_at_exit(self._last_line)
+
+    @property
+    def _member(self) -> SwarmMember:
+        return self._runner.member
 
     @property
     def is_on(self) -> bool:
@@ -117,7 +124,7 @@ class ProgressOutput:
         """Print a line once updates lack training, and a last line if none has any."""
         if self._events is None:
             return
-        last_line = self._runner.feed.warnings.about_result
+        last_line = self._last_line
         if not is_untrained():
             self._has_trained = True
             self._idle_rounds = 0
@@ -130,15 +137,13 @@ class ProgressOutput:
             and self._idle_rounds >= self._runner.config.rounds // IDLE
         ):
             self._has_reported_idling = True
-            self.print(UNTRAINED.format(self._runner.member.round))
+            self.print(UNTRAINED.format(self._member.round))
         if self._idle_rounds > 1 and not self._has_trained and NEVER_TRAINED not in last_line:
             last_line.append(NEVER_TRAINED)  # one such update alone may come from a restart
 
     def show_round(self, report: RoundReport, *, is_complete: bool = False) -> None:
         """Print the line of a round now; its event may reach the feed only later."""
-        if self._events is not None and (
-            is_complete or not self._runner.member.reports.holds(report)
-        ):
+        if self._events is not None and (is_complete or not self._member.reports.holds(report)):
             with open_status_line() as line:
                 self._handle_events(line, 0.0)
                 for text in self._site.handle_event(RoundFinished(report)):

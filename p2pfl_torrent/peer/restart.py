@@ -11,33 +11,41 @@ from p2pfl_torrent.core.model.control_variates import SHARES, controls_spec
 from p2pfl_torrent.core.model.drift_correction import STEPS
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, TensorSpec
 from p2pfl_torrent.core.program.resumption import KeptTraining
+from p2pfl_torrent.core.program.step_plan import PlanHistory
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.peer.model.local_model import LocalModel
 from p2pfl_torrent.peer.peer_runner import PeerRunner
 from p2pfl_torrent.store import StoreError
 from p2pfl_torrent.store.kept_arrays import StoredArrays
+from p2pfl_torrent.store.restart_files import load_plans
+
+CheckpointRound = Callable[[int, int, PlanHistory | None], int]
+"""Returns the round of the user's checkpoint, or 0.
+
+It gets the swarm's current round, its number of rounds, and the plans of earlier starts.
+"""
 
 
 class Restart:
     """Knows whether a round's training is in the model, in the state directory, or lost.
 
     Its methods block, so call them outside trio's thread.
-
-    Attributes:
-        checkpoint_round: returns the round of the user's checkpoint, or 0, given the current round.
-            A schedule sets it before the peer joins.
     """
 
     def __init__(self, model: LocalModel, runner: PeerRunner, *, has_controls: bool) -> None:
         self._model = model
         self._runner = runner
         self._has_controls = has_controls
-        self.checkpoint_round: Callable[[int], int] | None = None
+        self._checkpoint_round: CheckpointRound | None = None
         self._has_kept_checkpoint = False
         self._round_after_checkpoint = 0  # a later round that starts from the checkpoint's weights
         self._unfinished: UnfinishedTraining | None = None
         self._controls: Arrays = {}  # of the update that is being exchanged
         self._resumed_controls: Arrays = {}  # from before a restart, for the next update
+
+    def expect_checkpoint(self, checkpoint_round: CheckpointRound | None) -> None:
+        """Set how ``begin`` finds the round of the user's checkpoint; None if there is no way."""
+        self._checkpoint_round = checkpoint_round
 
     def begin(self, start: Arrays) -> bool:
         """Return whether the model keeps a checkpoint's weights in place of the round's start."""
@@ -48,7 +56,10 @@ class Restart:
             )
             if not member.is_round_resumed:
                 self._unfinished.clear()
-        saved_in = 0 if self.checkpoint_round is None else self.checkpoint_round(member.round)
+        saved_in = 0
+        if self._checkpoint_round is not None:
+            plans = load_plans(self._runner.local.state_dir)
+            saved_in = self._checkpoint_round(member.round, self._runner.config.rounds, plans)
         if saved_in == member.round:
             self._has_kept_checkpoint = self._can_continue() or self._model.has_weights(start)
         elif 0 < saved_in < member.round and self._model.has_weights(start):

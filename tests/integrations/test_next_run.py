@@ -31,7 +31,7 @@ def run(folder, name, previous="", *, frozen=(), newcomer=None, **keys):
             for _ in peer.rounds():
                 descend(model, SGD(model.parameters(), lr=1), -1 - 2 * number)
                 peer.exchange(1)
-            sent = {tensor.name[0] for tensor in peer.schedule_link.parts.model.spec.tensors}
+            sent = {tensor.name[0] for tensor in peer.schedule_link._parts.model.spec.tensors}
         return [values(layer) for layer in model], "".join(sorted(sent))
 
     return at_two_sites(program, **{"rounds": 2, **keys})

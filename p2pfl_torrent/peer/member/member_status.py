@@ -114,6 +114,10 @@ class MemberStatus:
         finally:
             self._is_exchanging = False
 
+    def seconds_for(self, rounds: int) -> float | None:
+        """As ``SiteTracker.seconds_for``."""
+        return self.sites.seconds_for(rounds)
+
     def review(self) -> None:
         """Emit the changes in the table of sites. Call this every few seconds."""
         self.sites.review()

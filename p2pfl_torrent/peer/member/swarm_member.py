@@ -232,6 +232,10 @@ class SwarmMember:
         """Return a snapshot of this peer's current state."""
         return self.status.statistics(self.round)
 
+    def seconds_for(self, rounds: int) -> float | None:
+        """Estimate how long so many further rounds take. Any thread may call this."""
+        return self.status.seconds_for(rounds)
+
     # --- exchanging --------------------------------------------------------------------------
 
     async def exchange(
@@ -313,6 +317,22 @@ class SwarmMember:
     def set_schedule(self, *, is_running: bool) -> None:
         """Set ``has_schedule``."""
         self._stranding.has_schedule = is_running
+
+    def check_round_length(self, steps: int) -> None:
+        """As ``RoundWork.check_length``."""
+        self.work.check_length(steps)
+
+    def warn_of_whole_rounds(self, reason: str) -> None:
+        """As ``RoundWork.warn``."""
+        self.work.warn(reason)
+
+    def compare_classes(self, classes: str, count: int) -> None:
+        """As ``ClassCheck.begin``."""
+        self.classes.begin(classes, count)
+
+    def hold_reports(self, *, is_on: bool) -> None:
+        """Choose whether a report without scores waits for ``reports.release``."""
+        self.reports.waits_for_scores = is_on
 
     def expect_metrics_every(self, rounds: int) -> None:
         """As ``JointDecisions.expect_gaps``, if the swarm shares metrics."""

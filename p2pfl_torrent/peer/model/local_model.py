@@ -14,7 +14,6 @@ import numpy as np
 
 from p2pfl_torrent.config import ChunkSection, PeerConfig, config_warnings
 from p2pfl_torrent.core.errors import ConfigError, UpdateError, shorten
-from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunking_by_architecture import Architecture
 from p2pfl_torrent.core.model.own_tensors import own_part
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, model_hash
@@ -44,9 +43,7 @@ from p2pfl_torrent.learning.state import (
     changing_names,
     describe,
     describe_by_storage,
-    forgotten_names,
     load_arrays,
-    local_names,
     to_arrays,
     unused_observers,
     weights_hash,
@@ -56,10 +53,16 @@ from p2pfl_torrent.learning.wrappers import name_unwrapper
 from p2pfl_torrent.peer.joining.start_weights import Heir, check_previous_base
 from p2pfl_torrent.peer.member.departure import FinalWeights
 from p2pfl_torrent.peer.member.inputs import check_evaluate, scores
-from p2pfl_torrent.peer.model.model_setup import PRUNED, exchanged_module, explained, stored_ties
+from p2pfl_torrent.peer.model.model_setup import (
+    check_arguments,
+    exchanged_module,
+    explained,
+    stored_ties,
+    warn_of_left_out,
+    warn_of_training,
+)
 from p2pfl_torrent.peer.model.optimizer_checks import (
     kept_weights_warnings,
-    optimizer_warnings,
     state_warnings,
 )
 from p2pfl_torrent.peer.model.program_checks import (
@@ -118,10 +121,6 @@ class LocalModel:
 
     Attributes:
         steps: as the argument.
-        watch: observes the program's training.
-        copy_check: reads that watch.
-        corrections: for unlike data.
-        knows_data_classes: whether ``same`` or ``agree`` settles the classes of the site's data.
         spec_by_storage: ``spec`` under ``RunRules.ties_by_storage``, if that differs.
 
     Raises:
@@ -141,28 +140,14 @@ class LocalModel:
         same: Mapping[str, Any] | None = None,
         emit: Callable[[WarningIssued], object] = log_event,
     ) -> None:
-        aggregator = config.federate.aggregator
-        if make_aggregator(aggregator).has_controls != (controls is not None):
-            raise ConfigError(
-                f"federate.aggregator is {aggregator}: with scaffold, and only with it, pass "
-                "controls=Scaffold(model, optimizer)."
-            )
-        if config.federate.on_merge == "reset" and optimizer is None:
-            raise ConfigError("federate.on_merge is reset: pass your optimizer, as optimizer=...")
-        if config.chunk.norm_policy == "recalibrate" and calibration is None:
-            raise ConfigError("chunk.norm_policy is recalibrate: pass batches, as calibration=...")
-        if config.privacy.max_epsilon and not config.storage.state_dir:
-            raise ConfigError(
-                "privacy.max_epsilon is set, but without a lasting account each start would spend "
-                "that budget again: set storage.state_dir."
-            )
+        check_arguments(config, optimizer, calibration, controls)
         if evaluate is not None:
             check_evaluate(evaluate)
         for warning in config_warnings(config):
             warn_user(warning)
         self.model = model
         declared = split_data_classes(same)[0] or ()
-        self.knows_data_classes = "class_to_idx" in declared or bool(config.storage.agreement_dir)
+        self._knows_data_classes = "class_to_idx" in declared or bool(config.storage.agreement_dir)
         self._exchanged = exchanged_module(config, model)
         self._tasks = frozen_tasks(self._exchanged)
         self._config = config
@@ -172,27 +157,23 @@ class LocalModel:
             self._unshared, self.spec, self.architecture = self._describe_all()
             by_storage = describe_by_storage(self._exchanged, self.spec, stored_ties(config))
         self.spec_by_storage = None if by_storage == self.spec else by_storage
-        self._check_left_out(config.chunk)
+        warn_of_left_out(self._exchanged, self.spec, config.chunk)
         check_previous_base(config, partial(self._unshared.changes_since, spec=self.spec))
         if empty := unused_observers(self.spec):
             warn_user(f"Quantisation will resize {empty[0]} when the model runs. {FINAL_SHAPES}")
-        if optimizer is not None:
-            for warning in optimizer_warnings(config, optimizer, self._trained, self.spec):
-                warn_user(warning)
-        for warning in kept_weights_warnings(config, optimizer, self._trained):
-            warn_user(warning)
-        if config.bittorrent.enable and "ADALORA" in adapter_kinds(self._trained):
-            warn_user(PRUNED)
-        self.watch = ProgramWatch(self._trained)
-        self.copy_check = CopyCheck()
+        warn_of_training(config, self._trained, self.spec, optimizer)
+        self._watch = ProgramWatch(self._trained)
+        self._copy_check = CopyCheck()
         self._average_check = AverageCheck(config.chunk.exclude)
         self._kept_weights_check = KeptWeightsCheck()
         self._outside_check = OutsideCheck()
         self._continues_run = False  # a stored one, after its first round
         if config.bittorrent.enable and OUTSIDE not in config.chunk.exclude:
-            self.watch.before_optimizer = partial(self._outside_check.begin_training, self._trained)
+            self._watch.before_optimizer = partial(
+                self._outside_check.begin_training, self._trained
+            )
         if config.bittorrent.enable:
-            self.watch.before_training += [
+            self._watch.before_training += [
                 partial(self._average_check.begin_training, self._trained),
                 self._kept_weights_check.begin_training,
             ]
@@ -220,7 +201,7 @@ class LocalModel:
     def use_spec(self, spec: ModelSpec) -> None:
         """Exchange these tensors. Call this before ``begin``."""
         self.spec = spec
-        self.corrections = SiteCorrections(
+        self._corrections = SiteCorrections(
             self._config, self._trained, spec, self.steps, self._emit
         )
         self._statistics = StatisticsCheck(self._config, self._trained, spec)
@@ -295,27 +276,6 @@ class LocalModel:
         has_layers = (same or {}).get("layers", True) is not None
         return entries + unshared.structure(spec, has_layers=has_layers)
 
-    def _check_left_out(self, chunk: ChunkSection) -> None:
-        """Warn if the settings leave out other tensors than the user will expect."""
-        model, policy = self._exchanged, chunk.norm_policy
-        if names := forgotten_names(model, self.spec, chunk.include, chunk.exclude, policy):
-            warn_user(
-                f"chunk.include leaves out {some_of(names)}, which this site trains, so the sites' "
-                "models will differ. Use chunk.frozen: compare instead, or confirm this in "
-                "chunk.exclude."
-            )
-        local = local_names(model, policy)
-        if sent := [tensor.name for tensor in self.spec.tensors if tensor.name in local]:
-            warn_user(
-                f"This run has exchanged {some_of(sent)} from its start, and goes on doing so "
-                f"despite chunk.norm_policy: {policy}. To keep them at the sites, start a new run."
-            )
-        if policy == "local" and not local:
-            warn_user(
-                "chunk.norm_policy is local, but no layer with tensors is known as a norm layer, "
-                "so all are exchanged. List those that must stay here in chunk.exclude."
-            )
-
     def arrays(self) -> dict[str, Array]:
         """Return the exchanged tensors. CPU tensors are views of the model, not copies.
 
@@ -323,10 +283,10 @@ class LocalModel:
             UpdateError: tensors have changed that were left out as constant.
         """
         arrays = to_arrays(self._exchanged, self.spec)
-        for warning in self._unshared.check(self.spec, self.watch.stepped):
+        for warning in self._unshared.check(self.spec, self._watch.stepped):
             self._emit(warning)
         if self._controls is None:
-            return self.corrections.complete(arrays)
+            return self._corrections.complete(arrays)
         if problem := self._controls.problem():
             self._emit(WarningIssued("scaffold", problem))
         return {**arrays, **self._controls.controls()}
@@ -337,7 +297,7 @@ class LocalModel:
         Raises:
             UpdateError: the site's model would be wrong for either reason.
         """
-        self.corrections.check_update(trained)
+        self._corrections.check_update(trained)
         if problem := self._outside_check.take_problem(self._master_weights):
             if not self._continues_run:
                 raise UpdateError(problem)
@@ -348,11 +308,33 @@ class LocalModel:
                 self._emit(warning)
         self._replaced = None
 
-    def check_optimizer(self, optimizer: object) -> None:
-        """Warn of a trainer's optimizer that keeps weights, unless the peer was created with it."""
+    def follow_optimizer(self, optimizer: object, *, is_new: bool, trains: bool) -> None:
+        """As ``SiteCorrections.follow_optimizer``, and warn of an optimizer that keeps weights."""
         if optimizer is not None and self._optimizer is None:
             for message in kept_weights_warnings(self._config, optimizer, self._trained):
                 self._emit(WarningIssued("kept weights", message))
+        self._corrections.follow_optimizer(is_new=is_new, trains=trains)
+
+    def describe_corrections(self) -> list[str]:
+        """Return a line for each correction for unlike data that is in force."""
+        return list(self._corrections.plan_lines())
+
+    def end_corrections(self) -> None:
+        """Leave the optimizer's steps as they are from now on, so that the site can tune."""
+        self._corrections.close()
+
+    def note_placed_rounds(self) -> None:
+        """Record that a schedule, and not the program, decides where rounds end."""
+        self._copy_check.knows_rounds = False
+
+    @property
+    def has_trained(self) -> bool:
+        """Whether an optimizer of the model has taken a step in this round."""
+        return self._watch.has_trained
+
+    def needs_class_check(self, classes: int) -> bool:
+        """Whether the model shares a head for so many classes, on which sites have not agreed."""
+        return not (self._knows_data_classes or has_private_head(self.model, self.spec, classes))
 
     def has_adapters(self) -> bool:
         """Whether the model has adapters of PEFT."""
@@ -362,10 +344,10 @@ class LocalModel:
         """Raise UpdateError if the program's training would not end in the swarm's model."""
         if self._config.bittorrent.enable:
             is_unchanged = partial(self.is_as_loaded, trained)
-            self.copy_check.check(self.watch, self.spec, is_unchanged, round=round, rounds=rounds)
-            self._average_check.check(self.watch, self.spec)
+            self._copy_check.check(self._watch, self.spec, is_unchanged, round=round, rounds=rounds)
+            self._average_check.check(self._watch, self.spec)
             if not self._resets_optimizer:
-                self._kept_weights_check.check(self.watch, self._optimizer)
+                self._kept_weights_check.check(self._watch, self._optimizer)
 
     def is_as_loaded(self, arrays: Arrays) -> bool:
         """Whether a result of ``arrays`` has the weights that this peer last put into the model."""
@@ -485,9 +467,9 @@ class LocalModel:
 
     def release(self) -> None:
         """Forget the optimizers, and the arguments that may refer to them. No round may follow."""
-        self.corrections.close()
+        self._corrections.close()
         self._graphs.close()
-        self.watch.close()
+        self._watch.close()
         self._optimizer = None
         self._evaluate = None
         self._controls = None
@@ -509,14 +491,14 @@ class LocalModel:
         refresh_master_weights(copies)
 
     def _master_weights(self) -> list[Pair]:
-        optimizers = all_optimizers([*all_optimizers(self._optimizer), *self.watch.stepped])
+        optimizers = all_optimizers([*all_optimizers(self._optimizer), *self._watch.stepped])
         return find_master_weights(optimizers, self._trained)
 
     def _start_from(self, arrays: Arrays, *, is_resumed: bool = False) -> None:
         self._given_hash = None
         self._loaded = arrays
-        self.watch.begin_round()
-        self.corrections.begin(arrays, is_resumed=is_resumed)
+        self._watch.begin_round()
+        self._corrections.begin(arrays, is_resumed=is_resumed)
         if self._controls is not None:
             self._controls.begin(arrays, own_part(arrays) or None)
 
@@ -573,8 +555,8 @@ class LocalModel:
             if result.weights is None:
                 self._given_hash = self._hash() or b""
                 self._loaded = None
-                self.watch.begin_round()
-                self.corrections.go_on_alone()
+                self._watch.begin_round()
+                self._corrections.go_on_alone()
             else:
                 if report.counted and report.next_round == report.round + 1:
                     for warning in self._statistics.review(result.aggregate or result.weights):

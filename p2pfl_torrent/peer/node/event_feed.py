@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 
 from p2pfl_torrent.config import PeerConfig, SiteNames
-from p2pfl_torrent.core.program.advice import FOR_ROUNDS
+from p2pfl_torrent.core.program.advice import FOR_ROUNDS, Advice
 from p2pfl_torrent.core.user_events import PeerEvent, RoundStarted, StorageChanged, WarningIssued
 from p2pfl_torrent.peer.outputs.event_logging import log_event
 from p2pfl_torrent.peer.outputs.user_warnings import UserWarnings
@@ -110,6 +110,10 @@ class EventFeed:
         self._postponed: tuple[RoundStarted, float] | None = None
         self._lock = threading.Lock()
         self._ended = False
+
+    def set_advice(self, advice: Advice) -> None:
+        """Word the peer's advice with these phrases from now on."""
+        self.advice = advice
 
     def subscribe(self, backlog: int = DEFAULT_BACKLOG) -> Subscription:
         """Subscribe to all events from now on."""

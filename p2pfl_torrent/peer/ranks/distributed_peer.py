@@ -27,6 +27,7 @@ from p2pfl_torrent.peer.model.weak_calls import weakly
 from p2pfl_torrent.peer.node.event_feed import DEFAULT_BACKLOG, Subscription
 from p2pfl_torrent.peer.ranks.first_rank import FirstRankPeer, WrappedPeer, check_config, rank_tasks
 from p2pfl_torrent.peer.ranks.site_ranks import RankSteps, SiteRanks
+from p2pfl_torrent.peer.restart_link import RestartLink
 from p2pfl_torrent.peer.schedule_link import ScheduleLink
 from p2pfl_torrent.peer.sum_arguments import SumArguments
 from p2pfl_torrent.peer.sum_result import SumResult
@@ -111,10 +112,11 @@ class DistributedPeer:
                 make = partial(FirstRankPeer, self._ranks, config, spread, steps)
             self._call("DistributedPeer", create, None)
         self._is_first = self._group is None or self._group.is_first
-        parts = self._peer.schedule_link.parts if self._is_first else None
+        parts = self._peer.parts if self._is_first else None
         self.schedule_link = ScheduleLink(
             parts, self._origins, weakly(self._leave_swarm), weakly(self._call), self._steps
         )
+        self.restart_link = RestartLink(parts, weakly(self._call))
 
     def _run(self, task: str) -> None:
         assert self._ranks is not None
@@ -160,7 +162,7 @@ class DistributedPeer:
         def leave() -> RoundReport | None:
             self._is_running = False
             self._peer.__exit__(None, None, None)
-            return self._peer.member.departure.adopted
+            return self._peer.adopted
 
         with self._closed_on_error():
             self.schedule_link.correct_report(self._call("__exit__", leave, RoundReport | None))
@@ -225,7 +227,7 @@ class DistributedPeer:
             return False
 
         def check() -> tuple[bool, Steps]:
-            return self._peer.is_due, self._peer.member.work.steps
+            return self._peer.is_due, self._peer.steps
 
         return self._due_checks.read(partial(self._ranks.call, "is_due", check, tuple[bool, Steps]))
 

@@ -10,9 +10,11 @@ from typing import Any
 from p2pfl_torrent.config import ChunkSection, PeerConfig
 from p2pfl_torrent.config.config_schema import GRADIENT_METHODS
 from p2pfl_torrent.core.errors import ConfigError
+from p2pfl_torrent.core.exchange.short_rounds import Steps
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunking_by_architecture import Architecture
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec
+from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.core.value_sums.messages import Result
 from p2pfl_torrent.learning.frozen_parameters import frozen_tasks
@@ -33,6 +35,7 @@ from p2pfl_torrent.peer.model.local_model import Evaluate, LocalModel
 from p2pfl_torrent.peer.model.unshared_part import UnsharedPart
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 from p2pfl_torrent.peer.ranks.site_ranks import RankSteps, SiteRanks, Task
+from p2pfl_torrent.peer.site_parts import SiteParts
 from p2pfl_torrent.peer.sum_arguments import SumArguments
 from p2pfl_torrent.wording import some_of
 
@@ -101,6 +104,21 @@ class WrappedPeer(Peer):
     def member(self) -> SwarmMember:
         """This peer in its swarm."""
         return self._member
+
+    @property
+    def parts(self) -> SiteParts:
+        """The parts that a schedule's links use."""
+        return self._parts
+
+    @property
+    def steps(self) -> Steps:
+        """The program's last report of its steps in this round."""
+        return self._member.work.steps
+
+    @property
+    def adopted(self) -> RoundReport | None:
+        """As ``Departure.adopted``."""
+        return self._member.departure.adopted
 
     def sum_arguments(self, arguments: SumArguments) -> Result:
         """As ``sum``, with checked arguments, and a result that can be sent to the other ranks."""
