@@ -26,7 +26,7 @@ from p2pfl_torrent.runlog.history.findings import Findings
 from p2pfl_torrent.runlog.run_reader import load_run
 from tests.runlog.page.run_plans import MEGABYTE, VALUES, RunPlan, open_runner
 from tests.runlog.page.slow_fleets import SlowFleet, draw_fleet
-from tests.virtual.runner import MEMORY_DISK
+from tests.virtual.fork_server import MEMORY_DISK
 
 FLEETS = 20
 TRUE_SHARE = 0.9  # of the fleets, in which each explanation must hold

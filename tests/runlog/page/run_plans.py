@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-import msgspec
-
-from tests.virtual.runner import ENVIRONMENT, ROOT
+from tests.virtual.fork_server import open_server
 
 VALUES = 2048  # of a chunk, in float32
 MEGABYTE = 10**6
@@ -60,17 +56,9 @@ def open_runner(
     module: str = "tests.runlog.page.virtual_runs",
 ) -> Iterator[Callable[[Any, Path], None]]:
     """Yield a function that runs a plan, and leaves the sites' logs in a folder."""
-    with subprocess.Popen(
-        [sys.executable, "-m", module],
-        cwd=ROOT,
-        env=ENVIRONMENT,
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-    ) as server:
+    with open_server(module) as ask:
 
         def run(plan: Any, folder: Path) -> None:
-            server.stdin.write(msgspec.json.encode((plan, str(folder))) + b"\n")
-            server.stdin.flush()
-            assert server.stdout.readline() == b"0\n", "the run has failed: see its error output"
+            assert ask((plan, str(folder))) == b"0\n", "the run has failed: see its error output"
 
         yield run

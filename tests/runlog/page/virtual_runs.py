@@ -5,15 +5,10 @@
 from __future__ import annotations
 
 import contextvars
-import gc
 import os
-import resource
 import shutil
-import sys
-import tempfile
-import traceback
-import warnings
 from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
 from typing import NoReturn
 
@@ -22,8 +17,8 @@ import trio
 
 from tests.runlog.page.run_plans import VALUES, RunPlan
 from tests.virtual import world
+from tests.virtual.fork_server import LONG_CPU_LIMIT, answer, requests, run_in_fork
 from tests.virtual.network import Machine
-from tests.virtual.runner import LONG_CPU_LIMIT, MEMORY_DISK
 from tests.virtual.timeline import PROCESS, Process
 
 world.install()
@@ -156,25 +151,13 @@ async def run_and_exit(plan: RunPlan, logs: Path) -> NoReturn:
 
 def serve(kind: type = RunPlan, main: Callable[..., Awaitable[NoReturn]] = run_and_exit) -> None:
     """Answer each line of the input, a plan and a folder, with an exit code."""
-    gc.disable()  # a collection would run the handlers of killed tasks, at any time
-    warnings.simplefilter("ignore")  # the logs have them
     torch.set_num_threads(1)
     trio.from_thread.run_sync = lambda function, *arguments, **_: function(*arguments)
     run_outputs.Recorder = TaskRecorder
     resource_samples.resident_memory = MEMORY.get
-    parent = MEMORY_DISK if os.access(MEMORY_DISK, os.W_OK) else None
-    for line in sys.stdin:
+    for line in requests():
         plan, logs = msgspec.json.decode(line, type=tuple[kind, str])
-        with tempfile.TemporaryDirectory(dir=parent) as folder:
-            if (child := os.fork()) == 0:
-                try:
-                    os.chdir(folder)
-                    resource.setrlimit(resource.RLIMIT_CPU, (LONG_CPU_LIMIT, LONG_CPU_LIMIT))
-                    trio.run(main, plan, Path(logs), clock=world.timeline)
-                finally:
-                    traceback.print_exc()
-                    os._exit(1)
-            print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), flush=True)
+        answer(run_in_fork(partial(main, plan, Path(logs)), LONG_CPU_LIMIT))
 
 
 if __name__ == "__main__":
