@@ -56,6 +56,11 @@ BY_DURATION = Delay(1 / 50, 1.0)  # for each second of the exchange, so that sma
 BY_TIMERS = Delay(10.0, 2.0)  # for each second by which timers fire late, as on a busy processor
 IF_ENOUGH = Delay(1 / 20, 1.0)  # like BY_DURATION, for a fetcher that can still request many chunks
 
+# Peers that wait for a core would otherwise add to the load, by gossip and by looking for late
+# answers. Both are for each second by which timers fire late:
+SILENCE = Delay(100.0, 20.0)  # for which a fetcher's stream still counts as working
+TIMER_SLACK = Delay(5.0, 1.0)  # between two timers of the exchange
+
 ENOUGH_CHUNKS = 40  # chunks that a fetcher can request so that it will not run out soon
 QUIET_SECONDS = 1.0  # after a pause of this length, the duration of the exchange counts from zero
 MAX_TIMER_DELAY = 0.2  # seconds; a longer delay means that this peer was suspended
@@ -149,7 +154,7 @@ class Announcer:
         last_active = [
             fetcher.active_at for peer, fetcher in self._fetchers.items() if peer in members
         ]
-        return bool(last_active) and min(last_active) >= time
+        return bool(last_active) and min(last_active) >= time - SILENCE.of(self._timer_delay)
 
     # --- manifests ---------------------------------------------------------------------------
 
@@ -269,8 +274,9 @@ class Announcer:
                 self.add_chunks_for(audience, known.manifest.update, *known.held)
 
     def hurry(self) -> None:
-        """Let the next call of ``announce`` not wait for further chunks."""
-        self._next_check = min(self._next_check, self._announced_at)
+        """Let the next call of ``announce`` wait for further chunks only on a busy processor."""
+        due_at = self._announced_at + BY_TIMERS.of(self._timer_delay)
+        self._next_check = min(self._next_check, due_at)
 
     def announce(self, now: float) -> list[TransferEffect]:
         """Announce new chunks to the fetchers that can use them.
@@ -340,6 +346,11 @@ class Announcer:
     def max_delay(self, now: float) -> float:
         """Seconds by which new chunks may be announced late, here and probably at other peers."""
         return max(BY_DURATION.of(now - self._busy_since), BY_TIMERS.of(self._timer_delay))
+
+    @property
+    def timer_slack(self) -> float:
+        """The least seconds between two timers; 0 while they fire on time."""
+        return TIMER_SLACK.of(self._timer_delay)
 
     def timer_was_late(self, late: float) -> None:
         """Record by how many seconds a timer fired late."""
