@@ -20,8 +20,8 @@ log.addHandler(logging.NullHandler())  # else Python prints errors to stderr, in
 
 RECORD_INTERVAL = 0.25  # seconds between two writes; a live view is redrawn about as often
 QUIET_INTERVAL = 1.0  # seconds between two writes after one without any event
-PAUSE_FACTOR = 20  # on a slow machine, wait at least this many times as long as the last write took
-MAX_PAUSE = 5.0  # seconds; a killed peer loses the events since the last write
+PAUSE_FACTOR = 100  # wait at least this many times as long as the last statistics took
+MAX_PAUSE = 5.0  # seconds between two statistics, on a slow machine or in a large swarm
 
 
 class EventSource(Protocol):
@@ -64,6 +64,7 @@ class Recorder:
         self._sampler = Sampler(gpu_memory)
         self._stop = threading.Event()
         self._error: OSError | None = None
+        self._until_statistics = 0.0  # seconds
         self._unwritable = 0  # events that could not be encoded
         self._thread = threading.Thread(target=self._run, name="run-log", daemon=True)
 
@@ -92,10 +93,8 @@ class Recorder:
     def _run(self) -> None:
         pause = RECORD_INTERVAL
         while not self._stop.wait(pause):
-            began = time.monotonic()
-            interval = RECORD_INTERVAL if self._try_to_record() else QUIET_INTERVAL
-            took = time.monotonic() - began
-            pause = min(MAX_PAUSE, max(interval, PAUSE_FACTOR * took))
+            self._until_statistics -= pause
+            pause = RECORD_INTERVAL if self._try_to_record() else QUIET_INTERVAL
         self._try_to_record(last=True)
 
     def _try_to_record(self, *, last: bool = False) -> int:
@@ -115,12 +114,14 @@ class Recorder:
                 log.exception("An event could not be logged: %r", event)
         try:
             self._log.flush()
-            self._record(last=last)
+            if last or self._until_statistics <= 0:
+                self._record(last=last)
         except OSError as error:
             self._error = error
         return len(events)
 
     def _record(self, *, last: bool) -> None:
+        began = time.monotonic()
         snapshot = self._snapshot()
         if snapshot is not None:
             self._log.write_statistics(snapshot)
@@ -128,3 +129,4 @@ class Recorder:
             sample = self._sampler.take(snapshot, missed, last=last)
             if sample is not None:
                 self._log.write_sample(sample)
+        self._until_statistics = min(MAX_PAUSE, PAUSE_FACTOR * (time.monotonic() - began))
