@@ -34,3 +34,12 @@ def relays_in(addrs: Iterable[str]) -> set[PeerId]:
     """Return the relays through which a member with these addresses can be reached."""
     paths = (address.partition(CIRCUIT)[0] for address in addrs if CIRCUIT in address)
     return {PeerId(path.rpartition("/")[2]) for path in paths if path}
+
+
+def followers(local: PeerId, members: Iterable[PeerId], count: int) -> list[PeerId]:
+    """Return the ``count`` members after ``local`` in the order of their ids, wrapping around.
+
+    If each member turns to its followers, all have the same load, and it does not grow with them.
+    """
+    others = (peer for peer in members if peer != local)
+    return sorted(others, key=lambda peer: (peer < local, peer))[:count]

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 import trio
 
-from p2pfl_torrent.core.peers import PeerId, is_hidden
+from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.drivers.edges import Edge
 
 FIRST_RETRY = 0.05  # seconds; a process that restarts is back within tenths
@@ -81,8 +81,8 @@ class EdgeTasks:
             if peer not in neighbours and peer in live:
                 self._retiring[peer] = addrs
         self.neighbours = dict(neighbours)
-        if not self._has_started:  # a relay has few circuits
-            self._release([peer for peer, addrs in self._retiring.items() if is_hidden(addrs)])
+        if not self._has_started:  # they carry nothing, and many members may still come
+            self._release(list(self._retiring))
         self.update()
 
     def start_round(self) -> None:

@@ -6,7 +6,7 @@ from the roster. No method fails because of data from another peer, unless its d
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence, Set
 from typing import Protocol
 
 import trio
@@ -44,6 +44,7 @@ from p2pfl_torrent.core.membership.membership_effects import (
 )
 from p2pfl_torrent.core.membership.membership_effects import ProbeMember as ProbeEffect
 from p2pfl_torrent.core.membership.membership_machine import Membership
+from p2pfl_torrent.core.membership.statement_relay import StatementRelay
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.terms.genesis import (
     Genesis,
@@ -61,7 +62,7 @@ MAX_SYNCS = 16  # members with which statements are compared at a time
 MIN_CONCURRENT = 2  # limit of both on an overloaded peer
 MAX_QUEUED_SYNCS = 64  # peers to synchronise with, including those that wait; gossip carries the
 # same statements
-MAX_WAITING_GOSSIP = 64  # batches; synchronisation delivers the rest
+GOSSIP_PAUSE = 0.1  # seconds between two batches of statements, for a peer that keeps up
 LEAVE_TIMEOUT = 2.0
 ANNOUNCE_TIMEOUT = 2.0
 
@@ -81,8 +82,12 @@ class MemberNetwork(Protocol):
         """
         ...
 
-    async def gossip(self, data: bytes) -> None:
-        """Publish a batch of statements on the swarm's membership topic."""
+    async def gossip(self, data: bytes, holders: Set[PeerId]) -> None:
+        """Send a batch of statements to a few connected peers, but not to those that have it."""
+        ...
+
+    def num_received(self, peer: PeerId) -> int:
+        """Return a number that grows whenever anything arrives from a peer, by any protocol."""
         ...
 
 
@@ -158,9 +163,8 @@ class MembershipDriver:
         self._syncing: dict[PeerId, SyncWith | None] = {}
         self._probe_limit = trio.CapacityLimiter(MAX_PROBES)
         self._sync_limit = trio.CapacityLimiter(MAX_SYNCS)
-        self._gossip_sender, self._gossip_receiver = trio.open_memory_channel[bytes](
-            MAX_WAITING_GOSSIP
-        )
+        self._relay = StatementRelay(machine.member_table)
+        self._gossip_queued = trio.Event()
 
     async def run(self, *, task_status: TaskStatus = trio.TASK_STATUS_IGNORED) -> None:
         """Run the machine until cancelled. Effects wait until then."""
@@ -191,7 +195,9 @@ class MembershipDriver:
                     if isinstance(effect, SyncWith):
                         nursery.start_soon(self._synchronise_with, effect)
                     elif isinstance(effect, GossipStatements):
-                        nursery.start_soon(self._network.gossip, effect.data)
+                        self._relay.add(effect.data, self.machine.local)
+                while batch := self._relay.take_batch():
+                    await self._network.gossip(*batch)
         self._apply(
             [effect for effect in effects if not isinstance(effect, SyncWith | GossipStatements)]
         )
@@ -269,8 +275,9 @@ class MembershipDriver:
         self.machine.expect_circuit(peer, self._clock())
 
     def gossip_received(self, data: bytes, via: PeerId) -> None:
-        """Handle statements from gossip; ``via`` signed the message that contained them."""
-        self._receive(data, via)
+        """Handle statements that a connected peer has gossiped, and pass the new ones on."""
+        if self._receive(data, via):
+            self._queue_gossip(data, via)
 
     def record_received(self, data: bytes, sender: PeerId) -> None:
         """Handle a peer's record from its Hello, or statements from a Welcome."""
@@ -312,13 +319,20 @@ class MembershipDriver:
 
     # --- applying effects ----------------------------------------------------------------------
 
-    def _receive(self, data: bytes, sender: PeerId) -> None:
+    def _receive(self, data: bytes, sender: PeerId) -> bool:
+        """Merge a batch of statements, and return whether it was valid."""
         try:
             effects = self.machine.receive_statements(data, sender, self._clock())
         except RemoteProtocolError as error:
             self._on_fault(sender, error.reason)
-            return
+            return False
         self._apply(effects)
+        return True
+
+    def _queue_gossip(self, data: bytes, sender: PeerId) -> None:
+        self._relay.add(data, sender)
+        if self._relay.has_queued:
+            self._gossip_queued.set()
 
     def _apply(self, effects: Iterable[MembershipEffect]) -> None:
         if self.machine.is_calm and self.machine.has_news:
@@ -327,10 +341,7 @@ class MembershipDriver:
             if isinstance(effect, ReportMemberChange):
                 self._on_change(effect.event)
             elif isinstance(effect, GossipStatements):
-                try:
-                    self._gossip_sender.send_nowait(effect.data)
-                except trio.WouldBlock:
-                    pass  # synchronisation delivers it to everybody
+                self._queue_gossip(effect.data, self.machine.local)
             elif isinstance(effect, ProbeEffect | SyncWith):
                 self._start(effect)
             elif isinstance(effect, ActivityChanged | DownlinkChanged):
@@ -352,17 +363,26 @@ class MembershipDriver:
             self._nursery.start_soon(self._sync, effect)
 
     async def _publish(self) -> None:
-        async for data in self._gossip_receiver:
-            await self._network.gossip(data)
+        while True:
+            await self._gossip_queued.wait()
+            self._gossip_queued = trio.Event()
+            while batch := self._relay.take_batch():
+                await self._network.gossip(*batch)
+                await trio.sleep(GOSSIP_PAUSE * self.machine.health_multiplier)
 
     async def _probe(self, effect: ProbeEffect) -> None:
         ok = False
         async with self._probe_limit:
             request = Probe(self._genesis.swarm_id, effect.news)
+            received_before = self._network.num_received(effect.peer)
+            deadline = trio.current_time() + effect.timeout
             response = await self._request(effect.peer, effect.addrs, request, effect.timeout)
         if isinstance(response, Alive):
             ok = True
             self._receive(response.record, effect.peer)
+        elif trio.current_time() >= deadline:
+            # A peer that gets little processor time needs long for an answer, but is not silent.
+            ok = self._network.num_received(effect.peer) > received_before
         self._apply(self.machine.probe_finished(effect.peer, ok, self._clock()))
 
     async def _sync(self, effect: SyncWith) -> None:

@@ -128,12 +128,14 @@ class BoundedSwarm(Swarm):
         Args:
             or_limited: also return a circuit that its relay ends too soon for chunks.
         """
-        usable = [
-            conn
-            for conn in reversed(self.open_connections(peer_id))
-            if or_limited or not path_of(conn).is_limited
-        ]
-        return min(usable, key=lambda conn: bool(path_of(conn).relay), default=None)
+        circuit = None
+        for conn in reversed(self.open_connections(peer_id)):
+            path = path_of(conn)
+            if not path.relay:
+                return conn
+            if circuit is None and (or_limited or not path.is_limited):
+                circuit = conn
+        return circuit
 
     def _best_connection(self, connections: list[INetConn]) -> INetConn:
         """Return the newest of the connections with the most streams, for py-libp2p's own streams.

@@ -15,10 +15,12 @@ class CheckTimer:
 
     Attributes:
         may_rest: False while no part calls ``alert`` for those events.
+        slowdown: factor on all intervals, while this process gets too little processor time.
     """
 
     def __init__(self, *, may_rest: bool) -> None:
         self.may_rest = may_rest
+        self.slowdown = 1.0
         self._alert_until = -math.inf
         self._alerted = trio.Event()
 
@@ -35,4 +37,4 @@ class CheckTimer:
                 self._alerted = trio.Event()
             with trio.move_on_after(REST_SECONDS - now % REST_SECONDS):  # all wake together
                 await self._alerted.wait()
-        await trio.sleep_until(now + interval)
+        await trio.sleep_until(now + self.slowdown * interval)

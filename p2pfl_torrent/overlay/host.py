@@ -134,6 +134,11 @@ class Host:
         conn = self.network.best_connection(libp2p_id(peer_id))
         return None if conn is None else path_of(conn)
 
+    def num_received(self, peer_id: str) -> int:
+        """A number that grows whenever an open connection to a peer receives something."""
+        connections = self.network.open_connections(libp2p_id(peer_id))
+        return sum(cast(YamuxConn, conn.muxed_conn).num_received for conn in connections)
+
     def relay_of(self, peer_id: str) -> str:
         """The relay that would carry a new stream to a peer; empty if there is none."""
         path = self.path_to(peer_id)

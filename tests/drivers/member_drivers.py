@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Sequence
-from functools import partial
+from collections.abc import Sequence, Set
 
 import trio
 
@@ -103,6 +102,7 @@ class FakePeer:
         self.world = world
         self.peer = peer
         self.killed = self.frozen = False
+        self.other_bytes = 0  # sent by protocols that are not modelled
         self.roster: tuple[Member, ...] = ()
         self.neighbours: frozenset[PeerId] = frozenset()
         self.changes: list[str] = []
@@ -160,23 +160,19 @@ class FakePeer:
         except RemoteProtocolError as error:  # the other peer reports a fault and resets the stream
             raise EdgeClosedError("reset") from error
 
-    async def gossip(self, data: bytes) -> None:
+    def num_received(self, peer: PeerId) -> int:
+        return self.world.peers[peer].other_bytes
+
+    async def gossip(self, data: bytes, holders: Set[PeerId]) -> None:
         if self.frozen:
             return
-        for peer in self.neighbours:
-            self.world.nursery.start_soon(
-                partial(self._carry, self.world.peers[peer], data, {self.peer})
-            )
+        for peer in sorted(self.neighbours - holders):
+            self.world.nursery.start_soon(self._carry, self.world.peers[peer], data)
 
-    async def _carry(self, to: FakePeer, data: bytes, seen: set[PeerId]) -> None:
+    async def _carry(self, to: FakePeer, data: bytes) -> None:
         await trio.sleep(TRIP)
-        if to.runs and to.peer not in seen:
-            seen.add(to.peer)
+        if to.runs:
             to.driver.gossip_received(data, self.peer)
-            for peer in to.neighbours - seen:
-                self.world.nursery.start_soon(
-                    partial(self._carry, self.world.peers[peer], data, seen)
-                )
 
     # --- what a node does ---
 

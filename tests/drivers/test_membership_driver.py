@@ -43,6 +43,20 @@ async def test_peers_find_each_other_through_the_bootstrap_node(autojump_clock: 
         assert await world.agree_on("abcdef", within=15) < 6
 
 
+async def test_a_starved_member_is_not_suspected_while_it_sends_anything(
+    autojump_clock: MockClock,
+) -> None:
+    async with running_world("abcd") as world:
+        starved = world.peers[PeerId("c")]
+        starved.frozen = True  # it answers no ping and no probe
+        for _ in range(60):
+            starved.other_bytes += 1
+            await trio.sleep(1)
+        others = [peer for peer in world.peers.values() if peer is not starved]
+        assert not [change for peer in others for change in peer.changes if "suspected" in change]
+        await world.agree_on("abd", within=15)
+
+
 async def test_the_swarm_runs_without_the_bootstrap_node(autojump_clock: MockClock) -> None:
     async with running_world("abcd") as world:
         world.registry = None

@@ -141,6 +141,30 @@ async def test_no_other_neighbour_can_publish_for_a_single_publisher() -> None:
         assert not middle.received
 
 
+async def test_a_message_for_the_mesh_makes_one_hop_and_spares_those_that_have_it() -> None:
+    async with a_swarm(4, [(0, 1), (0, 2), (1, 3)]) as nodes:
+        first, near, holder, far = nodes
+        for node in nodes:
+            await node.gossip.subscribe("members", node.on_message, is_one_hop=True)
+        await until(lambda: len(first.gossip.neighbours("members")) == 2)
+        await first.gossip.send_to_mesh("members", b"news", except_to=[holder.host.peer_id])
+        await first.gossip.publish(TOPIC, b"the end")
+        end = first.host.peer_id, b"the end"
+        await until(lambda: all(end in node.received for node in (near, holder, far)))
+        assert near.received == [(first.host.peer_id, b"news"), end]
+        assert holder.received == far.received == [end]
+
+
+async def test_a_message_for_the_mesh_cannot_name_another_sender() -> None:
+    async with a_swarm(3, [(0, 1), (1, 2)]) as (first, middle, forger):
+        await middle.gossip.subscribe("members", middle.on_message, is_one_hop=True)
+        message = first.gossip._pubsub.unsigned("members", b"x")
+        receiver = libp2p_id(middle.host.peer_id)
+        forger.gossip._router.send_rpc(receiver, rpc_pb2.RPC(publish=[message]))
+        await until(lambda: middle.gossip.counters.dropped == 1)
+        assert not middle.received
+
+
 async def test_single_publisher_learns_of_subscriptions_and_their_end() -> None:
     async with a_host() as one, a_host() as other:
         async with open_gossip(one) as first, open_gossip(other) as last:

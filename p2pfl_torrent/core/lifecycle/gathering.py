@@ -7,7 +7,7 @@ start again. A peer that joins a run in progress need not wait.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
 
@@ -16,16 +16,19 @@ from p2pfl_torrent.core.lifecycle.model_votes import (
     ASK_PATIENCE,
     MAX_ASKED,
     MAX_EXTENSIONS,
+    Claim,
     quorum_round,
 )
 from p2pfl_torrent.core.lifecycle.runtime import Runtime
 from p2pfl_torrent.core.lifecycle.wait_reports import MISSED_THE_END, ModelWaitNotice
 from p2pfl_torrent.core.membership.membership_machine import Membership
-from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.peers import PeerId, followers
 from p2pfl_torrent.core.terms.genesis import RoundTerms
 from p2pfl_torrent.core.user_events import WaitingForMembers
 
 PAUSE = 0.2  # seconds between two checks of the members
+PAUSE_PER_MEMBER = 0.01  # seconds, if that is longer: each check looks at all members
+NUM_NEARBY = 2  # members that are asked first whether a large run has begun
 ASK_PAUSE = 1.0  # seconds between two requests for the round that the members are in
 HURRIED_PATIENCE = 2.0  # seconds for their answers while a round's deadline is running
 ANSWER_LIFETIME = 3.0  # seconds; members that began without this peer are soon in a later round
@@ -233,7 +236,11 @@ class Gatherer:
                 return step
             if must_resume():
                 return Step.RESUME
-            await self._runtime.sleep(PAUSE)
+            await self.pause()
+
+    async def pause(self) -> None:
+        """Wait until the next check of the members is due."""
+        await self._runtime.sleep(max(PAUSE, PAUSE_PER_MEMBER * len(self._membership.member_table)))
 
     async def until_known(self, own_round: int) -> None:
         """Wait briefly for the records of the peers that a ready member has seen already.
@@ -245,7 +252,7 @@ class Gatherer:
             gathering = self.here(own_round)
             if not (gathering.is_restart and gathering.ready and gathering.here < self.needed):
                 return
-            await self._runtime.sleep(PAUSE)
+            await self.pause()
 
     async def until_ready(self, until: float) -> None:
         """Wait until all that waited with this peer are ready to train, or until a time."""
@@ -253,7 +260,7 @@ class Gatherer:
         records = map(membership.member_table.get, membership.joining())
         expected = {record.peer for record in records if record is not None and record.joined_round}
         while expected & membership.joining() and self._runtime.now() < until:
-            await self._runtime.sleep(PAUSE)
+            await self.pause()
 
     async def ask_again(self, own_round: int, until: float) -> int:
         """Return ``furthest``, after asking the members again unless they have just answered.
@@ -283,11 +290,31 @@ class Gatherer:
         if not others or is_known or now < self._asked_at + ASK_PAUSE:
             return 0
         self._asked_at = now
-        claims = await self._runtime.ask_claims(others, seconds)
+        seconds *= self._membership.health_multiplier
+        claims = await self._ask_nearby(gathering, seconds)
+        is_sample_complete = bool(claims)
+        if not claims:
+            claims = await self._runtime.ask_claims(others, seconds)
+            is_sample_complete = len(claims) >= min(len(others), MAX_ASKED)
         self._is_answered = bool(claims)
         furthest = quorum_round(claims, self._terms.quorum)
-        self._none_has_begun = not furthest and len(claims) >= min(len(others), MAX_ASKED)
+        self._none_has_begun = not furthest and is_sample_complete
         return furthest
+
+    async def _ask_nearby(self, gathering: Gathering, seconds: float) -> Mapping[PeerId, Claim]:
+        """Return the claims of a few members if they show that a large new run has not gone on.
+
+        A random sample needs a new connection to each of its members, and connections cost most of
+        the processor time of joining. Any other answer must still be confirmed by such a sample.
+        """
+        others = self._runtime.others()
+        if gathering.is_restart or len(others) <= MAX_ASKED:
+            return {}
+        nearby = self._runtime.neighbours() or others
+        asked = followers(self._membership.local, nearby, NUM_NEARBY)
+        claims = await self._runtime.ask_claims(asked, seconds)
+        is_ahead = any(round > gathering.own for round, _ in claims.values())
+        return {} if is_ahead or len(claims) < NUM_NEARBY else claims
 
     def _report(self, gathering: Gathering, now: float, seconds_left: float) -> None:
         """Report the number of members when it changes, and again from time to time."""

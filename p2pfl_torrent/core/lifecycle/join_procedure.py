@@ -132,7 +132,7 @@ class JoinProcedure:
                 self._readiness.report(Ready(self._own.round))
                 self._was_ready = True
                 return
-        await self._runtime.sleep(PAUSE)
+        await gatherer.pause()
 
     async def _begin_alone(self) -> None:
         if self._damage is not None:

@@ -9,24 +9,11 @@ suspect it.
 from __future__ import annotations
 
 import math
-from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
+from p2pfl_torrent.core.membership.local_health import LocalHealth
 from p2pfl_torrent.core.peers import PeerId
-
-MAX_MULTIPLIER = 8.0  # as in Lifeguard
-OVERLOADED = 2.0
-"""From this multiplier on, a lost edge and a failed probe are not enough to suspect a peer."""
-
-NUM_RECENT_REQUESTS = 8
-"""If most of the latest requests timed out, this peer is probably the slow one."""
-
-RISE = 1.25  # factor for each request that times out, while most do
-FALL = 0.8  # factor for each request that is answered in time
-MIN_LATENESS = 1.6  # average tick interval, over the planned one, from which timeouts count
-LATENESS_PER_UNIT = 3.0  # the same ratio for which the multiplier rises by one
-SMOOTHING = 4  # ticks over which the interval is averaged
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,8 +26,6 @@ class FailureDetectorPolicy:
         first_contact: replaces ``probe_after`` and ``suspect_after`` for a new neighbour from which
             nothing was received yet. It is still being dialled, and a failed dial is reported as a
             lost edge.
-        first_contact_in_crowd: the same while many peers connect at once. If they share a few
-            cores, false suspicions would add to the load, and cause further ones.
         suspect_after: silence that leads to a suspicion if a probe fails as well.
         probe_timeout: how long a probe may take.
         sync_timeout: how long a synchronisation of member tables may take.
@@ -62,7 +47,6 @@ class FailureDetectorPolicy:
 
     probe_after: float = 2.5
     first_contact: float = 10.0
-    first_contact_in_crowd: float = 30.0
     suspect_after: float = 4.0
     probe_timeout: float = 2.0
     sync_timeout: float = 5.0
@@ -100,7 +84,6 @@ class _Watched:
 
     Attributes:
         since: when it became watched, or its suspicion was refuted.
-        first_contact: its allowed silence until anything is received from it.
         was_seen: whether anything was received from it.
         edge_lost: whether the connection broke and nothing was received since.
         next_probe: earliest time of the next probe.
@@ -108,7 +91,6 @@ class _Watched:
     """
 
     since: float
-    first_contact: float = 0.0
     was_seen: bool = False
     edge_lost: bool = False
     next_probe: float = 0.0
@@ -130,19 +112,23 @@ class FailureDetector:
         self._watched: dict[PeerId, _Watched] = {}
         self._probing: set[PeerId] = set()
 
-    def watch(self, peers: Iterable[PeerId], now: float, *, in_crowd: bool = False) -> None:
-        """Monitor exactly these peers for failure. ``in_crowd``: many peers connect at once."""
+    def watch(self, peers: Iterable[PeerId], now: float) -> None:
+        """Monitor exactly these peers for failure."""
         peers_to_watch = set(peers)
         for peer in self._watched.keys() - peers_to_watch:
             del self._watched[peer]
         for peer in sorted(peers_to_watch - self._watched.keys()):
-            self._watched[peer] = _Watched(since=now, first_contact=self._policy.first_contact)
-        if in_crowd:
-            for watched in self._watched.values():
-                watched.first_contact = self._policy.first_contact_in_crowd
+            self._watched[peer] = _Watched(since=now)
 
     def is_watched(self, peer: PeerId) -> bool:
         return peer in self._watched
+
+    def nearby(self, peers: Sequence[PeerId]) -> list[PeerId]:
+        """Return the peers to which a connection is probably open.
+
+        These are the watched ones or, until there are any, those from which something has arrived.
+        """
+        return list(filter(self.is_watched, peers)) or [p for p in peers if p in self._last_seen]
 
     def mark_seen(self, peer: PeerId, now: float, round_trip: float | None = None) -> None:
         """Record that bytes were received from a peer.
@@ -218,7 +204,7 @@ class FailureDetector:
         """How long a probe of this peer may take, in seconds."""
         watched = self._watched.get(peer)
         if watched is not None and not watched.was_seen:  # it may still be being dialled
-            return self.peer_timeout(watched.first_contact, peer)
+            return self.peer_timeout(self._policy.first_contact, peer)
         return self.peer_timeout(self._policy.probe_timeout, peer)
 
     def _round_trip(self, peer: PeerId) -> float:
@@ -264,7 +250,7 @@ class FailureDetector:
             return False
         allowed = self._allowed_silence(self._policy.suspect_after, peer, watched)
         # If this peer is overloaded, edges break and probes fail although the others are alive.
-        is_edge_proof = watched.edge_lost and self.health.multiplier < OVERLOADED
+        is_edge_proof = watched.edge_lost and not self.health.is_failing
         return is_edge_proof or self.silence(peer, now) >= allowed
 
     def silence_before_probe(self, peer: PeerId) -> float:
@@ -296,55 +282,5 @@ class FailureDetector:
     def _allowed_silence(self, usual: float, peer: PeerId, watched: _Watched) -> float:
         """Return how long a peer may be silent, where ``usual`` seconds are allowed to others."""
         usual += self._ping_allowance()
-        seconds = usual if watched.was_seen else watched.first_contact
+        seconds = usual if watched.was_seen else self._policy.first_contact
         return watched.patience * self.peer_timeout(seconds, peer)
-
-
-# Measures whether this peer itself is too slow to judge others.
-#
-# On an overloaded machine, answers arrive after their timeouts, so that all other peers seem dead.
-# More probes and suspicions would add to the load. A peer that notices that its own timer fires
-# late therefore waits longer, sends fewer probes at once and suspects later. It does so the more if
-# most of its requests time out, whichever peer they go to. This is the local health multiplier of
-# Lifeguard (Dadgar, Hashimoto and Phillips 2018). Timeouts alone do not raise it, because they also
-# happen in a network partition.
-
-
-class LocalHealth:
-    """The local health multiplier, from 1 for a peer that keeps up."""
-
-    def __init__(self) -> None:
-        self._recent: deque[bool] = deque(maxlen=NUM_RECENT_REQUESTS)
-        self._timeout_factor = 1.0
-        self._lateness = 1.0
-
-    @property
-    def multiplier(self) -> float:
-        """The factor by which timeouts are extended, from 1 to ``MAX_MULTIPLIER``."""
-        timeout_factor = self._timeout_factor if self.is_late else 1.0
-        return min(MAX_MULTIPLIER, max(timeout_factor, self._lateness / LATENESS_PER_UNIT))
-
-    @property
-    def is_late(self) -> bool:
-        """Whether this peer's ticks have recently been late."""
-        return self._lateness >= MIN_LATENESS
-
-    def request_finished(self, in_time: bool) -> None:
-        """Record that a request to any peer was answered in time, or not."""
-        self._recent.append(in_time)
-        if in_time:
-            self._timeout_factor = max(1.0, self._timeout_factor * FALL)
-        elif (
-            len(self._recent) == NUM_RECENT_REQUESTS and 2 * sum(self._recent) < NUM_RECENT_REQUESTS
-        ):
-            self._timeout_factor = min(MAX_MULTIPLIER, self._timeout_factor * RISE)
-
-    def record_tick(self, gap: float, pause: float) -> None:
-        """Record a tick.
-
-        Args:
-            gap: seconds since the last tick.
-            pause: seconds planned between two ticks.
-        """
-        lateness = min(gap / pause, MAX_MULTIPLIER * LATENESS_PER_UNIT)
-        self._lateness = max(1.0, self._lateness + (lateness - self._lateness) / SMOOTHING)

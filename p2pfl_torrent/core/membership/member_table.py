@@ -91,6 +91,15 @@ class MemberTable:
         """The newest record of a peer."""
         return self._members.get(peer)
 
+    @property
+    def num_statements(self) -> int:
+        """The number of records and suspicions."""
+        return len(self._by_fingerprint)
+
+    def statement(self, fingerprint: bytes) -> SignedStatement | None:
+        """The statement with this fingerprint; None if it is unknown, or was replaced."""
+        return self._by_fingerprint.get(fingerprint)
+
     def record_bytes(self, peer: PeerId) -> bytes:
         """The newest record of a peer as a batch with one statement; empty if there is none."""
         signed = self._records.get(peer)

@@ -35,7 +35,6 @@ from p2pfl_torrent.core.errors import LocalProtocolError
 from p2pfl_torrent.core.membership.activity import Activity, Task, read_activity
 from p2pfl_torrent.core.membership.admission import Admission
 from p2pfl_torrent.core.membership.failure_detector import (
-    OVERLOADED,
     PING_INTERVAL,
     FailureDetector,
     FailureDetectorPolicy,
@@ -72,6 +71,7 @@ from p2pfl_torrent.core.membership.statements import (
     has_result,
     read_downlink,
     read_farewell,
+    read_no_path,
     result_entry,
     sign_record,
     sign_statement,
@@ -84,7 +84,6 @@ from p2pfl_torrent.core.user_events import MemberChanged
 MAX_FOREIGN_RECORDS = 4  # after a restart, several members may each send an old one
 KEPT_RECORDS = 8  # of this process; a second process with its key names a recent one
 CIRCUIT_GRACE = 1.0  # further seconds before a verdict, since a circuit needs a second handshake
-CROWD = 20  # members; fewer connect quickly, and should notice a blocked path early
 NUM_DIRECT = 2
 """Members that get important statements directly too, since gossip may run through a dead one."""
 
@@ -100,6 +99,7 @@ class Membership:
         farewell: why this peer leaves, if it has no result.
         left_at_start: members that began a round and left, while this peer was ready and about to
             begin; each with that round.
+        missing_paths: for each member that cannot reach one that it needs, that member.
         away_at: when the others last took this peer for dead, as far as it can tell.
         joined_before: the ``joined_round`` that the others knew of this peer before its restart; 0
             if they did not know it.
@@ -142,6 +142,7 @@ class Membership:
         self.away_at = float("-inf")
         self.joined_before, self.keeps_position = 0, False
         self.left_at_start: dict[PeerId, int] = {}
+        self.missing_paths: dict[PeerId, PeerId] = {}
         self._activity: Activity | None = None
         self._activities: dict[PeerId, Activity | None] = {}  # as they were last reported
         self._classes = ""
@@ -309,8 +310,11 @@ class Membership:
         """
         if joined_round < 1:
             raise LocalProtocolError(f"members join in round 1 or later, not in {joined_round}")
-        self._publish_record(status=ACTIVE, joined_round=joined_round)
-        self._send_to_random(self.record())
+        own = self._own_record
+        is_known = own.status == ACTIVE and own.joined_round == joined_round
+        if self._round or not is_known:  # all members are ready again when the first round begins
+            self._publish_record(status=ACTIVE, joined_round=joined_round)
+            self._send_to_random(self.record())
         for peer in filter(self._votes.lacks_own_vote, sorted(self.dead())):
             self._probe(peer)
         return self._take_effects()
@@ -393,8 +397,7 @@ class Membership:
     def watch(self, neighbours: Iterable[PeerId], now: float) -> None:
         """Monitor these neighbours for failure, and no other peer."""
         others = (peer for peer in neighbours if peer != self.local)
-        in_crowd = self._round == 0 and len(self.member_table) > CROWD
-        self._failure_detector.watch(others, now, in_crowd=in_crowd)
+        self._failure_detector.watch(others, now)
 
     # --- events --------------------------------------------------------------------------------
 
@@ -478,7 +481,10 @@ class Membership:
         if not self.is_calm:
             self._detect_failures(now)
         if self._sync_scheduler.due(
-            now, started=self._round > 0, health_multiplier=self.health_multiplier
+            now,
+            started=self._round > 0,
+            members=len(self.member_table),
+            health_multiplier=self.health_multiplier,
         ):
             self._sync_with_random()
         return self._take_effects()
@@ -491,7 +497,7 @@ class Membership:
             self._unrest_at = now
         self.has_news = False
         self.is_calm = self._round > 0 and now >= self._unrest_at + self.policy.calm_after
-        self.next_tick = now + self.policy.tick
+        self.next_tick = now + min(PING_INTERVAL, detector.scaled_timeout(self.policy.tick))
         if self.is_calm:  # it wakes with the pings, and often enough to notice a pause
             next_pings = now + PING_INTERVAL - now % PING_INTERVAL
             self.next_tick = min(next_pings, silence_begins)
@@ -662,7 +668,7 @@ class Membership:
         state.is_ours = True
         if self.member_table.add(signed):
             # An overloaded peer is probably wrong, and gossip costs all members CPU time.
-            if self.health_multiplier < OVERLOADED:
+            if not self._failure_detector.health.is_failing:
                 self._effects.append(GossipStatements(encode_batch([signed])))
             self._ask_confirmers(subject, state)
         self._update_status(subject)
@@ -776,7 +782,7 @@ class Membership:
         """Send statements directly to a few random members; to neighbours if there are enough."""
         excluded = {self.local, *exclude}
         others = [member.peer for member in self.roster() if member.peer not in excluded]
-        near = list(filter(self._failure_detector.is_watched, others))
+        near = self._failure_detector.nearby(others)
         for peer in self._sync_scheduler.sample(
             near if len(near) > NUM_DIRECT else others, NUM_DIRECT
         ):
@@ -795,7 +801,7 @@ class Membership:
             if record.status != LEFT and record.peer != self.local
         )
         alive = [peer for peer in anybody if self._votes.is_present(peer)]
-        near = [peer for peer in alive if self._failure_detector.is_watched(peer)]
+        near = self._failure_detector.nearby(alive)
         if self.is_calm and near:  # nobody is lost, and each other member costs a connection
             anybody = near
         scheduler, started = self._sync_scheduler, self._round > 0
@@ -819,6 +825,9 @@ class Membership:
         if activity != self._activities.get(peer):
             self._activities[peer] = activity
             self._effects.append(ActivityChanged(peer, activity))
+        self.missing_paths.pop(peer, None)
+        if record is not None and record.status != LEFT and (other := read_no_path(record.addrs)):
+            self.missing_paths[peer] = PeerId(other)
         downlink = 0 if record is None else read_downlink(record.addrs)
         if downlink != self._downlinks.get(peer, 0):
             self._downlinks[peer] = downlink

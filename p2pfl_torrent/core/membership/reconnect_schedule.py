@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from p2pfl_torrent.core.membership.failure_detector import OVERLOADED
+from p2pfl_torrent.core.membership.local_health import OVERLOADED
 from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.peers import PeerId
 

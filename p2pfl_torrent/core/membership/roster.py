@@ -37,6 +37,7 @@ class Roster:
         self._votes = votes
         self._seed = seed
         self._status: dict[PeerId, str] = {}
+        self._with_status: dict[str, frozenset[PeerId]] = {}  # a cache
         self._reported: set[PeerId] = set()  # peers whose joining was reported to the user
         self._roster: tuple[Member, ...] = ()
         self._last_roster: tuple[Member, ...] = self._roster
@@ -63,7 +64,11 @@ class Roster:
         return self._status.get(peer, "unknown")
 
     def with_status(self, status: str) -> frozenset[PeerId]:
-        return frozenset(peer for peer, current in self._status.items() if current == status)
+        """Return the peers that have a status."""
+        if status not in self._with_status:
+            found = (peer for peer, current in self._status.items() if current == status)
+            self._with_status[status] = frozenset(found)
+        return self._with_status[status]
 
     def update(self, peer: PeerId) -> list[str]:
         """Update the status of a peer, and return the changes to report to the user."""
@@ -74,6 +79,8 @@ class Roster:
         self._status[peer] = new
         if old == new:
             return []
+        self._with_status.pop(old, None)
+        self._with_status.pop(new, None)
         self.is_changed |= new == "left"  # it may have been away, and awaited
         changes = []
         if new in {"live", "suspected"} and peer not in self._reported:

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from p2pfl_torrent.core.membership.failure_detector import FailureDetectorPolicy
 from p2pfl_torrent.core.peers import PeerId
 
+JOINING_SYNCS_PER_SECOND = 15  # of all members together, since a bootstrap node gets half of them
 SYNCS_PER_CYCLE = 5
 ENTRY_POINT_SYNC, ANY_PEER_SYNC = 3, 0  # the positions of these two in a cycle
 
@@ -50,18 +51,22 @@ class SyncScheduler:
         """Make the next synchronisation due now."""
         self._next_at = now
 
-    def due(self, now: float, *, started: bool, health_multiplier: float = 1.0) -> bool:
+    def due(
+        self, now: float, *, started: bool, members: int = 0, health_multiplier: float = 1.0
+    ) -> bool:
         """Whether a synchronisation is due. If so, also schedule the next one.
 
         Args:
             started: whether the first round has begun; synchronisations are rarer from then on.
+            members: that this peer knows.
             health_multiplier: of this peer; it lengthens the interval.
         """
         if now < self._next_at:
             return False
-        interval = health_multiplier * (
-            self._policy.sync_started if started else self._policy.sync_joining
-        )
+        interval = self._policy.sync_started
+        if not started:
+            interval = max(self._policy.sync_joining, members / JOINING_SYNCS_PER_SECOND)
+        interval *= health_multiplier
         # Random intervals, so that the members do not all synchronise at the same time.
         self._next_at = now + interval * self._rng.uniform(0.75, 1.25)
         self._num_syncs += 1

@@ -16,7 +16,7 @@ from p2pfl_torrent.core.membership.member_table import MAX_MEMBERS
 from p2pfl_torrent.core.membership.requests import Requests
 from p2pfl_torrent.core.model.shared_metrics import read_standing
 from p2pfl_torrent.core.model.tensors import model_hash
-from p2pfl_torrent.core.peers import PeerId, Verify
+from p2pfl_torrent.core.peers import PeerId, Verify, followers
 from p2pfl_torrent.core.record.entries import (
     Entry,
     Signature,
@@ -29,7 +29,6 @@ from p2pfl_torrent.core.record.sync import Sync, decode_sync, first_request, rep
 from p2pfl_torrent.core.round.context import Context
 from p2pfl_torrent.core.round.round_merger import MergedRound
 from p2pfl_torrent.core.round_report import RoundReport, account_of
-from p2pfl_torrent.core.routes.reduce.forwarding import followers
 
 FIRST_PAUSE, MAX_PAUSE = 10.0, 120.0  # seconds between two merges; it doubles while nothing is new
 REQUEST_SECONDS = 60.0  # for one response, which shares a slow link with chunks

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import msgspec
 
-REVISION = 17
+REVISION = 18
 """Raise it with every change to a message, or to a rule that peers must apply alike."""
 
 Revision = Annotated[int, msgspec.Meta(ge=0, le=0xFFFF)]

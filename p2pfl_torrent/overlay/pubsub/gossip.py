@@ -1,8 +1,8 @@
 """Publishes messages to all peers by GossipSub, with limits on what neighbours may send.
 
-Each message is signed by the peer that published it, and callbacks receive this peer's id,
-whichever neighbour forwarded the message. Full queues drop messages silently, so peers must also be
-able to request whatever is announced here.
+A message that may be forwarded is signed by the peer that published it. Callbacks receive this
+peer's id, whichever neighbour forwarded the message. Full queues drop messages silently, so peers
+must also be able to request whatever is announced here.
 
 py-libp2p's own pubsub can be crashed by a single message in several ways. This module prevents
 that.
@@ -13,7 +13,7 @@ from __future__ import annotations
 import logging
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, cast
@@ -162,7 +162,12 @@ class Gossip:
         self._pubsub.add_peer(libp2p_id(peer_id))
 
     async def subscribe(
-        self, topic: str, on_message: MessageCallback, *, publisher: str | None = None
+        self,
+        topic: str,
+        on_message: MessageCallback,
+        *,
+        publisher: str | None = None,
+        is_one_hop: bool = False,
     ) -> None:
         """Call ``on_message(originator, data)`` for every message on ``topic`` from other peers.
 
@@ -172,6 +177,8 @@ class Gossip:
         Args:
             publisher: the only peer that publishes on this topic, with ``to_all``. The subscription
                 is then announced to this peer alone, and its messages are not forwarded.
+            is_one_hop: the messages come from ``send_to_mesh``. They are not forwarded either, but
+                each subscriber sends on what it finds new in them.
 
         Raises:
             LocalProtocolError: the topic is subscribed already.
@@ -182,6 +189,8 @@ class Gossip:
         if publisher is not None:
             self._pubsub.publishers[topic] = libp2p_id(publisher)
             self._router.unforwarded_topics.add(topic)
+        if publisher is not None or is_one_hop:
+            self._pubsub.unsigned_topics.add(topic)
         await self._pubsub.subscribe(topic)
 
     async def unsubscribe(self, topic: str) -> None:
@@ -189,26 +198,46 @@ class Gossip:
         if self._pubsub.callbacks.pop(topic, None) is not None:
             await self._pubsub.unsubscribe(topic)
             self._pubsub.publishers.pop(topic, None)
+            self._pubsub.unsigned_topics.discard(topic)
             self._router.unforwarded_topics.discard(topic)
 
     async def publish(self, topic: str, data: bytes, *, to_all: bool = False) -> None:
-        """Sign ``data`` and send it to neighbours. Delivery is not guaranteed.
+        """Send ``data`` to neighbours. Delivery is not guaranteed.
 
         Args:
             to_all: send to every subscribed neighbour, for topics that subscribers do not forward.
+                Such a message is not signed, since its connection shows who has sent it.
 
         Raises:
             LocalProtocolError: ``data`` has more than ``MAX_MESSAGE_DATA`` bytes.
         """
-        if len(data) > MAX_MESSAGE_DATA:
-            raise LocalProtocolError(
-                f"{len(data)} bytes are too many to gossip (at most {MAX_MESSAGE_DATA}): "
-                "announce a hash"
-            )
+        _check_size(data)
         if to_all:
             self._router.broadcast_topics.add(topic)
-        await self._pubsub.publish(topic, data)
+            await self._router.publish(self._pubsub.my_id, self._pubsub.unsigned(topic, data))
+        else:
+            await self._pubsub.publish(topic, data)
         self.counters.published += 1
+
+    async def send_to_mesh(self, topic: str, data: bytes, *, except_to: Iterable[str] = ()) -> None:
+        """Send unsigned data to a few neighbours that have subscribed with ``is_one_hop``.
+
+        Raises:
+            LocalProtocolError: as ``publish``.
+        """
+        _check_size(data)
+        message = self._pubsub.unsigned(topic, data)
+        self._router.send_to_mesh(message, set(map(libp2p_id, except_to)))
+        self.counters.published += 1
+        await trio.lowlevel.checkpoint()
+
+
+def _check_size(data: bytes) -> None:
+    if len(data) > MAX_MESSAGE_DATA:
+        raise LocalProtocolError(
+            f"{len(data)} bytes are too many to gossip (at most {MAX_MESSAGE_DATA}): "
+            "announce a hash"
+        )
 
 
 @asynccontextmanager
@@ -244,6 +273,7 @@ class _BoundedPubsub(Pubsub):
         self.counter = time.time_ns()
         self.callbacks: dict[str, MessageCallback] = {}
         self.publishers: dict[str, ID] = {}  # of topics that have a single publisher
+        self.unsigned_topics: set[str] = set()  # subscribed ones whose messages make one hop
         self.watchers: dict[str, Callable[[], None]] = {}  # of a topic's subscribers
         self._router = router
         self._counters = counters
@@ -366,6 +396,12 @@ class _BoundedPubsub(Pubsub):
 
     # Sending
 
+    def unsigned(self, topic: str, data: bytes) -> rpc_pb2.Message:
+        """Return a message that only its first receivers accept."""
+        return rpc_pb2.Message(
+            data=data, topicIDs=[topic], from_id=self.my_id.to_bytes(), seqno=self._next_seqno()
+        )
+
     async def handle_sending_messages(
         self, peer_id: ID, stream: INetStream, queue: RpcQueue
     ) -> None:
@@ -462,7 +498,8 @@ class _BoundedPubsub(Pubsub):
             return
         if not self._is_acceptable(msg):
             return
-        if (publisher := self.publishers.get(msg.topicIDs[0])) is not None:
+        if (topic := msg.topicIDs[0]) in self.unsigned_topics:
+            publisher = self.publishers.get(topic, msg_forwarder)
             is_authentic = msg_forwarder == publisher == ID(msg.from_id)
             self._deliver_unverified(msg, is_authentic=is_authentic)
             return
@@ -478,7 +515,7 @@ class _BoundedPubsub(Pubsub):
             self._counters.dropped += 1
 
     def _deliver_unverified(self, msg: rpc_pb2.Message, *, is_authentic: bool) -> None:
-        """Deliver a single publisher's message. Its connection shows who has sent it."""
+        """Deliver a message that makes one hop. Its connection shows who has sent it."""
         if not is_authentic:
             self._counters.dropped += 1
             return

@@ -104,6 +104,19 @@ class GossipsubRouter(GossipSub):
                 told.add(peer)
                 self.send_rpc(peer, packet)
 
+    def send_to_mesh(self, message: rpc_pb2.Message, except_to: set[ID]) -> None:
+        """Send a message over a topic's links, and to one more subscriber; no IHAVE follows.
+
+        That subscriber connects a mesh that has fallen into parts.
+        """
+        (topic,) = message.topicIDs
+        links = self.mesh.get(topic, set())
+        others = self._subscribers(topic) - links - except_to
+        packet = rpc_pb2.RPC(publish=[message])
+        receivers = (links - except_to) | _sample(others, max(1, DEGREE - len(links)))
+        for peer in sorted(receivers, key=ID.to_bytes):
+            self.send_rpc(peer, packet)
+
     def _receivers(self, topic: str, own: bool) -> set[ID]:
         if own and topic in self.broadcast_topics:
             return self._subscribers(topic)

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 import trio
 
-from p2pfl_torrent.core.membership.failure_detector import OVERLOADED
+from p2pfl_torrent.core.membership.local_health import OVERLOADED
 from p2pfl_torrent.core.membership.statements import LEFT, MemberRecord
 from p2pfl_torrent.core.peers import PeerId, is_hidden
 from p2pfl_torrent.core.user_events import WarningIssued

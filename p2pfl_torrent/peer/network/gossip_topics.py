@@ -57,7 +57,8 @@ class GossipTopics:
             exchange.receive(ev.AvailabilityGossip(PeerId(origin), data))
 
         await self._subscribe(self._manifests, manifest)
-        await self._subscribe(self.members, members)
+        self._subscribed.add(self.members)
+        await self._gossip.subscribe(self.members, members, is_one_hop=True)
         always = set(self._subscribed)
         while True:
             neighbour_topics = self._neighbour_topics  # always replaced, never modified

@@ -12,9 +12,8 @@ from p2pfl_torrent.core.adaptation.time_rules import exact_bytes
 from p2pfl_torrent.core.adaptation.uplink_rules import FAST_MODEL_SECONDS, fastest_uplink
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.membership.statements import read_spread
-from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.peers import PeerId, followers
 from p2pfl_torrent.core.routes.everybody import MESHED_TOPOLOGIES
-from p2pfl_torrent.core.routes.reduce.forwarding import followers
 from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver
 from p2pfl_torrent.drivers.interfaces import ByteStream, EdgeClosedError
 from p2pfl_torrent.drivers.membership_driver import MembershipDriver

@@ -73,11 +73,13 @@ class Neighbourhood:
 
         Each of them changes a sparse overlay, and a peer would connect to most members in turn.
         """
-        with trio.move_on_after(MOST_SETTLING_SECONDS):
-            while self._roster_changed.is_set() and self._expects_changes():
-                self._roster_changed = trio.Event()
-                with trio.move_on_after(SETTLING_SECONDS):
-                    await self._roster_changed.wait()
+        began = trio.current_time()
+        while self._roster_changed.is_set() and self._expects_changes():
+            self._roster_changed = trio.Event()
+            slowdown = self._membership.machine.health_multiplier
+            quiet_at = trio.current_time() + slowdown * SETTLING_SECONDS
+            with trio.move_on_at(min(quiet_at, began + slowdown * MOST_SETTLING_SECONDS)):
+                await self._roster_changed.wait()
 
     def _expects_changes(self) -> bool:
         machine = self._exchange.machine

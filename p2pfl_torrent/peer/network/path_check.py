@@ -11,8 +11,8 @@ from collections import Counter
 import trio
 
 from p2pfl_torrent.core.errors import JoinError
-from p2pfl_torrent.core.membership.failure_detector import OVERLOADED
-from p2pfl_torrent.core.membership.statements import LEFT, MemberRecord, read_no_path
+from p2pfl_torrent.core.membership.local_health import OVERLOADED
+from p2pfl_torrent.core.membership.statements import MemberRecord
 from p2pfl_torrent.core.peers import PeerId, is_hidden, lacks_relay
 from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver
 from p2pfl_torrent.drivers.membership_driver import MembershipDriver
@@ -142,10 +142,10 @@ class PathCheck:
         if self._exchange.machine.round > self._first_round:
             return None
         table = self._membership.member_table
-        named = {each.peer: read_no_path(each.addrs) for each in table if each.status != LEFT}
+        named = self._membership.missing_paths
         for one, other in sorted(named.items()):
             if one < other and named.get(other) == one:
-                pair = PeerId(one), PeerId(other)
+                pair = one, other
                 if self._must_stop([record for record in map(table.get, pair) if record]):
                     return pair
         return None

@@ -63,6 +63,7 @@ class Reconnection:
             checks.may_rest = True
             try:
                 while True:
+                    checks.slowdown = self._membership.machine.health_multiplier
                     await checks.next_check(CHECK_INTERVAL)
                     if not self._schedule.is_paused:
                         self.connections.check()
@@ -71,6 +72,7 @@ class Reconnection:
             finally:
                 self._membership.on_unrest = lambda: None
                 checks.may_rest = False
+                checks.slowdown = 1.0
 
     def _handle_unrest(self, nursery: trio.Nursery) -> None:
         """Wake all checks, and dial the neighbours that have fallen silent."""

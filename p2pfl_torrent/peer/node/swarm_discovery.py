@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence, Set
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -145,9 +145,13 @@ class HostMemberNetwork:
             self._on_failure(peer, str(error))
             raise
 
-    async def gossip(self, data: bytes) -> None:
-        """Publish a batch of signed statements."""
-        await self._gossip.publish(self._topic, data)
+    async def gossip(self, data: bytes, holders: Set[PeerId]) -> None:
+        """As ``MemberNetwork.gossip``."""
+        await self._gossip.send_to_mesh(self._topic, data, except_to=holders)
+
+    def num_received(self, peer: PeerId) -> int:
+        """As ``MemberNetwork.num_received``."""
+        return self._host.num_received(peer)
 
 
 async def ask_peer(

@@ -101,6 +101,7 @@ def lifecycle(runtime: Any) -> Lifecycle:
         left_for_good=frozenset,
         finished=frozenset,
         member_table={},
+        health_multiplier=1.0,
         left_at_start={},
     )
     rounds = genesis("run").terms.rounds

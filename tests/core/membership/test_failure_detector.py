@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from p2pfl_torrent.core.membership.failure_detector import (
-    MAX_MULTIPLIER,
     MAX_PATIENCE,
     FailureDetector,
     FailureDetectorPolicy,
     ping_interval,
 )
+from p2pfl_torrent.core.membership.local_health import MAX_MULTIPLIER
 from p2pfl_torrent.core.peers import PeerId
 
 A = PeerId("a")

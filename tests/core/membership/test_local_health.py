@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pfl_torrent.core.membership.failure_detector import (
+from p2pfl_torrent.core.membership.local_health import (
     MAX_MULTIPLIER,
     NUM_RECENT_REQUESTS,
     LocalHealth,
@@ -13,9 +14,11 @@ from p2pfl_torrent.core.membership.failure_detector import (
 
 
 def late_peer() -> LocalHealth:
+    """Return the health of a peer whose own work delays every third tick."""
     health = LocalHealth()
-    for _ in range(20):
-        health.record_tick(0.25 * 2, 0.25)
+    for gap in [0.25, 0.25, 1.0] * 7:
+        health.record_tick(gap, 0.25)
+    assert health.is_late
     return health
 
 
@@ -55,7 +58,7 @@ def test_a_disconnected_peer_with_punctual_ticks_has_a_multiplier_of_one() -> No
     health = LocalHealth()
     for _ in range(40):
         health.request_finished(in_time=False)
-        health.record_tick(0.3, 0.25)
+        health.record_tick(0.265, 0.25)
     assert health.multiplier == 1.0
 
 
@@ -66,6 +69,21 @@ def test_late_ticks_alone_raise_the_multiplier() -> None:
     assert 2.0 < health.multiplier <= MAX_MULTIPLIER
     for _ in range(16):
         health.record_tick(0.25, 0.25)
+    assert health.multiplier == 1.0
+
+
+def test_a_peer_that_always_waits_for_a_core_is_patient_before_any_request_times_out() -> None:
+    health = LocalHealth()
+    for _ in range(8):
+        health.record_tick(0.25 + 0.1, 0.25)
+    assert health.multiplier == pytest.approx(5)
+    assert not health.is_failing  # so it still notices a killed neighbour at once
+
+
+def test_a_single_long_computation_does_not_raise_the_multiplier() -> None:
+    health = LocalHealth()
+    for gap in [0.25] * 7 + [1.25]:
+        health.record_tick(gap, 0.25)
     assert health.multiplier == 1.0
 
 

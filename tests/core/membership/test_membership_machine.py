@@ -587,16 +587,15 @@ def test_the_verdict_waits_four_seconds_for_a_circuit() -> None:
     assert [tick / 4 for tick in range(40) if "b dead" in describe(m.tick(tick / 4))] == [4.0]
 
 
-@pytest.mark.parametrize(("size", "round", "seconds"), [(21, 0, 30), (21, 1, 10), (20, 0, 10)])
-def test_a_new_neighbour_has_longer_to_connect_while_many_join(size, round, seconds):
+@pytest.mark.parametrize(("size", "delay", "seconds"), [(4, 0, 10), (24, 0, 10), (4, 0.06, 30)])
+def test_a_new_neighbour_has_longer_to_connect_while_this_peer_waits_for_a_core(
+    size, delay, seconds
+):
     m = swarm_of(ascii_lowercase[:size])
-    m.round_changed(round)
     m.watch([B], 0.0)
-    m.round_changed(1)  # a dial that is running keeps its time
-    probes = (
-        (tick * POLICY.tick, effect.timeout)
-        for tick in range(1, 200)
-        for effect in m.tick(tick * POLICY.tick)
-        if isinstance(effect, ProbeMember)
-    )
-    assert next(probes) == (seconds, seconds)
+    probes = []
+    while not probes:
+        now = m.next_tick + delay
+        probes = [effect for effect in m.tick(now) if isinstance(effect, ProbeMember)]
+    assert now == pytest.approx(seconds, abs=1)
+    assert probes[0].timeout == pytest.approx(seconds)

@@ -32,11 +32,12 @@ class FakeGossip:
         self.published: list[tuple[str, bytes]] = []
 
     async def subscribe(
-        self, topic: str, on_message: MessageCallback, *, publisher: str | None
+        self, topic: str, on_message: MessageCallback, *, publisher=None, is_one_hop=False
     ) -> None:
         await trio.lowlevel.checkpoint()
         assert topic not in self.subscribed
         assert publisher == PUBLISHERS.get(topic)
+        assert is_one_hop == topic.endswith("/members")
         self.subscribed[topic] = on_message
 
     async def unsubscribe(self, topic: str) -> None:

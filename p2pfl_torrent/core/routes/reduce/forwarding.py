@@ -22,15 +22,6 @@ NUM_FOLLOWERS = 6  # members to which a peer announces what it got from others
 PASS_ON_AFTER = 4.0  # seconds after the latest update, and between two announcements
 
 
-def followers(local: PeerId, members: Iterable[PeerId], count: int) -> list[PeerId]:
-    """Return the ``count`` members after ``local`` in the order of their ids, wrapping around.
-
-    If all announced everything to all, that would grow with the square of their number.
-    """
-    others = (peer for peer in members if peer != local)
-    return sorted(others, key=lambda peer: (peer < local, peer))[:count]
-
-
 class Forwarding:
     """The announcements that members need only if a signer or an owner is slow.
 

@@ -24,10 +24,10 @@ from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
 from p2pfl_torrent.core.membership.groups import form_groups
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.update_id import UpdateId
-from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.peers import PeerId, followers
 from p2pfl_torrent.core.routes.reduce.committee_route import CommitteeRoute
 from p2pfl_torrent.core.routes.reduce.duties import DelegateDuties, Duties, update_weight
-from p2pfl_torrent.core.routes.reduce.forwarding import NUM_FOLLOWERS, followers
+from p2pfl_torrent.core.routes.reduce.forwarding import NUM_FOLLOWERS
 from p2pfl_torrent.core.routes.reduce.round_result import WRONG_COPY, RoundResult
 from p2pfl_torrent.core.routes.reduce.round_state import (
     GRACE_PERIODS_AFTER_COLLECTING,
