@@ -32,7 +32,8 @@ from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.terms.genesis import Genesis
 from p2pfl_torrent.core.transfer.manifest import ChunkEntry, block_hashes, make_manifest
-from p2pfl_torrent.core.transfer.messages import Message, UpdateAliases, encode_message
+from p2pfl_torrent.core.transfer.messages import Message, encode_message
+from p2pfl_torrent.core.transfer.update_aliases import UpdateAliases
 from simulation import Link, SharedLinks, SimulatedNetwork, SimulatedNode
 from simulation.simulated_network import sign_as
 

@@ -12,7 +12,7 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Protocol, cast
+from typing import TYPE_CHECKING, cast
 
 import trio
 from libp2p.abc import INetConn, INetStream, INetwork, INotifee
@@ -26,6 +26,7 @@ from libp2p.protocol_muxer.multiselect import Multiselect
 from libp2p.tools.anyio_service import background_trio_service
 from multiaddr import Multiaddr
 
+from p2pfl_torrent.overlay.access_policy import AccessPolicy, AllowAll
 from p2pfl_torrent.overlay.bounded_swarm import DISCONNECT_TIMEOUT, BoundedSwarm, path_of
 from p2pfl_torrent.overlay.check_timer import CheckTimer
 from p2pfl_torrent.overlay.connection.connector import Connector
@@ -445,47 +446,6 @@ class _Libp2pHost(BasicHost):
 async def _reset(net: INetStream) -> None:
     with trio.CancelScope(shield=True), trio.move_on_after(DISCONNECT_TIMEOUT):
         await net.reset()
-
-
-# Decides which peers may open streams with a host.
-
-
-class AccessPolicy(Protocol):
-    """Decides which peers may have streams with this host.
-
-    Other peers can connect, but find only the protocols that are public. The host opens no stream
-    to them by itself, not even for gossip.
-    """
-
-    def is_allowed(self, peer_id: str) -> bool:
-        """Whether this peer may have streams. Called for each stream, so it must be quick."""
-        ...
-
-    async def authorize(self, peer_id: str, protocol: str) -> None:
-        """Awaited before a stream is opened: makes sure that both sides allow each other.
-
-        Raises:
-            NotAdmittedError: one side does not allow the other.
-        """
-        ...
-
-    def stream_accepted(self, peer_id: str, protocol: str) -> None:
-        """Called when a peer has opened a stream for a protocol that is not public."""
-        ...
-
-
-class AllowAll:
-    """Allows every peer."""
-
-    def is_allowed(self, peer_id: str) -> bool:
-        """Return True."""
-        return True
-
-    async def authorize(self, peer_id: str, protocol: str) -> None:
-        """Do nothing, since every peer is allowed."""
-
-    def stream_accepted(self, peer_id: str, protocol: str) -> None:
-        """Do nothing."""
 
 
 class ConnectionListener(INotifee):

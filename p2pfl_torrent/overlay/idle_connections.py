@@ -1,4 +1,4 @@
-"""Finds the connections that have stopped working or are not needed, and closes some.
+"""Finds the connections that have stopped working, and closes those that were replaced.
 
 After an outage, TCP can wait for as long as the outage took before it sends again. A new connection
 works at once. Silence alone closes no connection: the other side may only be frozen or overloaded.
@@ -6,11 +6,9 @@ works at once. Silence alone closes no connection: the other side may only be fr
 
 from __future__ import annotations
 
-from collections.abc import Sequence, Set
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, cast
-
-import trio
 
 from p2pfl_torrent.overlay.bounded_swarm import path_of
 from p2pfl_torrent.overlay.connection.yamux import YamuxConn
@@ -22,10 +20,6 @@ if TYPE_CHECKING:
 
 SILENT_CHECKS = 3  # in a row without a byte, from which a connection counts as silent
 ANSWER_CHECKS = 2  # that a connection gets at least to answer a ping
-
-MANY_PEERS = 64  # with up to this many, unused connections stay open: new ones cost CPU time
-
-GOSSIP_PREFIXES = ("/meshsub/", "/floodsub/")
 
 
 @dataclass(slots=True)
@@ -93,41 +87,3 @@ class SilentConnections:
 
 def _muxer(conn: SwarmConn) -> YamuxConn:
     return cast(YamuxConn, conn.muxed_conn)
-
-
-# Finds the connections that carry only gossip, and closes some if there are many.
-
-
-def is_in_use(conn: SwarmConn) -> bool:
-    """Whether a connection has an open stream for something other than gossip."""
-    open_streams = cast(YamuxConn, conn.muxed_conn).streams.values()
-    return any(
-        stream.muxed_stream in open_streams
-        and not (stream.get_protocol() or "").startswith(GOSSIP_PREFIXES)
-        for stream in conn.get_streams()
-    )
-
-
-class ConnectionTrimmer:
-    """Closes unused connections of a host that is connected to more than ``limit`` peers.
-
-    Members send requests to random others, so each would be connected to all in the end.
-    """
-
-    def __init__(self, host: Host, limit: int = MANY_PEERS) -> None:
-        self._host = host
-        self._limit = limit
-        self._unused: set[str] = set()  # at the last call
-
-    async def trim(self, dispensable: Set[str]) -> None:
-        """Disconnect those of these peers whose connections were unused at the last call, too."""
-        network, connected = self._host.network, self._host.connected_peers()
-        unused = {
-            peer
-            for peer in connected & dispensable
-            if not any(map(is_in_use, network.open_connections(libp2p_id(peer))))
-        }
-        closable, self._unused = sorted(unused & self._unused), unused
-        async with trio.open_nursery() as nursery:
-            for peer in closable[: max(0, len(connected) - self._limit)]:
-                nursery.start_soon(self._host.disconnect, peer)

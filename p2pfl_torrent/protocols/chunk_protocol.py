@@ -10,11 +10,11 @@ from p2pfl_torrent.core.transfer.messages import (
     FRAME_HEADER,
     PROTOCOL_ID,
     Message,
-    UpdateAliases,
     decode_body,
     encode_message,
     parse_frame_header,
 )
+from p2pfl_torrent.core.transfer.update_aliases import UpdateAliases
 from p2pfl_torrent.drivers.interfaces import FrameStream
 
 MAX_JOINED_BYTES = 16 << 10  # of small messages in one write; copying more costs more than a frame

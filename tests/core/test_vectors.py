@@ -51,7 +51,7 @@ from p2pfl_torrent.core.transfer.manifest import (
     encode_header_gossip,
     make_manifest,
 )
-from p2pfl_torrent.core.transfer.messages import UpdateAliases
+from p2pfl_torrent.core.transfer.update_aliases import UpdateAliases
 from p2pfl_torrent.overlay.identity import Identity, verify
 from tests.core.small_models import same_bits
 

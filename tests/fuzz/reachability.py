@@ -19,7 +19,7 @@ from p2pfl_torrent.overlay.libp2p_messages import (
     decode_message,
     encode_addresses,
 )
-from p2pfl_torrent.overlay.reach import autonat
+from p2pfl_torrent.overlay.reach import autonat_messages
 
 PEER = "12D3KooWK99VoVxNE7XzyBwXEzW7xhK7Gpv85r9F3V3fyKSUKPH5"
 RELAY = "12D3KooWJWoaqZhDaoEFshF7Rh1bpY9ohihFhzcW6d69Lr2NASuq"
@@ -58,7 +58,7 @@ def circuit_address(data: bytes) -> None:
 _EXAMPLES: dict[str, Message] = {
     "hop": pb.HopMessage(type="STATUS", peer=SOURCE, reservation=pb.Reservation(addrs=ADDRESSES)),
     "stop": pb.StopMessage(type="CONNECT", peer=SOURCE, limit=pb.Limit(data=1)),
-    "autonat": autonat.Message(dial_request={"addrs": ADDRESSES, "nonce": 1}),
+    "autonat": autonat_messages.Message(dial_request={"addrs": ADDRESSES, "nonce": 1}),
     "identify": Identify(listen_addrs=ADDRESSES, observed_addr=ADDRESSES[0]),
     "hole_punch": HolePunch(type="CONNECT", ObsAddrs=ADDRESSES),
 }

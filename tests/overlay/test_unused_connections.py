@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from p2pfl_torrent.overlay.idle_connections import ConnectionTrimmer
+from p2pfl_torrent.overlay.connection_trimmer import ConnectionTrimmer
 from tests.overlay.hosts import ECHO, PATIENCE, a_pair, until
 
 

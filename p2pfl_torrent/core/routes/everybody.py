@@ -27,10 +27,10 @@ from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.routes.slow_uplinks import SlowUplinks
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
-from p2pfl_torrent.core.transfer.chunk_order import Stripes
 from p2pfl_torrent.core.transfer.manifest import Manifest
 from p2pfl_torrent.core.transfer.messages import ManifestData
 from p2pfl_torrent.core.transfer.picker import Picker
+from p2pfl_torrent.core.transfer.stripes import Stripes
 from p2pfl_torrent.core.transfer.transfer_effects import TransferEffect
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
 

@@ -20,14 +20,13 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from heapq import heapify, heappop, heappush, heapreplace
-from typing import NamedTuple
 
 from p2pfl_torrent.core.model.update_id import UpdateId
-from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import Manifest
 from p2pfl_torrent.core.transfer.missing_chunks import MissingChunks
 from p2pfl_torrent.core.transfer.request_pipeline import ChunkKey, PickerPolicy
+from p2pfl_torrent.core.transfer.stripes import Stripes
 
 PRESSURE_STEP = 0.125  # a smaller change does not justify rebuilding all heaps
 AT_RISK_PRIORITY = 0.8  # share of the priority in the tie-break of an update that is at risk
@@ -37,13 +36,6 @@ CanBegin = Callable[[ChunkKey], bool]
 
 _Heap = list[tuple[float, UpdateId, int]]
 """Chunks by score, the highest first: (-score, update, chunk)."""
-
-STRIPE_LEAD = 3
-"""Chunks of its own stripe that a peer requests before a better chunk of another stripe.
-
-A neighbour has two chunks under way, and must then announce them. If it takes longer, it is slow or
-gone, and the others request its stripe too.
-"""
 
 
 class Risk(Enum):
@@ -279,41 +271,3 @@ class ChunkOrder:
             for chunk in chunks:
                 if can_begin((update, chunk)):
                     assert stored[update, chunk] >= self._score((update, chunk))
-
-
-# Divides the chunks of a slow owner's update among its neighbours.
-#
-# By priority alone, all neighbours would request the same chunks, and few different ones would
-# arrive by the deadline. So each prefers its own stripe, and gets the rest from the other
-# neighbours.
-
-
-class Stripes(NamedTuple):
-    """Which neighbour of an owner requests which chunks from it first.
-
-    Attributes:
-        local: this peer, which is one of the fetchers.
-        fetchers: the neighbours that can pass chunks on to each other, in an order that they share.
-        slow: the other fetchers that would take too long to do so.
-    """
-
-    local: PeerId
-    fetchers: tuple[PeerId, ...]
-    slow: frozenset[PeerId] = frozenset()
-
-    def is_own(self, rank: int) -> bool:
-        """Whether the chunk of this rank is in this peer's stripe.
-
-        Peers may disagree on which fetchers are slow, so that changes only those fetchers' chunks.
-        """
-        turn, position = divmod(rank, len(self.fetchers))
-        fetcher = self.fetchers[position]
-        if fetcher in self.slow:
-            fast = [peer for peer in self.fetchers if peer not in self.slow]
-            fetcher = fast[(turn + position) % len(fast)]
-        return fetcher == self.local
-
-    @property
-    def lead(self) -> int:
-        """The number of places by which this peer moves the chunks of other stripes back."""
-        return STRIPE_LEAD * (len(self.fetchers) - len(self.slow))

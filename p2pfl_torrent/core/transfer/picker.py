@@ -29,7 +29,7 @@ from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
-from p2pfl_torrent.core.transfer.chunk_order import ChunkHeaps, ChunkOrder, Risk, Stripes
+from p2pfl_torrent.core.transfer.chunk_order import ChunkHeaps, ChunkOrder, Risk
 from p2pfl_torrent.core.transfer.endgame import Endgame
 from p2pfl_torrent.core.transfer.manifest import Manifest
 from p2pfl_torrent.core.transfer.messages import (
@@ -51,6 +51,7 @@ from p2pfl_torrent.core.transfer.request_pipeline import (
     summarize_rates,
 )
 from p2pfl_torrent.core.transfer.standing_requests import PieceRange
+from p2pfl_torrent.core.transfer.stripes import Stripes
 
 __all__ = ["BlockRequest", "Picker", "PickerPolicy", "VerifiedPiece"]
 

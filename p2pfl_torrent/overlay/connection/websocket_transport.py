@@ -7,20 +7,15 @@ decision of its owner.
 
 from __future__ import annotations
 
-import os
 import socket
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from datetime import datetime, timedelta, timezone
-from functools import cache, partial
+from functools import partial
 from urllib.parse import quote, unquote_to_bytes
 
 import trio
-from cryptography import x509
-from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
 from multiaddr import Multiaddr
 
 from p2pfl_torrent.overlay.addresses import ip_of
@@ -40,6 +35,10 @@ from p2pfl_torrent.overlay.connection.tcp_transport import (
     open_tcp_socket,
     plain_reason,
 )
+from p2pfl_torrent.overlay.connection.tls_contexts import (
+    client_context,
+    server_context,
+)
 from p2pfl_torrent.overlay.connection.traffic_meter import ByteCount, CountedStream
 from p2pfl_torrent.overlay.connection.websocket import (
     WebSocketError,
@@ -47,16 +46,12 @@ from p2pfl_torrent.overlay.connection.websocket import (
     connect_websocket,
 )
 from p2pfl_torrent.overlay.connection_path import ConnectionPath, Redial
-from p2pfl_torrent.system.files import temporary_directory
 
 # The first byte of a connection. That of libp2p is 0x13, the length of its first message.
 TLS_HANDSHAKE = b"\x16"
 HTTP_GET = b"G"
 
 ConnectOver = Callable[[trio.abc.Stream, str, ConnectionPath], Awaitable[object]]
-
-VALIDITY = timedelta(days=365)
-CLOCK_ERROR = timedelta(days=1)
 
 
 def with_tls(address: str) -> str:
@@ -276,52 +271,3 @@ async def _accept_if_websocket(accepted: ExactTcpStream) -> trio.abc.Stream | No
         tls = trio.SSLStream(tcp, server_context(), server_side=True, https_compatible=True)
         return await accept_websocket(tls)
     return await accept_websocket(tcp) if first_byte == HTTP_GET else None
-
-
-# TLS settings for WebSockets.
-#
-# TLS only lets a connection pass firewalls that allow nothing else. Noise runs inside it, and
-# authenticates and encrypts from end to end. So certificates are self-signed, and are not verified.
-
-
-@cache
-def client_context() -> ssl.SSLContext:
-    """Return the context for dialling."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname = False
-    context.verify_mode = ssl.CERT_NONE
-    context.set_alpn_protocols(["http/1.1"])
-    return context
-
-
-@cache
-def server_context() -> ssl.SSLContext:
-    """Return the context for listening, with a new certificate that does not identify the peer."""
-    key = ec.generate_private_key(ec.SECP256R1())
-    password = os.urandom(32).hex().encode()  # since ssl reads keys only from files
-    pem = serialization.Encoding.PEM
-    chain = _self_signed(key).public_bytes(pem) + key.private_bytes(
-        pem, serialization.PrivateFormat.PKCS8, serialization.BestAvailableEncryption(password)
-    )
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.set_alpn_protocols(["http/1.1"])
-    with temporary_directory("p2pfl-torrent-") as directory:
-        file = directory / "certificate.pem"
-        file.write_bytes(chain)
-        context.load_cert_chain(file, password=password)
-    return context
-
-
-def _self_signed(key: ec.EllipticCurvePrivateKey) -> x509.Certificate:
-    name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "p2pfl-torrent")])
-    now = datetime.now(timezone.utc)
-    return (
-        x509.CertificateBuilder()
-        .subject_name(name)
-        .issuer_name(name)
-        .public_key(key.public_key())
-        .serial_number(x509.random_serial_number())
-        .not_valid_before(now - CLOCK_ERROR)
-        .not_valid_after(now + VALIDITY)
-        .sign(key, hashes.SHA256())
-    )

@@ -24,7 +24,7 @@ from p2pfl_torrent.overlay.connection.frame_reader import FrameReader
 from p2pfl_torrent.overlay.connection.large_window import CircuitWindow, LargeWindow
 from p2pfl_torrent.overlay.connection.noise import NoiseSession
 from p2pfl_torrent.overlay.connection.receive_budget import ReceiveBudget
-from p2pfl_torrent.overlay.connection.receive_buffer import Reservations
+from p2pfl_torrent.overlay.connection.reservations import Reservations
 from p2pfl_torrent.overlay.connection.segments import IncomingSegment
 from p2pfl_torrent.overlay.connection.send_queue import (
     ACK,

@@ -14,7 +14,8 @@ from p2pfl_torrent.drivers.buffer_pool import BufferPool
 from p2pfl_torrent.overlay.connection.encryptor import ProtocolError
 from p2pfl_torrent.overlay.connection.large_window import CircuitWindow, LargeWindow
 from p2pfl_torrent.overlay.connection.noise import NoiseSession
-from p2pfl_torrent.overlay.connection.receive_buffer import ReceiveBuffer, Reservations
+from p2pfl_torrent.overlay.connection.receive_buffer import ReceiveBuffer
+from p2pfl_torrent.overlay.connection.reservations import Reservations
 from p2pfl_torrent.overlay.connection.segments import (
     MAX_EARLY_SEGMENTS,
     WINDOW_PER_EARLY_SEGMENT,

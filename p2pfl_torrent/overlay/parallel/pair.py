@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import logging
-import math
 import os
-from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, suppress
 from dataclasses import replace
@@ -21,6 +19,7 @@ from p2pfl_torrent.overlay.connection.yamux_stream import YamuxStream
 from p2pfl_torrent.overlay.host import Host
 from p2pfl_torrent.overlay.parallel.connection_group import ConnectionGroup
 from p2pfl_torrent.overlay.parallel.further_connection import FurtherConnection, Segment
+from p2pfl_torrent.overlay.parallel.hop_limit import HopLimit
 from p2pfl_torrent.overlay.parallel.messages import (
     JOIN,
     JOINED,
@@ -37,11 +36,6 @@ log = logging.getLogger(__name__)
 TIMEOUT = 30.0  # seconds for a wish and its response, and for opening a further connection
 DIAL_PAUSE = 1.0  # seconds after dialling, so that the other side cannot cause a flood of dials
 DRAIN_SECONDS = 5.0  # that the last segments of a failed trial may take before they are sent again
-
-FAST_LINK = 4_000_000  # bytes per second from which an overflow costs little
-QUICK_PING = 2.0  # shortest round trips; a ping that takes longer has waited in a queue
-ROUND_TRIPS_IN_FLIGHT = 1.5  # as long as an acknowledgement takes without any queue
-NUM_SAMPLES = 7  # the latest ones, which give the rate and the duration of pings
 
 
 class Owner(Protocol):
@@ -320,31 +314,3 @@ class Pair:
         connection = self.group.add(slot, session)
         self._owner.record_use(self._main)
         return connection
-
-
-# Limits what the further connections of a hop have in flight while its link is full. Pure.
-#
-# A hop keeps further connections even without a gain, see ``trial_rule``. On a full link they would
-# overflow its queue, and each lost packet would hold up a whole circuit.
-
-
-class HopLimit:
-    """Follows the samples of one hop.
-
-    Attributes:
-        max_bytes: that its further connections may leave unacknowledged.
-    """
-
-    def __init__(self) -> None:
-        self.max_bytes = math.inf
-        self._rates: deque[float] = deque(maxlen=NUM_SAMPLES)
-        self._pings: deque[float] = deque(maxlen=NUM_SAMPLES)
-
-    def record(self, rate: float, ping: float, round_trip: float) -> None:
-        """Record a sample's bytes per second, and the latest and shortest round trip in seconds."""
-        self._rates.append(rate)
-        self._pings.append(ping)
-        peak = max(self._rates)
-        num_quick = sum(each <= QUICK_PING * round_trip for each in self._pings)
-        is_full = peak < FAST_LINK and num_quick <= 1  # a transfer's first ping meets no queue
-        self.max_bytes = ROUND_TRIPS_IN_FLIGHT * round_trip * peak if is_full else math.inf

@@ -10,7 +10,6 @@ from contextlib import suppress
 from typing import Any
 
 import trio
-from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 
 from p2pfl_torrent.overlay.addresses import endpoint_of
 from p2pfl_torrent.overlay.connection.dialing import MAX_ADDRESSES, DialError
@@ -27,7 +26,7 @@ from p2pfl_torrent.overlay.libp2p_messages import (
     write_message,
 )
 from p2pfl_torrent.overlay.limits import TokenBuckets
-from p2pfl_torrent.overlay.reach import autonat as pb
+from p2pfl_torrent.overlay.reach import autonat_messages as pb
 from p2pfl_torrent.overlay.stream import Stream, StreamBroken
 
 DIAL_REQUEST = "/libp2p/autonat/2/dial-request"
@@ -37,18 +36,6 @@ MAX_TESTS_PER_MINUTE = 10  # for one IP address
 MAX_TESTS = 32  # at a time; behind a firewall that drops packets, each takes CONNECT_TIMEOUT
 CONNECT_TIMEOUT = 4.0  # seconds, in which TCP tries three times
 HANDSHAKE_TIMEOUT = 10.0  # seconds for the rest of a test
-
-OK = 200  # as a status and as a dial status
-REQUEST_REJECTED, DIAL_REFUSED = 100, 101  # statuses
-DIAL_ERROR, DIAL_BACK_ERROR = 100, 101  # dial statuses
-
-_FIELDS = {  # the names and types of each message's fields, which are numbered from 1
-    "Message": [("dial_request", "DialRequest"), ("dial_response", "DialResponse")],
-    "DialRequest": [("addrs", "repeated bytes"), ("nonce", "fixed64")],
-    "DialResponse": [("status", "int32"), ("addr_idx", "uint32"), ("dial_status", "int32")],
-    "DialBack": [("nonce", "fixed64")],
-    "DialBackResponse": [("status", "int32")],
-}
 
 
 class _AutonatServer:
@@ -143,37 +130,3 @@ class AutonatClient:
         if waiting is not None and not stream.path.relay:
             waiting.cancel()
             await write_message(stream, pb.DialBackResponse())
-
-
-# The protobuf messages of AutoNAT v2, which py-libp2p does not have.
-#
-# Enums are declared as integers, and the alternatives of ``Message`` as plain fields. Both are the
-# same on the wire.
-
-
-def _build_classes() -> dict[str, Any]:
-    field_class = descriptor_pb2.FieldDescriptorProto
-    file = descriptor_pb2.FileDescriptorProto(name="autonat_v2.proto", syntax="proto3")
-    for name, fields in _FIELDS.items():
-        message = file.message_type.add(name=name)
-        for number, (field_name, declaration) in enumerate(fields, start=1):
-            repeated, _, kind = declaration.rpartition(" ")
-            field = message.field.add(name=field_name, number=number)
-            field.label = field_class.LABEL_REPEATED if repeated else field_class.LABEL_OPTIONAL
-            if kind in _FIELDS:
-                field.type, field.type_name = field_class.TYPE_MESSAGE, f".{kind}"
-            else:
-                field.type = field_class.Type.Value(f"TYPE_{kind.upper()}")
-    pool = descriptor_pool.DescriptorPool()
-    pool.Add(file)
-    return {
-        name: message_factory.GetMessageClass(pool.FindMessageTypeByName(name)) for name in _FIELDS
-    }
-
-
-_classes = _build_classes()
-Message = _classes["Message"]
-DialRequest = _classes["DialRequest"]
-DialResponse = _classes["DialResponse"]
-DialBack = _classes["DialBack"]
-DialBackResponse = _classes["DialBackResponse"]

@@ -17,9 +17,9 @@ from p2pfl_torrent.overlay.connection.socket_bridge import COPY_BYTES
 from p2pfl_torrent.overlay.connection.traffic_meter import ByteCount
 from p2pfl_torrent.overlay.connection.yamux import YamuxConn
 from p2pfl_torrent.overlay.connection_path import ConnectionPath
+from p2pfl_torrent.overlay.connection_trimmer import is_in_use
 from p2pfl_torrent.overlay.host import Host
 from p2pfl_torrent.overlay.identity import peer_id_from_bytes
-from p2pfl_torrent.overlay.idle_connections import is_in_use
 from p2pfl_torrent.overlay.libp2p_messages import MESSAGE_TIMEOUT, read_message, write_message
 from p2pfl_torrent.overlay.reach.relay_server import HOP, STOP, begin_circuit
 from p2pfl_torrent.overlay.stream import EndOfStream, Stream, StreamBroken

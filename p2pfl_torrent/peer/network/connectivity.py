@@ -17,7 +17,7 @@ from p2pfl_torrent.core.user_events import (
 from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver
 from p2pfl_torrent.drivers.membership_driver import MembershipDriver
 from p2pfl_torrent.overlay.connection.dialing import OTHER_KEY
-from p2pfl_torrent.overlay.idle_connections import ConnectionTrimmer
+from p2pfl_torrent.overlay.connection_trimmer import ConnectionTrimmer
 from p2pfl_torrent.overlay.reach.relay_server import HOP, RelayServer
 from p2pfl_torrent.peer.network.path_check import CHECK_INTERVAL, PathCheck
 from p2pfl_torrent.peer.node.adapters import HostDialer

@@ -10,9 +10,10 @@ from pathlib import Path
 
 import trio
 
+from p2pfl_torrent.overlay.access_policy import AccessPolicy
 from p2pfl_torrent.overlay.addresses import endpoint_of, is_loopback, tcp_address
 from p2pfl_torrent.overlay.connection.listening import HostError, bind_all
-from p2pfl_torrent.overlay.host import AccessPolicy, Host, open_host
+from p2pfl_torrent.overlay.host import Host, open_host
 from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.overlay.reach.port_mapping import PortMapping, PortMappingError
 from p2pfl_torrent.store.restart_files import load_ports, save_ports

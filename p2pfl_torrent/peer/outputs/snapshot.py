@@ -26,7 +26,7 @@ from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
 from p2pfl_torrent.drivers.edges import Edge
 from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver
 from p2pfl_torrent.overlay.connection.traffic_meter import TrafficMeter
-from p2pfl_torrent.overlay.idle_connections import GOSSIP_PREFIXES
+from p2pfl_torrent.overlay.connection_trimmer import GOSSIP_PREFIXES
 from p2pfl_torrent.overlay.parallel.parallel_connections import ParallelConnections
 from p2pfl_torrent.protocols import admission_protocol, piece_protocol
 

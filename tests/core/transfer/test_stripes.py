@@ -6,7 +6,7 @@ import pytest
 
 from p2pfl_torrent.core.membership.overlay_topology import connected_neighbours, neighbours
 from p2pfl_torrent.core.terms.genesis import TopologyTerms
-from p2pfl_torrent.core.transfer.chunk_order import Stripes
+from p2pfl_torrent.core.transfer.stripes import Stripes
 from tests.core.picker_pictures import picker
 
 

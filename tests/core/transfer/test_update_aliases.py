@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
-from p2pfl_torrent.core.transfer.messages import ALIAS_BYTES, MAX_ALIASES, UpdateAliases
+from p2pfl_torrent.core.transfer.update_aliases import ALIAS_BYTES, MAX_ALIASES, UpdateAliases
 
 
 def update(index: int) -> bytes:

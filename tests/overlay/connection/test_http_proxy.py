@@ -15,7 +15,7 @@ from p2pfl_torrent.overlay.connection import name_lookup
 from p2pfl_torrent.overlay.connection.dialing import DialError
 from p2pfl_torrent.overlay.connection.http_proxy import MAX_RESPONSE, Proxy, proxy_for
 from p2pfl_torrent.overlay.connection.socket_bridge import bridge
-from p2pfl_torrent.overlay.connection.websocket_transport import server_context
+from p2pfl_torrent.overlay.connection.tls_contexts import server_context
 from p2pfl_torrent.overlay.connection_path import ConnectionPath
 from p2pfl_torrent.overlay.host import Host
 from p2pfl_torrent.overlay.identify import AGENT

@@ -19,8 +19,8 @@ from p2pfl_torrent.overlay.connection.receive_buffer import (
     MAX_READY_FRAMES,
     MAX_UNRESERVED,
     ReceiveBuffer,
-    Reservations,
 )
+from p2pfl_torrent.overlay.connection.reservations import Reservations
 from p2pfl_torrent.overlay.limits import MAX_RESERVED_BYTES, MIN_PROGRESS, STALL_TIMEOUT
 
 MAX_BODY = 2 << 20

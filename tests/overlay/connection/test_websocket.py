@@ -14,6 +14,7 @@ from trio_websocket import open_websocket
 from p2pfl_torrent.overlay.addresses import endpoint_of
 from p2pfl_torrent.overlay.connection.dialing import DialError
 from p2pfl_torrent.overlay.connection.socket_bridge import bridge, socket_pair
+from p2pfl_torrent.overlay.connection.tls_contexts import client_context
 from p2pfl_torrent.overlay.connection.websocket import (
     MAX_HANDSHAKE,
     WebSocketError,
@@ -21,7 +22,7 @@ from p2pfl_torrent.overlay.connection.websocket import (
     accept_websocket,
     connect_websocket,
 )
-from p2pfl_torrent.overlay.connection.websocket_transport import client_context, with_tls
+from p2pfl_torrent.overlay.connection.websocket_transport import with_tls
 from p2pfl_torrent.overlay.host import Host
 from p2pfl_torrent.overlay.limits import EMPTY_FRAME_BURST, HostLimits
 from tests.overlay.hosts import ECHO, PATIENCE, a_host, ask_echo, echo, until

@@ -6,7 +6,7 @@ import math
 
 import pytest
 
-from p2pfl_torrent.overlay.parallel.pair import HopLimit
+from p2pfl_torrent.overlay.parallel.hop_limit import HopLimit
 
 
 @pytest.mark.parametrize(
