@@ -13,6 +13,7 @@ from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import HASH_BYTES, Manifest, make_manifest
 from p2pfl_torrent.core.transfer.messages import REJECT_CANCELLED
 from p2pfl_torrent.core.transfer.picker import BlockRequest, Picker, PickerPolicy, VerifiedPiece
+from tests.core.picker_invariants import check_picker
 
 BLOCK = 16 << 10
 
@@ -82,7 +83,7 @@ class Scene:
                 self._set_rate(name, rate)
         chunks = [chunk for chunk, mark in enumerate(has) if mark == "*"]
         self.picker.holder_has(PeerId(name), self.update(owner), chunks)
-        self.picker.validate()
+        check_picker(self.picker)
         return self
 
     def _set_rate(self, name: str, rate: float) -> None:
@@ -103,7 +104,7 @@ class Scene:
         """Send the picker's next requests to a holder."""
         requests = self.picker.next_requests(PeerId(name), self.now)
         self.waiting[name].extend(requests)
-        self.picker.validate()
+        check_picker(self.picker)
         return requests
 
     def take(self, name: str, count: int, owner: int = 0) -> str:
@@ -125,19 +126,19 @@ class Scene:
         needed = self.picker.match_piece(request.peer, request.number, request.size, self.now)
         result = self.picker.finish_piece(needed, True, self.now) if needed is not None else None
         self.cancelled.extend(result.cancels if result is not None else ())
-        self.picker.validate()
+        check_picker(self.picker)
         return result
 
     def reject(self, request: BlockRequest, reason: int = REJECT_CANCELLED) -> None:
         self.waiting[request.peer].remove(request)
         self.picker.handle_reject(request.peer, request.number, self.now, reason)
-        self.picker.validate()
+        check_picker(self.picker)
 
     def expire(self, seconds: float) -> list[BlockRequest]:
         self.now += seconds
         expired = self.picker.expire(self.now)
         self.cancelled.extend(expired)
-        self.picker.validate()
+        check_picker(self.picker)
         return expired
 
     def states(self, owner: int = 0) -> str:

@@ -25,6 +25,7 @@ from p2pfl_torrent.core.round.chunk_sources import chunk_sources
 from p2pfl_torrent.core.terms.genesis import Genesis, RoundTerms, Terms, TopologyTerms
 from p2pfl_torrent.core.transfer.manifest import Manifest, block_hashes, make_manifest
 from simulation.simulated_network import sign_as
+from tests.core.picker_invariants import check_picker
 
 MODEL = ModelSpec((TensorSpec("a", "F32", (64, 8)), TensorSpec("b", "F32", (8,))))
 TERMS = RoundTerms(
@@ -209,7 +210,7 @@ class World(simulation.SimulatedNetwork):
 
     def _fed(self, node: simulation.SimulatedNode, effects: list[ev.ExchangeEffect]) -> None:
         if self.fed % 5 == 0:  # not after every event, because it checks everything
-            node.machine.picker.validate()
+            check_picker(node.machine.picker)
         self[node.name].effects.extend(effects)
 
     def tell(self, name: str, effect: ev.ExchangeEffect) -> None:

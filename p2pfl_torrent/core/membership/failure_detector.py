@@ -101,12 +101,13 @@ class FailureDetector:
     """The failure detector of one peer.
 
     Attributes:
+        policy: its timeouts and intervals.
         health: the local health of this peer. Its multiplier extends all timeouts.
     """
 
     def __init__(self, policy: FailureDetectorPolicy) -> None:
         self.health = LocalHealth()
-        self._policy = policy
+        self.policy = policy
         self._last_seen: dict[PeerId, float] = {}
         self._round_trips: dict[PeerId, tuple[float, float]] = {}  # mean and deviation
         self._watched: dict[PeerId, _Watched] = {}
@@ -144,7 +145,7 @@ class FailureDetector:
             watched.patience = 1.0
         if round_trip is not None:
             # A longer one could not extend a timeout further, but would distort the average.
-            round_trip = min(round_trip, self._policy.max_timeout / self._policy.min_round_trips)
+            round_trip = min(round_trip, self.policy.max_timeout / self.policy.min_round_trips)
             mean, deviation = self._round_trips.get(peer, (round_trip, round_trip / 2))
             deviation += (abs(round_trip - mean) - deviation) / 4  # smoothed as in RFC 6298
             mean += (round_trip - mean) / 8
@@ -153,6 +154,10 @@ class FailureDetector:
     def last_seen(self, peer: PeerId) -> float | None:
         """When the last byte was received from a peer; None if none ever was."""
         return self._last_seen.get(peer)
+
+    def seen_since(self, peer: PeerId, time: float) -> bool:
+        """Whether anything was received from a peer after a time."""
+        return self._last_seen.get(peer, -math.inf) > time
 
     def edge_lost(self, peer: PeerId) -> bool:
         """Record a broken connection. Returns whether the peer is watched and must be probed."""
@@ -192,8 +197,8 @@ class FailureDetector:
 
     def peer_timeout(self, seconds: float, peer: PeerId) -> float:
         """Extend a timeout to suit the measured round trip to a peer and this peer's health."""
-        by_link = self._policy.min_round_trips * self._round_trip(peer)
-        longest = self.scaled_timeout(self._policy.max_timeout)
+        by_link = self.policy.min_round_trips * self._round_trip(peer)
+        longest = self.scaled_timeout(self.policy.max_timeout)
         return max(seconds, min(max(by_link, self.scaled_timeout(seconds)), longest))
 
     def scaled_timeout(self, seconds: float) -> float:
@@ -204,8 +209,8 @@ class FailureDetector:
         """How long a probe of this peer may take, in seconds."""
         watched = self._watched.get(peer)
         if watched is not None and not watched.was_seen:  # it may still be being dialled
-            return self.peer_timeout(self._policy.first_contact, peer)
-        return self.peer_timeout(self._policy.probe_timeout, peer)
+            return self.peer_timeout(self.policy.first_contact, peer)
+        return self.peer_timeout(self.policy.probe_timeout, peer)
 
     def _round_trip(self, peer: PeerId) -> float:
         """Return a round trip that few measured ones exceed.
@@ -233,12 +238,12 @@ class FailureDetector:
         self._probing.discard(peer)
         watched = self._watched.get(peer)
         if watched is not None:
-            watched.next_probe = now + self._policy.probe_timeout / 2
+            watched.next_probe = now + self.policy.probe_timeout / 2
 
     def peers_to_probe(self, now: float) -> Iterator[PeerId]:
         """Watched peers that have been silent long enough to be probed."""
         for peer, watched in sorted(self._watched.items()):
-            allowed = self._allowed_silence(self._policy.probe_after, peer, watched)
+            allowed = self._allowed_silence(self.policy.probe_after, peer, watched)
             overdue = self.silence(peer, now) >= allowed or watched.edge_lost
             if overdue and now >= watched.next_probe and peer not in self._probing:
                 yield peer
@@ -248,14 +253,14 @@ class FailureDetector:
         watched = self._watched.get(peer)
         if watched is None:
             return False
-        allowed = self._allowed_silence(self._policy.suspect_after, peer, watched)
+        allowed = self._allowed_silence(self.policy.suspect_after, peer, watched)
         # If this peer is overloaded, edges break and probes fail although the others are alive.
         is_edge_proof = watched.edge_lost and not self.health.is_failing
         return is_edge_proof or self.silence(peer, now) >= allowed
 
     def silence_before_probe(self, peer: PeerId) -> float:
         """Return how long a neighbour may be silent if its connection has worked so far."""
-        return self._allowed_silence(self._policy.probe_after, peer, _Watched(0.0, was_seen=True))
+        return self._allowed_silence(self.policy.probe_after, peer, _Watched(0.0, was_seen=True))
 
     def silent_peers(self, now: float) -> list[PeerId]:
         """Return the watched peers that have fallen silent for longer than a fast link allows.
@@ -263,7 +268,7 @@ class FailureDetector:
         The measured round trip adds no time here, since the other side may have measured a shorter
         one, and then suspects this peer first.
         """
-        allowed = self.scaled_timeout(self._policy.probe_after + self._ping_allowance())
+        allowed = self.scaled_timeout(self.policy.probe_after + self._ping_allowance())
         return [
             peer
             for peer, watched in self._watched.items()
@@ -273,7 +278,7 @@ class FailureDetector:
     def silence_begins(self) -> float:
         """Return when the first watched peer will count as silent, unless bytes arrive from it."""
         times = (self._last_seen.get(peer, -math.inf) for peer in self._watched)
-        return min(times, default=math.inf) + self._policy.probe_after + self._ping_allowance()
+        return min(times, default=math.inf) + self.policy.probe_after + self._ping_allowance()
 
     def _ping_allowance(self) -> float:
         """Return the extra seconds for rare pings: a live peer can be silent for two intervals."""
@@ -282,5 +287,5 @@ class FailureDetector:
     def _allowed_silence(self, usual: float, peer: PeerId, watched: _Watched) -> float:
         """Return how long a peer may be silent, where ``usual`` seconds are allowed to others."""
         usual += self._ping_allowance()
-        seconds = usual if watched.was_seen else self._policy.first_contact
+        seconds = usual if watched.was_seen else self.policy.first_contact
         return watched.patience * self.peer_timeout(seconds, peer)

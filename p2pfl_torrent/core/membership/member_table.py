@@ -91,6 +91,11 @@ class MemberTable:
         """The newest record of a peer."""
         return self._members.get(peer)
 
+    def addrs(self, peer: PeerId) -> tuple[str, ...]:
+        """The addresses at which a peer can be dialled; empty if they are unknown."""
+        record = self._members.get(peer)
+        return record.multiaddrs if record else ()
+
     @property
     def num_statements(self) -> int:
         """The number of records and suspicions."""

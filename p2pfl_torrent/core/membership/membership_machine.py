@@ -28,18 +28,18 @@ Methods return effects, which the caller carries out in order. None of them bloc
 from __future__ import annotations
 
 import random
-from collections import deque
 from collections.abc import Iterable, Sequence
 
 from p2pfl_torrent.core.errors import LocalProtocolError
 from p2pfl_torrent.core.membership.activity import Activity, Task, read_activity
 from p2pfl_torrent.core.membership.admission import Admission
+from p2pfl_torrent.core.membership.contacts import Contacts
 from p2pfl_torrent.core.membership.failure_detector import (
     PING_INTERVAL,
     FailureDetector,
     FailureDetectorPolicy,
 )
-from p2pfl_torrent.core.membership.failure_votes import NUM_CONFIRMERS, FailureVotes, SuspicionState
+from p2pfl_torrent.core.membership.failure_votes import FailureVotes, SuspicionState
 from p2pfl_torrent.core.membership.member_table import MemberDelta, MemberTable
 from p2pfl_torrent.core.membership.membership_effects import (
     ActivityChanged,
@@ -48,44 +48,26 @@ from p2pfl_torrent.core.membership.membership_effects import (
     GossipStatements,
     Member,
     MembershipEffect,
-    ProbeMember,
     ReportMemberChange,
     RosterChanged,
-    SyncWith,
 )
+from p2pfl_torrent.core.membership.own_record import OwnRecord
 from p2pfl_torrent.core.membership.roster import Roster
 from p2pfl_torrent.core.membership.statements import (
     ACTIVE,
-    DOWNLINK,
     JOINING,
     LEFT,
-    MAX_INCARNATION,
-    NAME,
-    NO_PATH,
-    VERSION,
     Farewell,
-    MemberRecord,
-    Suspicion,
-    duplicate_entry,
-    encode_batch,
     has_result,
     read_downlink,
     read_farewell,
     read_no_path,
-    result_entry,
-    sign_record,
-    sign_statement,
     spread_entry,
 )
+from p2pfl_torrent.core.membership.suspicions import Suspicions
 from p2pfl_torrent.core.membership.sync_scheduler import PeerAddress, SyncScheduler
 from p2pfl_torrent.core.peers import PeerId, Sign, Verify
 from p2pfl_torrent.core.user_events import MemberChanged
-
-MAX_FOREIGN_RECORDS = 4  # after a restart, several members may each send an old one
-KEPT_RECORDS = 8  # of this process; a second process with its key names a recent one
-CIRCUIT_GRACE = 1.0  # further seconds before a verdict, since a circuit needs a second handshake
-NUM_DIRECT = 2
-"""Members that get important statements directly too, since gossip may run through a dead one."""
 
 
 class Membership:
@@ -140,51 +122,55 @@ class Membership:
         self.result: tuple[int, bytes] | None = None
         self.farewell: Farewell | None = None
         self.away_at = float("-inf")
-        self.joined_before, self.keeps_position = 0, False
+        self.joined_before = 0
+        self.keeps_position = False
         self.left_at_start: dict[PeerId, int] = {}
         self.missing_paths: dict[PeerId, PeerId] = {}
-        self._activity: Activity | None = None
-        self._activities: dict[PeerId, Activity | None] = {}  # as they were last reported
-        self._classes = ""
-        self._name = name
-        self._no_path: PeerId | None = None
-        self._spread = ""
-        self._downlink = 0
-        self._downlinks: dict[PeerId, int] = {}  # likewise
-        self._admission = admission
         self.member_table = MemberTable(
             swarm, verify, admission.verify_member if admission else None
         )
+        self._own = OwnRecord(local, addrs, name, self.member_table, sign, admission)
+        self._activities: dict[PeerId, Activity | None] = {}  # as they were last reported
+        self._downlinks: dict[PeerId, int] = {}  # likewise
+        self._admission = admission
         self._failure_detector = FailureDetector(self.policy)
         self._votes = FailureVotes(local, self.member_table, self._is_allowed)
+        self._round = 0
+        self._roster = Roster(self.member_table, self._votes, seed)
+        self._effects: list[MembershipEffect] = []  # the parts below add to it, too
         others = [at for at in entry_points if at[0] != local]
         former = [at for at in former_members if at[0] != local]
         self._sync_scheduler = SyncScheduler(self.policy, others, rng, now, former)
-        self._sign = sign
-        self._round = 0
-        self._roster = Roster(self.member_table, self._votes, seed)
-        # Members that were asked to confirm a suspicion and have been silent since this time.
-        self._silent_confirmers: dict[PeerId, float] = {}
-        self._declared_dead_at: dict[PeerId, float] = {}
+        self._contacts = Contacts(
+            local,
+            self.member_table,
+            self._roster,
+            self._votes,
+            self._failure_detector,
+            self._sync_scheduler,
+            self._effects,
+        )
+        self._suspicions = Suspicions(
+            self._own,
+            self.member_table,
+            self._votes,
+            self._failure_detector,
+            self._contacts,
+            self._effects,
+            self._update_status,
+        )
         self._cleared_at: dict[PeerId, float] = {}  # when a new record last ended a suspicion
-        self._circuit_due_at: dict[PeerId, float] = {}
         self.is_calm = False
         self.next_tick = now + self.policy.tick
         self._last_tick = now
         self._unrest_at = now
         self.has_news = False
         self._must_refute = False
-        self._foreign_records = 0  # received records of this peer that another process signed
-        self._duplicate_record: bytes | None = None  # the one that revealed a second process
-        self._recent_records: deque[bytes] = deque(maxlen=KEPT_RECORDS)
         # The last times at which this peer was disconnected from most members, at which they must
         # have declared it dead, and at which it refuted a suspicion.
         self._disconnected_at = float("-inf")
         self._presumed_dead_at = float("-inf")
         self._refuted_at = float("-inf")
-        self._effects: list[MembershipEffect] = []
-        self._addrs = tuple(addrs)  # the record may have room for only some of them
-        self._own_record = MemberRecord(VERSION, swarm, local, 1, JOINING, 0, tuple(addrs))
         self._publish_record()
         self._effects.clear()  # there is no other peer yet
 
@@ -205,8 +191,10 @@ class Membership:
         """
         return frozenset(
             peer
-            for peer in self.dead().intersection(self._declared_dead_at)
-            if self._seen_since(peer, max(since, self._declared_dead_at[peer]))
+            for peer in self.dead().intersection(self._suspicions.declared_dead_at)
+            if self._failure_detector.seen_since(
+                peer, max(since, self._suspicions.declared_dead_at[peer])
+            )
         )
 
     def unsteady(self, since: float) -> frozenset[PeerId]:
@@ -281,8 +269,7 @@ class Membership:
 
     def addrs(self, peer: PeerId) -> tuple[str, ...]:
         """The addresses at which a peer can be dialled; empty if they are unknown."""
-        record = self.member_table.get(peer)
-        return record.multiaddrs if record else ()
+        return self.member_table.addrs(peer)
 
     def record(self) -> bytes:
         """This peer's own signed record, for a Hello message; ``receive_statements`` reads it."""
@@ -310,62 +297,59 @@ class Membership:
         """
         if joined_round < 1:
             raise LocalProtocolError(f"members join in round 1 or later, not in {joined_round}")
-        own = self._own_record
-        is_known = own.status == ACTIVE and own.joined_round == joined_round
+        is_known = self._own.status == ACTIVE and self._own.joined_round == joined_round
         if self._round or not is_known:  # all members are ready again when the first round begins
             self._publish_record(status=ACTIVE, joined_round=joined_round)
-            self._send_to_random(self.record())
+            self._contacts.send_to_random(self.record())
         for peer in filter(self._votes.lacks_own_vote, sorted(self.dead())):
-            self._probe(peer)
+            self._contacts.probe(peer)
         return self._take_effects()
 
     def set_activity(self, activity: Activity | None) -> list[MembershipEffect]:
         """Announce what this peer does. If it is stuck, it is no member until ``set_ready``."""
-        if self._own_record.status != LEFT:
-            self._activity = activity
+        if self._own.status != LEFT:
+            self._own.activity = activity
             is_stuck = activity is not None and activity.task is Task.STUCK
             self._publish_record(status=JOINING if is_stuck else None)
-            self._send_to_random(self.record())
+            self._contacts.send_to_random(self.record())
         return self._take_effects()
 
     def set_downlink(self, rate: int) -> list[MembershipEffect]:
         """Announce a slow downlink in bytes per second, if it is new; 0 withdraws that."""
-        if rate != self._downlink and self._own_record.status != LEFT:
-            self._downlink = rate
+        if rate != self._own.downlink and self._own.status != LEFT:
+            self._own.downlink = rate
             self._publish_record()
         return self._take_effects()
 
     def set_classes(self, entry: str) -> list[MembershipEffect]:
         """Announce an entry that begins with ``CLASSES``, if it is new."""
-        if entry != self._classes and self._own_record.status != LEFT:
-            self._classes = entry
+        if entry != self._own.classes and self._own.status != LEFT:
+            self._own.classes = entry
             self._publish_record()
         return self._take_effects()
 
     def set_no_path(self, member: PeerId | None) -> list[MembershipEffect]:
         """Announce a member that this peer needs and cannot reach, or none, if that is new."""
-        if member != self._no_path and self._own_record.status != LEFT:
-            self._no_path = member
+        if member != self._own.no_path and self._own.status != LEFT:
+            self._own.no_path = member
             self._publish_record()
-            self._send_to_random(self.record())
+            self._contacts.send_to_random(self.record())
         return self._take_effects()
 
     def set_spread(self, seconds: float) -> list[MembershipEffect]:
         """Announce a ``spread_entry``."""
-        if self._own_record.status != LEFT:
-            self._spread = spread_entry(seconds)
+        if self._own.status != LEFT:
+            self._own.spread = spread_entry(seconds)
             self._publish_record()
         return self._take_effects()
 
     def moved(self, addrs: Sequence[str]) -> list[MembershipEffect]:
         """Announce this peer's addresses if they have changed, also to the entry points."""
-        if tuple(addrs) != self._addrs and self._own_record.status != LEFT:
-            self._addrs = tuple(addrs)
+        if tuple(addrs) != self._own.addrs and self._own.status != LEFT:
+            self._own.addrs = tuple(addrs)
             self._publish_record()
-            self._send_to_random(self.record())
-            timeout = self._failure_detector.scaled_timeout(self.policy.sync_timeout)
-            for entry_point in self._sync_scheduler.sample_entry_points(NUM_DIRECT):
-                self._effects.append(SyncWith(*entry_point, timeout, self.record()))
+            self._contacts.send_to_random(self.record())
+            self._contacts.send_to_entry_points(self.record())
         return self._take_effects()
 
     def leave(self) -> list[MembershipEffect]:
@@ -373,21 +357,10 @@ class Membership:
 
         Afterwards it suspects no other member, and does not refute suspicions.
         """
-        if self._own_record.status != LEFT:
-            self._activity = None
-            self._downlink = 0
-            self._no_path = None
-            self._spread = ""
-            self._name = ""  # readers expect the result or the farewell in the first place
-            if self._duplicate_record is not None:
-                self._addrs = (duplicate_entry(self._duplicate_record), *self._addrs)
-            if self.result is not None:
-                self._addrs = (result_entry(*self.result), *self._addrs)
-            elif self.farewell is not None:
-                last = [Activity(self._round, Task.LEAVING).entry] if self._round > 0 else []
-                self._addrs = (self.farewell.entry, *last, *self._addrs)
-            self._publish_record(status=LEFT)
-            self._send_to_random(self.record())
+        if self._own.status != LEFT:
+            self._own.leave(self.result, self.farewell, self._round)
+            self._publish_record()
+            self._contacts.send_to_random(self.record())
         return self._take_effects()
 
     def round_changed(self, round: int) -> None:
@@ -424,11 +397,11 @@ class Membership:
 
     def edge_lost(self, peer: PeerId) -> list[MembershipEffect]:
         """Handle a connection to a neighbour that broke or could not be opened."""
-        if self._own_record.status != LEFT and self._votes.is_present(peer):
+        if self._own.status != LEFT and self._votes.is_present(peer):
             must_probe = self._failure_detector.edge_lost(peer)
             if must_probe:
                 self.has_news = True
-                self._probe(peer)
+                self._contacts.probe(peer)
         return self._take_effects()
 
     def expect_circuit(self, peer: PeerId, now: float) -> None:
@@ -436,8 +409,7 @@ class Membership:
 
         The connection to a silent relay is closed, which makes a running probe fail early.
         """
-        usual = self._failure_detector.probe_timeout(peer) + self.policy.confirm_grace
-        self._circuit_due_at[peer] = now + usual + CIRCUIT_GRACE
+        self._suspicions.expect_circuit(peer, now)
 
     def request_finished(self, *, in_time: bool) -> None:
         """Record that the request of a ``ProbeMember`` or ``SyncWith`` effect ended.
@@ -452,8 +424,8 @@ class Membership:
         self._failure_detector.end_probe(peer, now)
         if ok:
             self.mark_seen(peer, now)
-        elif self._own_record.status == ACTIVE and self._should_suspect(peer, now):
-            self._suspect(peer, now)
+        elif self._own.status == ACTIVE and self._suspicions.should_suspect(peer, now):
+            self._suspicions.suspect(peer, now)
         return self._take_effects()
 
     def receive_statements(self, data: bytes, sender: PeerId, now: float) -> list[MembershipEffect]:
@@ -476,7 +448,7 @@ class Membership:
         self._failure_detector.health.record_tick(gap, self.policy.tick)
         self._last_tick = now
         self._plan_next_tick(now)
-        if self._own_record.status == LEFT:
+        if self._own.status == LEFT:
             return self._take_effects()
         if not self.is_calm:
             self._detect_failures(now)
@@ -486,7 +458,7 @@ class Membership:
             members=len(self.member_table),
             health_multiplier=self.health_multiplier,
         ):
-            self._sync_with_random()
+            self._contacts.sync_with_random(started=self._round > 0, is_calm=self.is_calm)
         return self._take_effects()
 
     def _plan_next_tick(self, now: float) -> None:
@@ -502,12 +474,22 @@ class Membership:
             next_pings = now + PING_INTERVAL - now % PING_INTERVAL
             self.next_tick = min(next_pings, silence_begins)
 
+    def _exclude_pause(self, gap: float, now: float) -> None:
+        """Exclude a gap between two ticks, in which this process was paused."""
+        self._failure_detector.process_paused(gap, now)
+        self._votes.process_paused(gap)
+        if gap >= self.policy.suspect_after:
+            self._disconnected_at = now
+        if gap >= self.policy.presumed_dead_after:
+            self._presumed_dead_at = self.away_at = now
+        self._sync_scheduler.sync_now(now)
+
     def _detect_failures(self, now: float) -> None:
         for peer in list(self._failure_detector.peers_to_probe(now)):
             if self._votes.is_present(peer):
-                self._probe(peer)
+                self._contacts.probe(peer)
         for subject in sorted(self._votes.suspicions):
-            self._advance_suspicion(subject, self._votes.suspicions[subject], now)
+            self._suspicions.advance(subject, self._votes.suspicions[subject], now)
         if self._votes.lost_majority():
             self._disconnected_at = now
         if self._votes.declared_majority_dead():
@@ -521,60 +503,28 @@ class Membership:
         self, *, status: int | None = None, joined_round: int | None = None
     ) -> None:
         """Replace this peer's record by one with a higher incarnation and the given changes."""
-        own, known = self._own_record, self.member_table.get(self.local)
-        incarnation = 1 if known is None else max(own.incarnation, known.incarnation) + 1
-        if incarnation > MAX_INCARNATION:
-            raise LocalProtocolError("this peer has used up all incarnations of its record")
-        entries = [] if self._activity is None else list(self._activity.entries)
-        if self._downlink:  # after the activity, which readers expect in the first place
-            entries.append(f"{DOWNLINK}{self._downlink}")
-        if self._name:
-            entries.append(f"{NAME}{self._name}")
-        if self._no_path:
-            entries.append(f"{NO_PATH}{self._no_path}")
-        if self._spread:  # before the addresses, of which there may be too many
-            entries.append(self._spread)
-        signed = sign_record(
-            self.local,
-            self.member_table.swarm,
-            incarnation,
-            own.status if status is None else status,
-            own.joined_round if joined_round is None else joined_round,
-            (*entries, *self._addrs, *filter(None, [self._classes])),
-            self._sign,
-            None if self._admission is None else self._admission.credential(self.local),
-        )
-        self.member_table.add(signed)
-        record = signed.statement
-        assert isinstance(record, MemberRecord)
-        self._own_record = record
-        self._recent_records.append(self.record())
+        if status is not None:
+            self._own.status = status
+        if joined_round is not None:
+            self._own.joined_round = joined_round
+        self._own.publish()
         self._must_refute = False
         self._effects.append(GossipStatements(self.record()))
         self._update_status(self.local)
 
     def _replace_foreign_record(self, now: float) -> None:
-        """Replace a record of this peer that this process did not sign.
-
-        A few such records are left from before a restart. More of them come from a second process
-        with the same key, for example on a machine that was set up from a copy of this one's disk.
-        The process that notices this first may leave before the other has received enough records,
-        so its last record names one that the other has signed.
-        """
-        foreign, encoded = self.member_table.get(self.local), self.record()
+        """Replace a record of this peer that this process did not sign."""
+        foreign = self.member_table.get(self.local)
         assert foreign is not None
-        is_named = any(duplicate_entry(own) in foreign.addrs for own in self._recent_records)
+        had_duplicate = self._own.has_duplicate
+        self._own.count_foreign(foreign)
         self._publish_record()
-        self._foreign_records += 1
         self.joined_before = foreign.joined_round
-        if self._duplicate_record is not None:
-            return
-        if is_named or self._foreign_records >= MAX_FOREIGN_RECORDS:
-            self._duplicate_record = encoded
-            self._effects.append(DuplicateIdentity(foreign.multiaddrs))
-        else:
+        if not self._own.has_duplicate:
             # If there is a second process, it soon sends another such record.
             self._sync_scheduler.sync_now(now)
+        elif not had_duplicate:
+            self._effects.append(DuplicateIdentity(foreign.multiaddrs))
 
     def _refute(self, now: float) -> None:
         """Refute a suspicion of this peer.
@@ -588,17 +538,15 @@ class Membership:
         recent = now - self.policy.max_timeout
         was_declared_dead = self._votes.is_confirmed(self.local) or self._presumed_dead_at >= recent
         moves_to_end = (
-            self._own_record.status == ACTIVE
-            and was_declared_dead
-            and self._disconnected_at >= recent
+            self._own.status == ACTIVE and was_declared_dead and self._disconnected_at >= recent
         )
-        joined_round = self._own_record.joined_round
+        joined_round = self._own.joined_round
         if moves_to_end:
             self.away_at = now
             joined_round = joined_round if self.keeps_position else max(joined_round, self._round)
         self._publish_record(joined_round=joined_round)
         self._refuted_at = now
-        self._send_to_random(self.record())
+        self._contacts.send_to_random(self.record())
 
     # --- statements by others ------------------------------------------------------------------
 
@@ -609,7 +557,7 @@ class Membership:
                 self._replace_foreign_record(now)
             else:
                 self._on_new_record(peer, is_new_peer, now)
-        if self._own_record.status == LEFT:
+        if self._own.status == LEFT:
             return
         suspected = [PeerId(suspicion.subject) for suspicion in delta.suspicions]
         # A new record of the same incarnation does not refute the suspicions of the old one.
@@ -622,7 +570,7 @@ class Membership:
     def _on_new_record(self, peer: PeerId, is_new_peer: bool, now: float) -> None:
         """Handle another peer's new record, which refutes earlier suspicions."""
         self.left_at_start.pop(peer, None)
-        if self._own_record.status == ACTIVE and not self._round and not is_new_peer:
+        if self._own.status == ACTIVE and not self._round and not is_new_peer:
             record = self.member_table.get(peer)
             if record and record.status == LEFT and (last := read_activity(record.addrs[1:])):
                 self.left_at_start[peer] = last.round
@@ -632,7 +580,7 @@ class Membership:
         unseen = (
             refuted is not None
             and refuted.is_ours
-            and not self._seen_since(peer, refuted.opened_at)
+            and not self._failure_detector.seen_since(peer, refuted.opened_at)
         )
         self._failure_detector.record_replaced(peer, now, unseen=unseen)
         if is_new_peer and self._votes.is_confirmed(peer):
@@ -646,174 +594,12 @@ class Membership:
             # _replace_foreign_record may have refuted it already.
             if self.member_table.is_suspected(subject):
                 self._must_refute = True
-                self._sync(sender)
+                self._contacts.sync(sender)
         elif self._votes.is_present(subject):
             state = self._votes.suspicions.setdefault(subject, SuspicionState(opened_at=now))
-            if self._should_probe(subject, state):
-                self._probe(subject)
+            if self._suspicions.should_probe(subject, state):
+                self._contacts.probe(subject)
         self._update_status(subject)
-
-    # --- suspicions ----------------------------------------------------------------------------
-
-    def _suspect(self, subject: PeerId, now: float) -> None:
-        """Publish a suspicion of the subject, and ask other members to confirm it."""
-        record = self.member_table.get(subject)
-        if record is None or self.local in self.member_table.witnesses(subject):
-            return
-        suspicion = Suspicion(
-            VERSION, self.member_table.swarm, subject, record.incarnation, self.local
-        )
-        signed = sign_statement(suspicion, self._sign)
-        state = self._votes.suspicions.setdefault(subject, SuspicionState(opened_at=now))
-        state.is_ours = True
-        if self.member_table.add(signed):
-            # An overloaded peer is probably wrong, and gossip costs all members CPU time.
-            if not self._failure_detector.health.is_failing:
-                self._effects.append(GossipStatements(encode_batch([signed])))
-            self._ask_confirmers(subject, state)
-        self._update_status(subject)
-
-    def _advance_suspicion(self, subject: PeerId, state: SuspicionState, now: float) -> None:
-        """Declare a suspected member dead when its time to refute is over.
-
-        If there are not enough witnesses yet, ask further members to probe it.
-        """
-        if not self._votes.is_confirmed(subject):
-            state.confirmed_at = None
-            self._retry_confirmation(subject, state, now)
-            return
-        if state.confirmed_at is None:
-            state.confirmed_at = now
-        if now < state.confirmed_at + self._failure_detector.scaled_timeout(
-            self.policy.confirm_grace
-        ):
-            return
-        is_quiet = self._failure_detector.silence(subject, now) >= self.policy.suspect_after
-        if self._seen_since(subject, state.confirmed_at) and not is_quiet:
-            self._probe(subject)  # it is alive, and the probe has the suspicions to refute
-            return
-        if state.is_ours and now < self._circuit_due_at.get(subject, now):
-            return
-        self._votes.declare_dead(subject)
-        self._declared_dead_at[subject] = now
-        self._update_status(subject)
-
-    def _retry_confirmation(self, subject: PeerId, state: SuspicionState, now: float) -> None:
-        """Involve two more confirmers each time that ``confirm_retry`` has passed."""
-        interval = self._failure_detector.scaled_timeout(self.policy.confirm_retry)
-        if now < state.opened_at + (state.num_retries + 1) * interval:
-            return
-        state.num_retries += 1
-        if state.is_ours:
-            self._reprobe_confirmers(subject, state)
-            self._ask_confirmers(subject, state)
-        elif self._should_probe(subject, state):
-            self._probe(subject)
-
-    def _ask_confirmers(self, subject: PeerId, state: SuspicionState) -> None:
-        """Send the suspicions to the members that should confirm them.
-
-        A few random members get them as well, because gossip may have run through the subject.
-        """
-        suspicions = self.member_table.suspicion_bytes(subject)
-        confirmers = self._votes.confirmers(subject, state)[NUM_CONFIRMERS * state.num_retries :]
-        for peer in confirmers:
-            if peer != self.local:
-                self._sync(peer, suspicions)
-        self._send_to_random(suspicions, exclude={subject, *confirmers})
-
-    def _reprobe_confirmers(self, subject: PeerId, state: SuspicionState) -> None:
-        """Probe the confirmers from which nothing was received since they were asked.
-
-        They may be dead as well.
-        """
-        for peer in self._votes.confirmers(subject, state)[: NUM_CONFIRMERS * state.num_retries]:
-            if peer != self.local and not self._seen_since(peer, state.opened_at):
-                self._silent_confirmers[peer] = state.opened_at
-                self._probe(peer)
-
-    def _should_probe(self, subject: PeerId, state: SuspicionState) -> bool:
-        """Whether this peer should probe a member that others suspect."""
-        if self._own_record.status != ACTIVE or state.is_ours:
-            return False
-        return self._failure_detector.is_watched(subject) or self._votes.is_confirmer(
-            subject, state
-        )
-
-    def _probe(self, peer: PeerId) -> None:
-        """Probe a peer, unless a probe of it is running, and send it the suspicions against it."""
-        if peer in self.member_table and self._failure_detector.begin_probe(peer):
-            suspicions = self.member_table.suspicion_bytes(peer)
-            timeout = self._failure_detector.probe_timeout(peer)
-            self._effects.append(ProbeMember(peer, self.addrs(peer), timeout, suspicions))
-
-    def _should_suspect(self, peer: PeerId, now: float) -> bool:
-        """Whether to suspect a peer, now that a probe of it has failed."""
-        if not self._votes.is_present(peer):
-            return self._votes.lacks_own_vote(peer)
-        if self._failure_detector.should_suspect(peer, now):
-            return True
-        asked_at = self._silent_confirmers.pop(peer, None)
-        if asked_at is not None and not self._seen_since(peer, asked_at):
-            return True
-        state = self._votes.suspicions.get(peer)
-        if state is None or self._seen_since(peer, state.opened_at):
-            return False
-        is_quiet = self._failure_detector.silence(peer, now) >= self.policy.probe_after / 2
-        return is_quiet or not self._failure_detector.is_watched(peer)
-
-    def _seen_since(self, peer: PeerId, time: float) -> bool:
-        last = self._failure_detector.last_seen(peer)
-        return last is not None and last > time
-
-    def _exclude_pause(self, gap: float, now: float) -> None:
-        """Exclude a gap between two ticks, in which this process was paused."""
-        self._failure_detector.process_paused(gap, now)
-        self._votes.process_paused(gap)
-        if gap >= self.policy.suspect_after:
-            self._disconnected_at = now
-        if gap >= self.policy.presumed_dead_after:
-            self._presumed_dead_at = self.away_at = now
-        self._sync_scheduler.sync_now(now)
-
-    # --- dissemination -------------------------------------------------------------------------
-
-    def _send_to_random(self, statements: bytes, exclude: Iterable[PeerId] = ()) -> None:
-        """Send statements directly to a few random members; to neighbours if there are enough."""
-        excluded = {self.local, *exclude}
-        others = [member.peer for member in self.roster() if member.peer not in excluded]
-        near = self._failure_detector.nearby(others)
-        for peer in self._sync_scheduler.sample(
-            near if len(near) > NUM_DIRECT else others, NUM_DIRECT
-        ):
-            self._sync(peer, statements)
-
-    def _sync(self, peer: PeerId, statements: bytes = b"") -> None:
-        """Synchronise member tables with a peer, sending it these statements first."""
-        timeout = self._failure_detector.peer_timeout(self.policy.sync_timeout, peer)
-        self._effects.append(SyncWith(peer, self.addrs(peer), timeout, statements))
-
-    def _sync_with_random(self) -> None:
-        """Synchronise member tables with the peers that the scheduler chooses."""
-        anybody = sorted(
-            PeerId(record.peer)
-            for record in self.member_table
-            if record.status != LEFT and record.peer != self.local
-        )
-        alive = [peer for peer in anybody if self._votes.is_present(peer)]
-        near = self._failure_detector.nearby(alive)
-        if self.is_calm and near:  # nobody is lost, and each other member costs a connection
-            anybody = near
-        scheduler, started = self._sync_scheduler, self._round > 0
-        for chosen in (
-            scheduler.choose(near=near, alive=alive, anybody=anybody, started=started),
-            scheduler.choose_former_member(started=started),
-        ):
-            if isinstance(chosen, tuple):
-                timeout = self._failure_detector.scaled_timeout(self.policy.sync_timeout)
-                self._effects.append(SyncWith(*chosen, timeout))
-            elif chosen is not None:
-                self._sync(chosen)
 
     # --- status --------------------------------------------------------------------------------
 
@@ -842,5 +628,6 @@ class Membership:
         """Return the effects since the last call, with a RosterChanged if the roster is another."""
         if self._roster.take_change():
             self._effects.append(RosterChanged())
-        effects, self._effects = self._effects, []
+        effects = self._effects.copy()
+        self._effects.clear()
         return effects

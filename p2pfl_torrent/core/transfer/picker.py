@@ -4,7 +4,7 @@ What decides, and where it is kept:
 
 1. What is missing: ``MissingChunks``. Partial chunks are completed first, since only whole chunks
    can be announced and merged. Their number is limited.
-2. In which order to begin the others: ``ChunkOrder``.
+2. In which order to begin the others: ``ChunkOrder``, which ``DeadlineRisks`` informs.
 3. For each holder, its open requests, rate and latency: ``RequestPipeline``. They decide how much
    to request ahead, and when the holder will deliver. A slow holder gets no request for a chunk
    that another will deliver much sooner, and a holder whose requests timed out gets none until it
@@ -29,18 +29,17 @@ from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
-from p2pfl_torrent.core.transfer.chunk_order import ChunkHeaps, ChunkOrder, Risk
+from p2pfl_torrent.core.transfer.chunk_order import ChunkHeaps, ChunkOrder
+from p2pfl_torrent.core.transfer.deadline_risks import DeadlineRisks
 from p2pfl_torrent.core.transfer.endgame import Endgame
 from p2pfl_torrent.core.transfer.manifest import Manifest
 from p2pfl_torrent.core.transfer.messages import (
     REJECT_BUSY,
     REJECT_MISSING,
     REJECT_TRY_OTHERS,
-    REQUEST_NUMBERS,
 )
 from p2pfl_torrent.core.transfer.missing_chunks import MissingChunks, PartialChunk
 from p2pfl_torrent.core.transfer.request_pipeline import (
-    FIRST_RATE,
     JITTER,
     BlockRequest,
     ChunkKey,
@@ -54,9 +53,6 @@ from p2pfl_torrent.core.transfer.standing_requests import PieceRange
 from p2pfl_torrent.core.transfer.stripes import Stripes
 
 __all__ = ["BlockRequest", "Picker", "PickerPolicy", "VerifiedPiece"]
-
-SAFE_SHARE = 0.5  # of the deadline; a measured rate halves if another fetcher begins to download
-SLOW_OWNER_FACTOR = 4.0  # by which another holder is faster; equal links differ by less
 
 
 @dataclass(slots=True)
@@ -99,7 +95,8 @@ class Picker:
         self._missing = MissingChunks(layout.block_size)
         self._order = ChunkOrder(self._missing, policy, rng)
         self._deferred: dict[ChunkKey, _Deferral] = {}  # in the order in which they end
-        self._stripes: dict[UpdateId, Stripes] = {}
+        self._pipelines: dict[PeerId, RequestPipeline] = {}  # those of the holders
+        self._risks = DeadlineRisks(self._missing, self._order, self._pipelines, policy)
         self._rate_summary: RateSummary | None = None
 
     # --- updates and holders -----------------------------------------------------------------
@@ -125,7 +122,7 @@ class Picker:
         self._largest_chunk = max(self._largest_chunk, largest)
         self._missing.add_update(manifest, verified or {}, complete, wanted)
         self._order.add_update(manifest, ages)
-        self._assess_risks([manifest.update])
+        self._risks.assess([manifest.update])
 
     def has_update(self, update: UpdateId) -> bool:
         """Whether an update is being downloaded."""
@@ -147,7 +144,7 @@ class Picker:
         if known is None:
             return []
         self._order.remove_update(update)
-        self._stripes.pop(update, None)
+        self._risks.stripes.pop(update, None)
         for key in [key for key in self._deferred if key[0] == update]:
             del self._deferred[key]
         cancels: list[BlockRequest] = []
@@ -182,6 +179,7 @@ class Picker:
         """Add a holder that connected. It has not announced anything yet."""
         self.remove_holder(peer)
         pipeline = RequestPipeline(peer, self._policy, self._invalidate_rates)
+        self._pipelines[peer] = pipeline
         self._holders[peer] = _Holder(pipeline, self._order.new_heaps())
         self._invalidate_rates()
 
@@ -190,6 +188,7 @@ class Picker:
         holder = self._holders.pop(peer, None)
         if holder is None:
             return
+        del self._pipelines[peer]
         self._invalidate_rates()
         for update, chunks in holder.has.items():
             for chunk in chunks:
@@ -257,68 +256,13 @@ class Picker:
         At 0 the rarest chunks are requested first, at 1 those with the highest priority.
         """
         self._order.set_pressure(share)
-        self._assess_risks(self._missing.updates)
+        self._risks.assess(self._missing.updates)
 
     def set_stripes(self, update: UpdateId, stripes: Stripes) -> None:
         """Set how the neighbours of an update's owner divide its chunks while it is at risk."""
         if self.has_update(update):
-            self._stripes[update] = stripes
-            self._assess_risks([update])
-
-    def _assess_risks(self, updates: Iterable[UpdateId]) -> None:
-        if not self._policy.deadline_seconds or self._policy.in_order:
-            return
-        fastest = max((each.pipeline.rate or 0.0 for each in self._holders.values()), default=0.0)
-        for update in updates:
-            known = self._missing.updates[update]
-            if known.done_or_unwanted.complete:
-                continue
-            if update not in self._stripes:
-                self._order.set_risk(update, self._undivided_risk(known.manifest), None)
-                continue
-            risk_of = bind(self._risk_of, size=known.manifest.header.payload_bytes, fastest=fastest)
-            risk = risk_of(known.manifest.owner)
-            stripes = None if risk is Risk.NONE else self._stripes[update]
-            if stripes and risk is Risk.SLOW_OWNER:
-                # Taking over the stripe of a fast neighbour would make the owner send chunks twice.
-                measured = filter(self._is_measured, stripes.fetchers)
-                slow = (peer for peer in measured if risk_of(peer) is Risk.SLOW_OWNER)
-                stripes = stripes._replace(slow=frozenset(slow))
-            self._order.set_risk(update, risk, stripes)
-
-    def _is_measured(self, peer: PeerId) -> bool:
-        return peer in self._holders and self._holders[peer].pipeline.rate is not None
-
-    def _undivided_risk(self, manifest: Manifest) -> Risk:
-        """Judge whether a neighbour may be too slow to send each chunk even once in time.
-
-        Without stripes, a stricter limit would make all its neighbours request the same chunks.
-        """
-        owner = self._holders.get(manifest.owner)
-        if owner is None:
-            return Risk.NONE
-        uplink = (owner.pipeline.rate or 0.0) * len(self._holders)  # if it has as many neighbours
-        is_slow = uplink * self._policy.deadline_seconds < manifest.header.payload_bytes
-        return Risk.SLOW_LINK if is_slow else Risk.NONE
-
-    def _risk_of(self, owner: PeerId, size: int, fastest: float) -> Risk:
-        """Judge whether a peer may be too slow to send ``size`` bytes within the deadline.
-
-        That is assumed until its rate is measured, since by then much of a small update is
-        requested. Only the rate to this peer counts: what the owner sends to others is unknown.
-
-        Args:
-            fastest: the highest rate of any holder.
-        """
-        holder = self._holders.get(owner)
-        if holder is None:
-            return Risk.NONE  # its neighbours decide which chunks spread
-        rate = holder.pipeline.rate
-        if rate is None:
-            rate = FIRST_RATE
-        elif rate * SAFE_SHARE * self._policy.deadline_seconds >= size:
-            return Risk.NONE
-        return Risk.SLOW_OWNER if fastest > SLOW_OWNER_FACTOR * rate else Risk.SLOW_LINK
+            self._risks.stripes[update] = stripes
+            self._risks.assess([update])
 
     def record_round_trip(self, peer: PeerId, round_trip: float) -> None:
         """Record the round trip of a ping, in seconds."""
@@ -330,8 +274,7 @@ class Picker:
 
     def owing_holders(self) -> set[PeerId]:
         """The holders that have yet to answer a request, also one that was cancelled."""
-        pipelines = (holder.pipeline for holder in self._holders.values())
-        return {each.peer for each in pipelines if each.open or each.abandoned}
+        return {each.peer for each in self._pipelines.values() if each.open or each.abandoned}
 
     def useful_holders(self) -> list[PeerId]:
         """The holders for which ``next_requests`` may return something, in order."""
@@ -417,9 +360,9 @@ class Picker:
         is_eager = self._is_urgent(holder) or self._all_requested()
         if not is_eager and now - self._summarize_rates().late_after <= much_later:
             return None  # no holder is that late
-        pipelines = {peer: each.pipeline for peer, each in self._holders.items()}
-        can_request, most = bind(self._can_request, holder), self._policy.endgame_holders
-        endgame = Endgame(holder.pipeline.peer, pipelines, self._missing, can_request, most)
+        can_request = bind(self._can_request, holder)
+        most = self._policy.endgame_holders
+        endgame = Endgame(holder.pipeline.peer, self._pipelines, self._missing, can_request, most)
         return endgame.choose(limit, much_later, now, only_overdue=not is_eager)
 
     def _is_urgent(self, holder: _Holder) -> bool:
@@ -588,7 +531,7 @@ class Picker:
 
     def _summarize_rates(self) -> RateSummary:
         if self._rate_summary is None:
-            self._rate_summary = summarize_rates(each.pipeline for each in self._holders.values())
+            self._rate_summary = summarize_rates(self._pipelines.values())
         return self._rate_summary
 
     def _release_blocks(self, request: BlockRequest, *, keep: bool = False) -> None:
@@ -685,33 +628,3 @@ class Picker:
     def chunk_states(self, update: UpdateId) -> str:
         """One character per chunk: "#" here, "+" partial, "." missing, "-" not wanted."""
         return self._missing.chunk_states(update)
-
-    def validate(self) -> None:
-        """Check the invariants. Used by tests."""
-        remembered, self._rate_summary = self._summarize_rates(), None
-        assert remembered == self._summarize_rates()
-        for peer, holder in self._holders.items():
-            pipeline = holder.pipeline
-            assert pipeline.in_flight == sum(r.size for r in pipeline.open.values())
-            assert sum(n < REQUEST_NUMBERS for n in pipeline.open) <= self._policy.active_requests
-            assert not pipeline.open.keys() & pipeline.abandoned.keys()
-            assert pipeline.expired <= pipeline.abandoned.keys()
-            for request in pipeline.open.values():
-                partial = self._missing.partial[request.key]
-                for block in request.blocks:
-                    assert (peer, request.number) in partial.requested[block]
-            assert holder.num_useful == sum(
-                self._missing.needs((update, chunk))
-                for update, chunks in holder.has.items()
-                for chunk in chunks
-            )
-            self._order.validate(holder.heaps, holder.has, bind(self._can_begin, holder))
-        self._missing.validate(2 * self._policy.endgame_holders)
-        for key, partial in self._missing.partial.items():
-            for requesters in partial.requested.values():
-                for peer, number in requesters:
-                    assert self._holders[peer].pipeline.open[number].key == key
-        for update, known in self._missing.updates.items():
-            for chunk in known.manifest.listed_files:
-                count = known.holders[chunk]
-                assert count == sum(h.holds((update, chunk)) for h in self._holders.values())

@@ -17,6 +17,7 @@ from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer import messages as m
 from p2pfl_torrent.core.transfer.manifest_requests import HEDGE_AFTER
+from tests.core.picker_invariants import check_picker
 from tests.core.swarm_world import World, exchanging
 from tests.example_counts import scaled
 
@@ -73,7 +74,7 @@ def test_an_invalid_answer_ends_the_connection(name: str) -> None:
     effects = machine.handle(ev.FromHolder(B, ANSWERS[name](*request)), world.now)
     assert drops(effects) == [B]
     assert not any(isinstance(effect, (ev.StoreBlocks, ev.ToHolder)) for effect in effects)
-    machine.picker.validate()
+    check_picker(machine.picker)
     assert machine.picker.open_requests(B) == 0
     # What else it sends until its streams are closed has no effect, and costs it no more.
     for wrong in ANSWERS.values():
@@ -364,5 +365,5 @@ def test_nothing_that_a_peer_sends_raises_or_is_stored(
         now += pause
         effects += machine.handle(ev.Tick(), now)
         assert not any(isinstance(effect, ev.StoreBlocks) for effect in effects)
-        machine.picker.validate()
+        check_picker(machine.picker)
         machine.next_wakeup(now)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from p2pfl_torrent.core.membership.membership_effects import DuplicateIdentity
-from p2pfl_torrent.core.membership.membership_machine import MAX_FOREIGN_RECORDS, Membership
+from p2pfl_torrent.core.membership.membership_machine import Membership
+from p2pfl_torrent.core.membership.own_record import MAX_FOREIGN_RECORDS
 from p2pfl_torrent.core.membership.statements import Farewell
 from tests.core.membership.test_membership_machine import B, new_machine
 

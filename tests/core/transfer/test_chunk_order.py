@@ -8,6 +8,7 @@ import pytest
 
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.picker import Picker, PickerPolicy
+from tests.core.picker_invariants import check_picker
 from tests.core.picker_pictures import Scene, picker
 from tests.core.transfer import test_layered_manifests as layered
 
@@ -32,7 +33,7 @@ def test_the_order_follows_changes_of_rarity() -> None:
     scene = picker("1122", active_requests=1)
     scene.holder("p2", "**  ")
     scene.picker.remove_holder(P1)  # now "2211"
-    scene.picker.validate()
+    check_picker(scene.picker)
     assert scene.take("p0", 1) in "23"
 
 

@@ -21,6 +21,7 @@ from p2pfl_torrent.core.transfer.messages import (
     REJECT_TRY_OTHERS,
 )
 from p2pfl_torrent.core.transfer.picker import Picker, PickerPolicy
+from tests.core.picker_invariants import check_picker
 from tests.core.picker_pictures import (
     BLOCK,
     Scene,
@@ -76,7 +77,7 @@ def test_the_next_round_becomes_the_current_one() -> None:
     later = next_round(scene, "1111")
     scene.holder("q", "****")
     scene.picker.start_round(2)
-    scene.picker.validate()
+    check_picker(scene.picker)
     assert [request.update for request in scene.ask("q")] == [later]
 
 
@@ -452,7 +453,7 @@ def test_a_corrupt_piece_is_requested_again() -> None:
     result = scene.picker.finish_piece(request, False, 0.1)
     assert (result.blocks, result.chunk_complete) == ((), False)
     scene.picker.remove_holder(P0)
-    scene.picker.validate()
+    check_picker(scene.picker)
     again = scene.ask("p1")[0]
     assert (again.chunk, again.block) == (request.chunk, request.block)
     assert scene.picker.bytes_verified(scene.update()) == 0
@@ -509,7 +510,7 @@ def test_requests_for_a_removed_update_are_cancelled() -> None:
     cancels = scene.picker.remove_update(scene.update())
     assert cancels == [request for request in requests if request.update == scene.update()]
     assert cancels
-    scene.picker.validate()
+    check_picker(scene.picker)
     for request in cancels:
         assert scene.answer(request) is None
     assert scene.picker.remove_update(scene.update()) == []
@@ -519,7 +520,7 @@ def test_requests_of_a_removed_holder_go_to_others() -> None:
     scene = picker("22", blocks="22")
     first = scene.ask("p0")
     scene.picker.remove_holder(P0)
-    scene.picker.validate()
+    check_picker(scene.picker)
     again = scene.ask("p1")
     assert {(r.chunk, b) for r in first for b in r.blocks} <= {
         (r.chunk, b) for r in again for b in r.blocks

@@ -21,6 +21,7 @@ from p2pfl_torrent.core.transfer.messages import (
     REJECT_TRY_OTHERS,
 )
 from p2pfl_torrent.core.transfer.picker import BlockRequest, Picker, PickerPolicy, VerifiedPiece
+from tests.core.picker_invariants import check_picker
 from tests.core.picker_pictures import BLOCK, holder_rate, layout_of, manifest_of, num_holders
 from tests.example_counts import scaled
 
@@ -270,7 +271,7 @@ class Chaos(RuleBasedStateMachine):
     def holds(self) -> None:
         if not hasattr(self, "picker"):
             return
-        self.picker.validate()
+        check_picker(self.picker)
         for update, manifest in self.updates.items():
             counts = [
                 sum((update, chunk) in has for has in self.has.values()) for chunk in range(CHUNKS)
