@@ -14,6 +14,7 @@ from p2pfl_torrent.core.membership.failure_detector import FailureDetectorPolicy
 from p2pfl_torrent.core.peers import PeerId
 
 JOINING_SYNCS_PER_SECOND = 15  # of all members together, since a bootstrap node gets half of them
+MAX_JOINING_INTERVAL = 12.0  # seconds under load; a peer that has missed a record does not begin
 SYNCS_PER_CYCLE = 5
 ENTRY_POINT_SYNC, ANY_PEER_SYNC = 3, 0  # the positions of these two in a cycle
 
@@ -63,10 +64,10 @@ class SyncScheduler:
         """
         if now < self._next_at:
             return False
-        interval = self._policy.sync_started
+        interval = health_multiplier * self._policy.sync_started
         if not started:
-            interval = max(self._policy.sync_joining, members / JOINING_SYNCS_PER_SECOND)
-        interval *= health_multiplier
+            usual = max(self._policy.sync_joining, members / JOINING_SYNCS_PER_SECOND)
+            interval = max(usual, min(health_multiplier * usual, MAX_JOINING_INTERVAL))
         # Random intervals, so that the members do not all synchronise at the same time.
         self._next_at = now + interval * self._rng.uniform(0.75, 1.25)
         self._num_syncs += 1
