@@ -1,8 +1,8 @@
 # `make demo` and `make test` are all that a fresh clone needs; each installs what it needs into .venv.
 
-# The first supported Python. If there is none, check_machine.py says how to get one.
-SUITS := -c 'import sys; sys.exit(not (3, 10) <= sys.version_info[:2] <= (3, 15))'
-PYTHON ?= $(shell for one in python3 python3.13 python3.12 python3.11 python3.10 python3.14 python3.15; do \
+# The Python of .python-version, or else another supported one. If there is none, check_machine.py says how to get one.
+SUITS := -c 'import sys; sys.exit(not (3, 14) <= sys.version_info[:2] <= (3, 15))'
+PYTHON ?= $(shell for one in python3.14 python3 python3.15; do \
 	$$one $(SUITS) 2>/dev/null && echo $$one && exit; done; echo python3)
 VENV := .venv
 BIN := $(VENV)/bin
@@ -80,7 +80,7 @@ test-environments: setup  ## chosen tests with the oldest versions, Python 3.15,
 check: setup  ## lint, format, imports and types
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
-	if [ -x $(BIN)/lint-imports ]; then $(BIN)/lint-imports --no-cache; else echo "Imports are not checked: import-linter needs Python 3.11"; fi
+	$(BIN)/lint-imports --no-cache
 	$(BIN)/mypy
 
 format: setup  ## put imports and layout in order

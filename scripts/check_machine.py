@@ -10,10 +10,10 @@ import sys
 def what_is_missing() -> "str | None":
     """Return a sentence that says what to do, or None if nothing is missing."""
     version = "{}.{}".format(*sys.version_info[:2])
-    if not (3, 10) <= sys.version_info[:2] <= (3, 15):
+    if not (3, 14) <= sys.version_info[:2] <= (3, 15):
         return (
-            f"p2pfl_torrent needs Python 3.10 to 3.15, but {sys.executable} is {version}: "
-            "get one, for example with `uv python install 3.13`, and run make again. If it is not "
+            f"p2pfl_torrent needs Python 3.14 or 3.15, but {sys.executable} is {version}: "
+            "get one, for example with `uv python install 3.14`, and run make again. If it is not "
             "on the PATH, name it: `make setup PYTHON=/path/to/python`."
         )
     if importlib.util.find_spec("ensurepip") is None:
