@@ -7,8 +7,6 @@ blocks and the links are all divided by the same factor, to save CPU time. The f
 counted, because peers know nothing about the links yet.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from statistics import fmean

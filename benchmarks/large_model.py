@@ -13,8 +13,6 @@ Afterwards, the same processes average the model with gloo, and each saves it du
 encrypts nor checks anything.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import tempfile

@@ -12,8 +12,6 @@ of real peers. There is no network, and there are no masks, which cancel exactly
 - ``local``: by each member in full, without secure sums.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -98,7 +96,7 @@ def average(
         slices = fixed_point.decode(0, np.sum(words, axis=0, dtype=np.uint32), before, members)
         assert slices is not None
         return slices[0].astype(np.float64)
-    total: Floats = np.sum([each["w"] for each in shared], axis=0, dtype=np.float64)
+    total: Floats = np.array([each["w"] for each in shared], np.float64).sum(axis=0)
     if way == "server":
         noise = standard_normal(start.size, rng.randbytes).reshape(start.shape)
         total += multiplier * CLIP_NORM * noise

@@ -105,7 +105,7 @@ def cancer_study(site: int, address: list[str], files: list[str]) -> None:
         train(peer, own, optimizer, loss, steps=10, size=20)
 
 
-def read_hospital(path: Path) -> "pd.DataFrame":
+def read_hospital(path: Path) -> pd.DataFrame:
     """Return a hospital's complete records; ValueError if its file has anything unexpected."""
     import pandas as pd  # only the heart study needs it
 

@@ -4,8 +4,6 @@ The package is not published on an index, so a command must list the packages th
 ``p2pfl-torrent[plots]``.
 """
 
-from __future__ import annotations
-
 import sys
 
 EXTRAS = {

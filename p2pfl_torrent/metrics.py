@@ -1,7 +1,5 @@
 """Serves a peer's metrics to Prometheus: its current snapshot and its last round report."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from typing import get_args

@@ -5,8 +5,6 @@ Unlike a tag or a count of commits, time and hash are also known in a shallow cl
 archive. Builds run this file by itself, so it imports only the standard library.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import subprocess
@@ -56,7 +54,7 @@ def _checked_out_commit() -> str:
     command += ["--timestamp", "--parents", "HEAD", "--"]
     try:
         history = subprocess.run(command, capture_output=True, check=True).stdout.decode()
-    except (OSError, subprocess.CalledProcessError):  # git is missing, or nothing is committed
+    except OSError, subprocess.CalledProcessError:  # git is missing, or nothing is committed
         return ""
     times: dict[str, int] = {}
     for seconds, name, *parents in map(str.split, history.splitlines()):

@@ -1,13 +1,10 @@
 """Formats numbers, times and names for people, and has the sentences that several views share."""
 
-from __future__ import annotations
-
 import difflib
 import math
 import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from itertools import pairwise
-from typing import TypeVar
 
 MAX_NAMED = 5  # most peers to name; of more, only their number is given
 MAX_EQUAL_ROWS = 6  # of a table; more become a sentence
@@ -16,8 +13,6 @@ _PEER_ID = re.compile(r"(?<![\w/])12D3KooW\w{44}")  # except in an address, whic
 # Control characters except the tab, separators of lines, and marks that reorder a line.
 _CONTROL = re.compile(r"[\x00-\x08\x0a-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]")
 _JOINERS = "\u200c\u200d"  # are a part of the spelling in Persian and Indic scripts
-
-_Id = TypeVar("_Id", bound=str)
 
 
 def printable(text: str) -> str:
@@ -266,10 +261,10 @@ def describe_slow_training(name: str, rounds: int, seconds: float, waited: float
     )
 
 
-def describe_weak_links(
-    from_other_model: Mapping[_Id, int],
-    cut_off: Mapping[_Id, int],
-    silent: Mapping[_Id, int],
+def describe_weak_links[Id: str](
+    from_other_model: Mapping[Id, int],
+    cut_off: Mapping[Id, int],
+    silent: Mapping[Id, int],
     name_of: Callable[[str], str],
 ) -> str:
     """Describe these counts of the event ``Participation``; "" if all are empty."""

@@ -4,8 +4,6 @@ python scripts/api_reference.py           # writes the page
 python scripts/api_reference.py --check   # exit 1 if it is not up to date
 """
 
-from __future__ import annotations
-
 import ast
 import re
 import sys

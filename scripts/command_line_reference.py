@@ -4,8 +4,6 @@ python scripts/command_line_reference.py           # writes the page
 python scripts/command_line_reference.py --check   # exit 1 if it is not up to date
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import sys

@@ -4,8 +4,6 @@ python scripts/configuration_reference.py           # writes the page
 python scripts/configuration_reference.py --check   # exit 1 if it is not up to date
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Iterator
 from itertools import groupby

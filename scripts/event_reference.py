@@ -4,8 +4,6 @@ python scripts/event_reference.py           # writes the page
 python scripts/event_reference.py --check   # exit 1 if it is not up to date
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 import sys

@@ -5,8 +5,6 @@ fastecdsa, which must be built, and needs packages that have no wheels for Pytho
 Where that would fail, uv overrides these requirements (overrides.txt).
 """
 
-from __future__ import annotations
-
 import ast
 import os
 import shutil

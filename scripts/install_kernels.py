@@ -3,8 +3,6 @@
 It never fails, since peers compute the same results without them.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from importlib import invalidate_caches

@@ -3,8 +3,6 @@
 Hatchling calls it during a build (see pyproject.toml).
 """
 
-from __future__ import annotations
-
 import runpy
 import tempfile
 from pathlib import Path

@@ -4,8 +4,6 @@ Hatchling calls it during a build (see pyproject.toml). Relative links become fi
 exist in the source distribution.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

@@ -6,8 +6,6 @@ Each peer computes the chunks itself, so a later version must arrive at the reco
 joins or continues such a swarm.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from itertools import product

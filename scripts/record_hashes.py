@@ -3,8 +3,6 @@
 Run it after an intended change to a codec or an aggregator, and then ``make test-environments``.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from importlib import import_module

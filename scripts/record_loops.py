@@ -8,8 +8,6 @@ run directories, and each program's own checkpoint. To record what an earlier ve
 the script in a checkout of that version.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import signal

@@ -6,8 +6,6 @@ The archive has one file for each object. To record what an earlier version writ
 with that version in ``PYTHONPATH``.
 """
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from concurrent.futures import Future, ThreadPoolExecutor

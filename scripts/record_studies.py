@@ -8,8 +8,6 @@ directories, and ``model.safetensors`` with its record and the output of ``verif
 record what an earlier version writes, run the script in a checkout of that version.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import tempfile

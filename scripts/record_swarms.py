@@ -9,8 +9,6 @@ run directories of the testnet. The script uses public names only: to record wha
 writes, run it with that version in ``PYTHONPATH``.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import shutil

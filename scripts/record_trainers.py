@@ -5,8 +5,6 @@ python -m scripts.record_trainers FOLDER    # writes trainers-killed.tar.xz
 The archive is as those of ``record_loops``, with each trainer's own checkpoints.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

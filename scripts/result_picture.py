@@ -3,8 +3,6 @@
 python -m scripts.result_picture
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path

@@ -9,8 +9,6 @@ The first starts a fleet on slow links in network namespaces, and needs chromium
 The view shows a moment of round 4 or later in which the peers are exchanging updates.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import re

@@ -1,7 +1,5 @@
 """``python -m simulation``: runs many peers on a simulated clock, with random faults by seed."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 from argparse import Namespace, RawDescriptionHelpFormatter

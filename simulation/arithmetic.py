@@ -4,8 +4,6 @@ What they expect is computed here with numpy, apart from the stages. Only the fi
 read with its own decoder, and the result is compared with what the peer has trained.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass

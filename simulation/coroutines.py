@@ -1,12 +1,8 @@
 """Runs coroutines on virtual time, without an event loop."""
 
-from __future__ import annotations
-
 import types
 from collections.abc import Awaitable, Callable, Coroutine, Generator
-from typing import Any, TypeVar, cast
-
-_T = TypeVar("_T")
+from typing import Any, cast
 
 Wake = Callable[[Any], None]
 """Continues a suspended coroutine. Its argument is what ``suspend`` returns there."""
@@ -71,10 +67,10 @@ def start_task(function: Callable[[], Awaitable[None]]) -> Callable[[], Awaitabl
     return wait
 
 
-def run_now(coroutine: Coroutine[Any, Any, _T]) -> _T:
+def run_now[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Return the result of a coroutine that never waits."""
     try:
         coroutine.send(None)
     except StopIteration as stop:
-        return cast("_T", stop.value)
+        return cast("T", stop.value)
     raise AssertionError("the coroutine waits")

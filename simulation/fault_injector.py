@@ -1,7 +1,5 @@
 """The faults of a simulated run: drawn from a seed, written as text, and injected in time."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ arrives in order and is never lost, since real transports send it again: it arri
 run and can reach each other. Gossip may be lost, duplicated or reordered.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 import struct

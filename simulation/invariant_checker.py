@@ -3,8 +3,6 @@
 The module ``invariants`` says what must hold.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any

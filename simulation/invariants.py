@@ -4,8 +4,6 @@
 is also in ``tests/README.md``.
 """
 
-from __future__ import annotations
-
 from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.round_clock import quorum

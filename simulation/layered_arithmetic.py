@@ -1,7 +1,5 @@
 """The invariants of ``arithmetic`` for a codec with layers."""
 
-from __future__ import annotations
-
 import math
 from itertools import pairwise
 from typing import Any
@@ -108,7 +106,7 @@ class LayeredArithmetic(Arithmetic):
             changes: list[Any] = np.split(expected - before, ends)
             # Layers are stretched while the small lines are enlarged.
             apply_scales(coded, shapes, enlarge_small_lines(changes, shapes), 1)
-            return all(map(_is_stretched, coded, changes))
+            return all(map(_is_stretched, coded, changes, strict=True))
         tolerance = FLOAT32_ERROR * norm(expected - before) if manifest.depths[chunk] else 0.0
         return norm(found - expected) <= EXACT + tolerance
 

@@ -5,8 +5,6 @@ exchange what both know about the members. A killed process refuses a connection
 one, and one behind a partition, does not answer, so the request times out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

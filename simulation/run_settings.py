@@ -1,7 +1,5 @@
 """The configuration of a simulated run: given by options, or drawn from its seed."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from contextlib import suppress

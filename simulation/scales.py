@@ -1,7 +1,5 @@
 """Draws the scale of a run: trainings of a moment or a night, on links of any speed."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The scenarios of the simulation: which faults happen, and how fast links and training are."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

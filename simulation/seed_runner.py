@@ -1,7 +1,5 @@
 """Runs a scenario with many seeds on all CPU cores, and reduces failed runs to smaller ones."""
 
-from __future__ import annotations
-
 import gc
 import hashlib
 import time

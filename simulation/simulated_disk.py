@@ -1,7 +1,5 @@
 """What a simulated peer has on its disk."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from p2pfl_torrent.core.exchange.absences import SavedAbsences

@@ -1,7 +1,5 @@
 """Carries out the jobs of the mode ``reduce`` for a simulated peer, which may cheat."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 

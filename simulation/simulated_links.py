@@ -1,7 +1,5 @@
 """Simulated links: how long messages take, and how peers share the bandwidth."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ or none. The network checks that every request is answered exactly once. A run d
 arguments, so it can be repeated.
 """
 
-from __future__ import annotations
-
 import hashlib
 import heapq
 import itertools

@@ -3,8 +3,6 @@
 ``SimulatedProcess`` extends it with a membership machine.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 

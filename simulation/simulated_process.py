@@ -5,8 +5,6 @@ effects of the membership machine, and keeps connections to the neighbours. The 
 the user's program with its training, is a ``VirtualPeer``. A peer that restarts gets a new process.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Requests between simulated members: they travel on virtual time, and are lost in faults."""
 
-from __future__ import annotations
-
 from p2pfl_torrent.core.membership.requests import Answer, OnResponse
 from p2pfl_torrent.core.peers import PeerId
 from simulation.coroutines import Wake, run_now, suspend

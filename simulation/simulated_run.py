@@ -1,7 +1,5 @@
 """One simulated run: the peers of a scenario, their faults, and the check of all invariants."""
 
-from __future__ import annotations
-
 import random
 import traceback
 from dataclasses import dataclass, field, replace

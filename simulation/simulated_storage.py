@@ -1,12 +1,10 @@
 """The disk and threads of a simulated peer, as the stages of a round use them."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from random import Random
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import numpy as np
 
@@ -18,9 +16,6 @@ from p2pfl_torrent.core.round.context import FileParts, MeasureChanges
 from p2pfl_torrent.core.round.plan import Plan
 from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk
 from p2pfl_torrent.core.transfer.manifest import Manifest
-
-_T = TypeVar("_T")
-_Item = TypeVar("_Item")
 
 
 class Updates(Protocol):
@@ -105,13 +100,15 @@ class SimulatedStorage:
         self._rng = rng
         self._pause = pause
 
-    async def compute(self, function: Callable[[], _T], *, shield: bool = False) -> _T:
+    async def compute[T](self, function: Callable[[], T], *, shield: bool = False) -> T:
         return function()
 
-    async def write(self, function: Callable[[], _T]) -> _T:
+    async def write[T](self, function: Callable[[], T]) -> T:
         return function()
 
-    def map_chunks(self, function: Callable[[_Item], _T], chunks: Sequence[_Item]) -> Iterator[_T]:
+    def map_chunks[Item, T](
+        self, function: Callable[[Item], T], chunks: Sequence[Item]
+    ) -> Iterator[T]:
         return map(function, chunks)
 
     def random_bytes(self, count: int) -> bytes:
@@ -138,9 +135,9 @@ class SimulatedStorage:
         self.weights.save(round, state_hash, state, self._plan.kept_checkpoints)
         return state_hash
 
-    async def write_checkpoint(
-        self, round: int, fill: Callable[[SliceWriter], _T]
-    ) -> tuple[_T, bytes]:
+    async def write_checkpoint[T](
+        self, round: int, fill: Callable[[SliceWriter], T]
+    ) -> tuple[T, bytes]:
         if self._pause is not None:
             await self._pause()
         state, write = _empty(self._plan.state)

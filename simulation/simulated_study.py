@@ -1,7 +1,5 @@
 """The sums of values and the record of a simulated program, and their checks."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, field

@@ -1,9 +1,6 @@
 """Secure sums of a simulated peer: its requests travel on virtual time, and are lost in faults."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import TypeVar
 
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.secure_sums.fixed_point import FixedPoint
@@ -17,8 +14,6 @@ from simulation.simulated_network import sign_as, verify
 from simulation.simulated_process import SimulatedProcess
 
 POLL_INTERVAL = 0.05  # seconds between two checks of what a peer waits for
-
-_T = TypeVar("_T")
 
 
 class SimulatedSums:
@@ -67,7 +62,7 @@ class SimulatedSums:
             await self._process.life.runtime.sleep(POLL_INTERVAL)
             self._work()
 
-    async def compute(self, function: Callable[[], _T]) -> _T:
+    async def compute[T](self, function: Callable[[], T]) -> T:
         """See ``SumRuntime.compute``."""
         return function()
 

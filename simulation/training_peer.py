@@ -4,8 +4,6 @@ Every simulated peer that trains is a ``TrainingPeer``. Its rounds, their overla
 up are the code of real peers. Subclasses decide what it learns, and how it knows the other members.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext

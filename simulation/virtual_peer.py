@@ -7,8 +7,6 @@ Training moves half of each weight towards values of this peer's own, so that a 
 updates it contains.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence, Set
 
 import numpy as np

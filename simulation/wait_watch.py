@@ -4,8 +4,6 @@ It sees what a user sees: which call blocks a program, and what the peer prints.
 all phases, for simulated peers and for real ones.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Set
 from dataclasses import dataclass, field

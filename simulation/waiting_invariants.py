@@ -3,8 +3,6 @@
 Their facts come from the simulated world, never from the roster of the peer that is checked.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterator, Mapping, Set
 

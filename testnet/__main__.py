@@ -1,7 +1,5 @@
 """``python -m testnet``."""
 
-from __future__ import annotations
-
 import sys
 
 from testnet.entry import main

@@ -4,8 +4,6 @@ Each command has a function here and a module in ``testnet/commands`` with
 ``run(arguments) -> int``.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import shlex

@@ -1,7 +1,5 @@
 """The clock that a launcher follows."""
 
-from __future__ import annotations
-
 import time
 
 

@@ -1,7 +1,5 @@
 """Connects to the Docker engine through the package ``docker``, an extra."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Parses the command line and runs a command. Ctrl-C and SIGTERM end it in order."""
 
-from __future__ import annotations
-
 import signal
 from argparse import Namespace
 from collections.abc import Sequence

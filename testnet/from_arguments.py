@@ -1,7 +1,5 @@
 """Loads the fleet, the run's name and the plan that a command line asks for."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 from dataclasses import fields, replace
 from typing import Any

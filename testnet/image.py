@@ -5,8 +5,6 @@ image. If only the package has changed, the engine takes the other layers from i
 build takes seconds. A user's packages go into a second image on top of that one.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import re
@@ -128,7 +126,7 @@ def build(client: Any, recipe: Recipe, console: Console) -> str:
     raise BackendError("The engine did not report which image it built: build it again.")
 
 
-def build_output(client: Any, recipe: Recipe) -> Generator[str, None, None]:
+def build_output(client: Any, recipe: Recipe) -> Generator[str]:
     """Build the image and yield the engine's output. Closing the iterator cancels the build."""
     last = ""
     with tempfile.TemporaryFile() as file:

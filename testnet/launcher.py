@@ -1,7 +1,5 @@
 """Runs a fleet: starts its peers, applies faults, waits for the end, and cleans up."""
 
-from __future__ import annotations
-
 import math
 import signal
 from collections.abc import Callable, Mapping, Sequence

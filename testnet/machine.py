@@ -1,7 +1,5 @@
 """Finds out what this machine can do for a fleet, mostly by trying it in a temporary namespace."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil
@@ -291,7 +289,7 @@ def cores() -> float:
 def _memory() -> int:
     try:
         return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
-    except (ValueError, OSError):
+    except ValueError, OSError:
         return 0
 
 

@@ -1,7 +1,5 @@
 """The commands that run in a fleet's nodes, and what their logs say."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Loads device profiles: those of ``data/profiles.toml`` and those in a fleet's file."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path

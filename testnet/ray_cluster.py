@@ -5,8 +5,6 @@ cluster that the run has started can still be found by the tags of its processes
 cluster, ``ray/machines.json`` has the machine of each node.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re
@@ -121,7 +119,7 @@ def read_machines(run_dir: Path) -> dict[str, ClusterMachine]:
     try:
         data = _machines_file(run_dir).read_bytes()
         return msgspec.json.decode(data, type=prepared(dict[str, ClusterMachine]))
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return {}
 
 

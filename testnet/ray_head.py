@@ -5,8 +5,6 @@ That server requests the metadata addresses of three clouds and sends a usage re
 actors do not need it.
 """
 
-from __future__ import annotations
-
 import sys
 from importlib import import_module
 

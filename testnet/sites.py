@@ -4,8 +4,6 @@ A site is a router in a network namespace of its own, with one cable to the inte
 for its hosts. This module returns the scripts that set up both.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 

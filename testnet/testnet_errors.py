@@ -1,7 +1,5 @@
 """Errors of the testnet. Each message is a sentence that says what to do."""
 
-from __future__ import annotations
-
 from p2pfl_torrent.core.errors import P2PFLError
 
 

@@ -1,7 +1,5 @@
 """Prints quantities as fleets' files have them: "50 Mbit", "2 GB", "20 ms", "2 %"."""
 
-from __future__ import annotations
-
 
 def rate(value: float) -> str:
     """Format a rate given in bit/s."""

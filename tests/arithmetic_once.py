@@ -4,8 +4,6 @@ It takes 60 ms, and the tests start thousands of peers. Each peer still checks w
 thread flushes subnormals, and kernels are always checked.
 """
 
-from __future__ import annotations
-
 from p2pfl_torrent.core.model.kernels import Replacements
 from p2pfl_torrent.core.round import arithmetic_check
 from p2pfl_torrent.core.round.arithmetic_check import wrong_parts

@@ -1,7 +1,5 @@
 """Settings for all tests: hypothesis, clocks, keys, threads, bytecode, garbage, marks, Ctrl-C."""
 
-from __future__ import annotations
-
 import gc
 import hashlib
 import inspect

@@ -3,8 +3,6 @@
 The imports take two seconds of processor time, and many tests start several peers.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import gc

@@ -1,7 +1,5 @@
 """Two types of contract for import-linter, which `pyproject.toml` uses."""
 
-from __future__ import annotations
-
 import sys
 from graphlib import CycleError, TopologicalSorter
 

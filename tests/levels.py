@@ -5,8 +5,6 @@ cases that fit. A case also runs if it is not in the table, has one of ``KEPT_MA
 one of ``KEPT_FILES``.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import time

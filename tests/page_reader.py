@@ -15,8 +15,6 @@ before it; ``...`` in it matches anything. ADDRESS in a command stands for the l
 program has printed, and BOOTSTRAP for that of the bootstrap node.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import re

@@ -3,8 +3,6 @@
 PeerIds decide who leads a chunk, who dials and who is drawn, so a failure may need certain keys.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import secrets

@@ -1,7 +1,5 @@
 """A clock for tests in which real peers wait for a deadline."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

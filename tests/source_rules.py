@@ -3,8 +3,6 @@
 `pyproject.toml` has their rules: what each package may import, and the banned libraries.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Collection, Iterator

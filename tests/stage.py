@@ -4,8 +4,6 @@ They are forked from a process that has already imported torch, transformers and
 takes 10 seconds of processor time.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import runpy

@@ -1,7 +1,5 @@
 """The tests' README lists exactly the attacks that tests and benchmarks run."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The pages on bounds have the same values as the code."""
 
-from __future__ import annotations
-
 import dataclasses
 import pkgutil
 import re

@@ -1,7 +1,5 @@
 """The released packages work without the rest of the repository."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """All programs in examples/ run unchanged, with real peers."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,16 +1,9 @@
-from __future__ import annotations
-
-import sys
+import tomllib
 from pathlib import Path
 from types import SimpleNamespace
 
 from p2pfl_torrent import extras
 from p2pfl_torrent.extras import EXTRAS, NEWEST_PYTHON, install_command
-
-if sys.version_info >= (3, 11):
-    import tomllib
-else:
-    import tomli as tomllib
 
 PYPROJECT = Path(__file__).resolve().parents[1] / "pyproject.toml"
 

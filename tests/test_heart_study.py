@@ -1,7 +1,5 @@
 """The heart study of examples/study.py, on made-up records in the hospitals' format."""
 
-from __future__ import annotations
-
 import runpy
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial

@@ -1,7 +1,5 @@
 """Slow and large packages are imported only when needed, which keeps processes quick and small."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Files that are too large get a clear refusal, or are read in parts."""
 
-from __future__ import annotations
-
 import os
 import tracemalloc
 

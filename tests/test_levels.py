@@ -1,7 +1,5 @@
 """The first level leaves out only long cases that the table lists."""
 
-from __future__ import annotations
-
 import math
 import os
 import re

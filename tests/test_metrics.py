@@ -1,7 +1,5 @@
 """The Prometheus endpoint, read with Prometheus's own parser."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """All public names can be imported from the top of the package."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from typing import get_args

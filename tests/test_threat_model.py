@@ -1,7 +1,5 @@
 """Each claim about defended attacks and about crashes links to a test that exists."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

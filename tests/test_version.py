@@ -1,7 +1,5 @@
 """Every commit has a version of its own, however its files reach a machine."""
 
-from __future__ import annotations
-
 import os
 import runpy
 import shutil

@@ -14,8 +14,6 @@ The swarm is open, so that the attacker can do what a holder of the secret can. 
 has the default admission, and the attacker is a stranger.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 import time

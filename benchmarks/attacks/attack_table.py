@@ -4,8 +4,6 @@ Each name there is a key here, and a test. What members may do is in
 tests/peer/round/test_hostile_updates.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from functools import partial

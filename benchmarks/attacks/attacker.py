@@ -7,8 +7,6 @@ SECONDS CPU`` it uses so many seconds of CPU time, evenly. It answers with the C
 that this took.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 

@@ -4,17 +4,14 @@ As in ``stock``, an attack connects and does harm until it is cancelled or done.
 disconnects, this is not an error.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import AsyncIterator, Callable, Iterable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 
 import msgspec
 import trio
 import trio.lowlevel
-from exceptiongroup import catch
 
 from benchmarks.attacks.stock_attacks import DISCONNECTED, Attack, Refused, Target
 from p2pfl_torrent.core.errors import RemoteProtocolError
@@ -102,7 +99,7 @@ GAVE_UP = (DialError, Refused, trio.TooSlowError)
 
 async def run_attack(attack: Attack, target: Target) -> None:
     """Attack once. The victim may disconnect, not answer, or refuse the connection."""
-    with catch({(*CONNECTION_LOST, *GAVE_UP, *DISCONNECTED): lambda _: None}):
+    with suppress(*CONNECTION_LOST, *GAVE_UP, *DISCONNECTED):
         await attack(target)
 
 

@@ -5,8 +5,6 @@ socket, does harm, and returns when the victim has reacted or after a short time
 disconnects, this is not an error. The caller must find out whether the victim still works.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 from collections.abc import AsyncIterator, Awaitable, Callable

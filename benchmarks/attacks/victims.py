@@ -7,8 +7,6 @@ standard input it prints what has happened since the last one. After ``rest`` it
 current round, and starts the next one only after ``work``.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import os

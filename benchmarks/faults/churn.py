@@ -7,8 +7,6 @@ peers are killed with kill -9 in each round, at random times, and restarted at o
 from the start of a round, and was not killed in it, must finish it before its deadline.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Iterable, Sequence

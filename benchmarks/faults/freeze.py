@@ -6,8 +6,6 @@ Real processes train on scikit-learn's digits. A process frozen by SIGSTOP keeps
 the others can only notice that it does not answer.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass

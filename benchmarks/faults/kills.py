@@ -9,8 +9,6 @@ directory is truncated, changed, zeroed or deleted before each restart. Then som
 repeated, but no peer may fail. With ``--mode auto --share 0.09``, updates travel as layers.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections import Counter

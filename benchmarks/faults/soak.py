@@ -7,8 +7,6 @@ time. Growth is the median of the last quarter of the time, divided by that of t
 since caches fill in the first one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from statistics import median

@@ -6,8 +6,6 @@ It prints its anonymous memory, and ends when its standard input is closed. It m
 or this project's package, which would need memory too.
 """
 
-from __future__ import annotations
-
 import sys
 
 import trio

@@ -11,8 +11,6 @@ in the codec ``int8``, and ``fedavg_layers`` in as many layers as the mode ``aut
 ``benchmarks.systems.central`` runs the same server and clients beside other systems.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import sys

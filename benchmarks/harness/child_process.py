@@ -1,7 +1,5 @@
 """Starts the processes of a benchmark, which are controlled with lines of text."""
 
-from __future__ import annotations
-
 import json
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """Measures the CPU time of a round's arithmetic with layers, to charge it on virtual time."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ It writes ``times.json``: the seconds from joining to the end of its last round,
 arrived in each round, and the processor time of its peer.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import time

@@ -8,8 +8,6 @@ site ``a`` has the hosts ``a1`` and ``a2`` behind the router ``a``. No cable lea
 own network.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

@@ -6,8 +6,6 @@ updates affects an experiment, all peers begin round 1 together, learn of a memb
 at the same time, and get other members' weights without delay.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from random import Random

@@ -7,8 +7,6 @@ They are those of a fleet that has no peers, see ``NetnsBackend``. Everything is
 what a killed process leaves is removed by the next call.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import tempfile

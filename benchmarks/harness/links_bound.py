@@ -1,7 +1,5 @@
 """Computes the shortest possible time in which all peers can get all updates, or their average."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass
 from itertools import combinations

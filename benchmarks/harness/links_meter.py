@@ -6,8 +6,6 @@ runs one end. For each line on standard input it receives (``take SECONDS``) or 
 PORT SECONDS``) a stream.
 """
 
-from __future__ import annotations
-
 import socket
 import sys
 import time

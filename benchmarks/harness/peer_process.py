@@ -7,8 +7,6 @@ does not spend its time on imports. After each start a peer logs its events to a
     python -m benchmarks.harness.peer_process SPEC FOLDER
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys
@@ -19,7 +17,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import aclosing, contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import trio
@@ -35,8 +33,6 @@ from testnet.processes import forkserver, process_tags
 USAGE, RECEIVED = "usage.jsonl", "received.txt"
 ERRORS, EXIT_CODE = "errors.log", "exit-code"
 POLL = 0.05  # seconds between two looks at the peers' logs
-
-Event = TypeVar("Event")
 
 
 class PeerProcessError(Exception):
@@ -249,7 +245,7 @@ class PeerProcess:
         logs = self.folder.glob(f"life-*/{RECEIVED}")
         return [name for log in logs for name in log.read_text().splitlines()]
 
-    def events_of(self, kind: type[Event]) -> list[Event]:
+    def events_of[Event](self, kind: type[Event]) -> list[Event]:
         """Return all its events of one type."""
         return [event for event in self.events if isinstance(event, kind)]
 

@@ -3,8 +3,6 @@
 Among equal sites, each sends every other one its share of an update and of the average.
 """
 
-from __future__ import annotations
-
 import selectors
 import socket
 import time

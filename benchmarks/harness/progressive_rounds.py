@@ -1,7 +1,5 @@
 """Times several rounds with progressive updates, since owners adapt to the last round."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from statistics import median

@@ -1,7 +1,5 @@
 """Parses the options of all benchmarks, and prints and writes their results."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

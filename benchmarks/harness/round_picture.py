@@ -1,7 +1,5 @@
 """Records when a site's processor and uplink are busy, and with what, and draws that as text."""
 
-from __future__ import annotations
-
 import threading
 import time
 from bisect import bisect_left

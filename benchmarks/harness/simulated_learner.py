@@ -1,7 +1,5 @@
 """The training part of a ``LearningRun``: what an experiment implements for each peer."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Protocol, runtime_checkable
 

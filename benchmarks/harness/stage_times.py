@@ -1,7 +1,5 @@
 """Times the stages of a real peer's rounds."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from typing import Any

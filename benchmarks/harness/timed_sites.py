@@ -1,7 +1,5 @@
 """Runs sites that call ``join`` in network namespaces, and times their start and their rounds."""
 
-from __future__ import annotations
-
 import ctypes
 import math
 import multiprocessing

@@ -1,7 +1,5 @@
 """TLS for a benchmark's own processes: encrypted as usual, but without checking certificates."""
 
-from __future__ import annotations
-
 import datetime as dt
 import ssl
 from pathlib import Path
@@ -18,7 +16,7 @@ def server_context(folder: Path) -> ssl.SSLContext:
     """Return a context with a new self-signed certificate, which the other end does not check."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, NAME)])
-    now = dt.datetime.now(dt.timezone.utc)
+    now = dt.datetime.now(dt.UTC)
     certificate = (
         x509.CertificateBuilder()
         .subject_name(name)

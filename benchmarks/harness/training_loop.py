@@ -8,8 +8,6 @@ update, with or without training meanwhile, and send one back. For each batch it
 ended (by time.monotonic), and how long the thread had waited for a core until then.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -7,8 +7,6 @@ Lines on standard input control it: ``share`` publishes an update and reports th
 ``take wait`` reports when the other peer's update has arrived, and then sends one back.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import socket

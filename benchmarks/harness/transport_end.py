@@ -8,8 +8,6 @@ data is in memory. Our own connection assembles the pieces, as an exchange needs
 three discard the received bytes.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import time

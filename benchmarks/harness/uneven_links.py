@@ -1,7 +1,5 @@
 """Simulated links for swarms in which some uplinks are far slower than others."""
 
-from __future__ import annotations
-
 import bisect
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """Runs one federation of an experiment on virtual time, under one condition and with one seed."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The experiments: which conditions are compared, and what varies."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 

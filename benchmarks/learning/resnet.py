@@ -3,8 +3,6 @@
 Defined here because timm needs a torchvision that matches the installed torch.
 """
 
-from __future__ import annotations
-
 import torch
 from torch import nn
 from torch.nn import functional

@@ -1,7 +1,5 @@
 """Links of different speeds, scaled so that a small model takes as long as a large one."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Mapping
 from dataclasses import replace

@@ -6,8 +6,6 @@ DIR needs MNIST and PACS: see docs/results/pooled.md. The second largest site is
 is no network, but the correction of BatchNorm, the weights and the average are those of real peers.
 """
 
-from __future__ import annotations
-
 import copy
 import math
 import sys

@@ -1,7 +1,5 @@
 """Summarises the runs of an experiment, as a table and as a plot."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A peer of an experiment: it trains on its part of the data, and ranks its chunks."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import cast

@@ -1,7 +1,5 @@
 """What is learned: digits with CNNs, one of them pretrained, and text with a small Transformer."""
 
-from __future__ import annotations
-
 import copy
 import pydoc_data.topics
 from collections import OrderedDict

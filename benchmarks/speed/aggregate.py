@@ -10,8 +10,6 @@ compares only FedAvg's sums, with all updates in memory. ``rss_peak_mb`` is the 
 that averaging needs in addition to what was used before.
 """
 
-from __future__ import annotations
-
 import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence

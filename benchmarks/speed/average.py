@@ -21,8 +21,6 @@ system that cannot be installed or does not finish is left out, and ``missing`` 
 traffic is on loopback.
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 from collections.abc import Mapping, Sequence

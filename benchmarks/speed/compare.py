@@ -18,8 +18,6 @@ left out, and ``missing`` says why. The topology applies to ours, p2pfl, libtorr
 sockets; gloo and a central server have their own.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

@@ -8,8 +8,6 @@ connection carries two streams. The time of a stream starts when its peer learns
 is a member.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass

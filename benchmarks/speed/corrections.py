@@ -6,8 +6,6 @@ Two sites with the corrections, and two without, run three rounds as processes o
 steps are timed apart from that, in turns with plain ones.
 """
 
-from __future__ import annotations
-
 import resource
 import time
 from collections.abc import Mapping, Sequence

@@ -7,8 +7,6 @@ begin, and end when the last peer has every update (``seconds``) or has averaged
 (``seconds_merged``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from typing import Any

@@ -3,8 +3,6 @@
 python -m benchmarks frozen_check --megabytes 1000
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from statistics import median

@@ -8,8 +8,6 @@ settings relays. Both swarms have the same keys, and so the same mesh before hid
 neighbours. Their rounds alternate; the first of each is not counted.
 """
 
-from __future__ import annotations
-
 import sys
 import tempfile
 from collections.abc import Iterator, Sequence

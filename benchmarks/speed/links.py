@@ -16,8 +16,6 @@ its uplink. ``--profiles`` gives all links the delay and loss of the testnet's d
 ``auto``, with all devices.
 """
 
-from __future__ import annotations
-
 import argparse
 import signal
 import sys

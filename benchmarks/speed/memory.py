@@ -8,8 +8,6 @@ protocol, storage and averaging. Peaks are those of the peer that uses most, min
 include the peer's own update, which in real training is the user's model.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from statistics import median

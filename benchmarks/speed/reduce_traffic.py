@@ -6,8 +6,6 @@ The real exchange machines run on virtual time, on links that carry one piece af
 include all messages of the chunk exchange, and are given in model sizes.
 """
 
-from __future__ import annotations
-
 import gc
 from collections import Counter, defaultdict
 from collections.abc import Sequence

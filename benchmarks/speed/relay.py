@@ -7,8 +7,6 @@ allows, some peers sixteen and some one, and both ends of each circuit send as f
 the relay always holds as much as it lets them send ahead.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from collections.abc import Sequence

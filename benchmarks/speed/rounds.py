@@ -6,8 +6,6 @@ The peers are processes on this machine in a full mesh. None of them trains, so 
 the same time. The time of a round is that of the slowest peer, from this call to the aggregate.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from itertools import pairwise

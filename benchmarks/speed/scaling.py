@@ -9,8 +9,6 @@ it really takes, and arithmetic the time measured at full size. Devices know the
 server has the best link, sends the same layers both ways, and is charged only for arithmetic.
 """
 
-from __future__ import annotations
-
 import gc
 import time
 from collections import Counter, defaultdict, deque

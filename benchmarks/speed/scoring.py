@@ -12,8 +12,6 @@ scoring. The time of reading the clock is measured too and subtracted, because a
 be longer than what is measured.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from statistics import median

@@ -6,8 +6,6 @@ The processes are those of the benchmark ``average``. Bytes are what all process
 on their TCP connections, as the kernel counts them. A ratio is the median of the repeats' ratios.
 """
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path

@@ -16,8 +16,6 @@ What remains is its own work and waiting for Python's lock. This ratio ignores t
 needs a core too, which only matters if no core is free.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass

@@ -7,8 +7,6 @@ processes, and they are measured in turns, so that other work on the machine aff
 Hashing and disks are not included.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass

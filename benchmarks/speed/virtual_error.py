@@ -8,8 +8,6 @@ real peers that compete for the processor would be no reference. A run's time is
 peers' times from joining to the end of the last round.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -11,8 +11,6 @@ institutions, plain TCP carries the bytes of exact rounds too, with one and with
 from each site to each other one.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from argparse import Namespace

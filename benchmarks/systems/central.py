@@ -5,8 +5,6 @@ opened before the time starts. It sends its update with a hash, and receives the
 hash. The server sends the average to all clients at once, when it has all updates.
 """
 
-from __future__ import annotations
-
 import json
 import time
 

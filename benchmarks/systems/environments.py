@@ -1,7 +1,5 @@
 """Creates virtual environments for systems that need other packages, and keeps them in a cache."""
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import os

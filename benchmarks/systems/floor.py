@@ -7,8 +7,6 @@ peer unasked. That peer verifies the shares, averages them, and sends the averag
 verify it and store the model. There are no deadlines and no second checks, and nothing may fail.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import struct

@@ -8,8 +8,6 @@ It neither encrypts nor hashes nor writes files. Connections and memory are read
 starts. So it shows the shortest possible time.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Starts the processes of one system, and measures its rounds."""
 
-from __future__ import annotations
-
 import json
 import os
 import tempfile

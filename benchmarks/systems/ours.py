@@ -10,8 +10,6 @@ scoring and storing the peer's own update. In a round of the kind DIALLED, no pe
 when the time starts, and the exchange connects them, as when a swarm starts.
 """
 
-from __future__ import annotations
-
 import cProfile
 import json
 import os

@@ -6,13 +6,10 @@ Without hashes and files, and connected before the time starts. In a ring, each 
 it receives from the left on to the right.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import time
 from pathlib import Path
-from typing import TypeAlias
 
 import trio
 
@@ -22,7 +19,7 @@ from benchmarks.systems.child import SystemTask, cpu_seconds, digest_of, print_j
 
 PIECE = 1 << 20
 
-SocketLink: TypeAlias = trio.SocketStream | trio.SSLStream
+type SocketLink = trio.SocketStream | trio.SSLStream
 
 
 async def fill(link: SocketLink, view: memoryview) -> None:

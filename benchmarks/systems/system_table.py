@@ -1,7 +1,5 @@
 """Lists the systems, what each needs, and with which of our figures it is compared."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from benchmarks.systems.child import COUNTED, DIALLED, FIRST, OPEN

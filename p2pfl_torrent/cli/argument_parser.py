@@ -1,7 +1,5 @@
 """An argument parser whose errors take one line and suggest the nearest correct word."""
 
-from __future__ import annotations
-
 import argparse
 import difflib
 import os

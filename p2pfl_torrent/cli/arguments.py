@@ -1,7 +1,5 @@
 """Defines the commands and their options. Imports nothing slow, so that ``--help`` is instant."""
 
-from __future__ import annotations
-
 import argparse
 import re
 import sys

@@ -5,8 +5,6 @@ data, in the order given; part 0 is all data. ``demo`` runs it as a process, whi
 any moment, and so does not need to import torch itself.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

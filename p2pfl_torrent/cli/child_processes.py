@@ -9,8 +9,6 @@ of peers are not children of the program that needs them, but of ``testnet.proce
   forks of the server, which has imported it.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The entry point of ``p2pfl-torrent``: parses the arguments and runs the command."""
 
-from __future__ import annotations
-
 import gc
 import signal
 import sys

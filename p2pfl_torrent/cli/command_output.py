@@ -1,7 +1,5 @@
 """Writes a command's result to a file or to standard output."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

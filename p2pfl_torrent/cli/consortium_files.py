@@ -1,7 +1,5 @@
 """Writes the files of one run of named sites: the swarm's, each site's own, and invitations."""
 
-from __future__ import annotations
-
 import shlex
 import time
 from collections.abc import Collection, Iterator, Mapping, Sequence

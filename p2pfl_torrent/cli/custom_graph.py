@@ -1,7 +1,5 @@
 """Finds and describes the differences between a custom graph and the overlay that peers build."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The results of a demo, from the peers' reports: tables for the terminal, and JSON."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

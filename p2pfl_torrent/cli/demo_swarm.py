@@ -1,7 +1,5 @@
 """Turns the arguments of ``demo`` into the configuration of its peers."""
 
-from __future__ import annotations
-
 import os
 from argparse import Namespace
 from pathlib import Path

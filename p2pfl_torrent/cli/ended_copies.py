@@ -1,7 +1,5 @@
 """Ends the wait for copies that ``p2pfl-torrent run`` or the testnet will not start again."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path

@@ -3,8 +3,6 @@
 Used by the commands ``topology`` and ``doctor``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise

@@ -6,8 +6,6 @@ fires when the parent's *thread* ends. Polling ``os.getppid`` is late, and misse
 ended before the first call.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -1,7 +1,5 @@
 """``doctor --gpu``: lets two small peers train on a device, and checks them against the CPU."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import aclosing
@@ -10,7 +8,6 @@ from typing import Any
 
 import numpy as np
 import trio
-from exceptiongroup import BaseExceptionGroup
 
 from p2pfl_torrent.cli.machine_checks import CheckResult
 from p2pfl_torrent.config import PeerConfig

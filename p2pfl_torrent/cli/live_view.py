@@ -1,7 +1,5 @@
 """Shows the progress of a peer in this process, in a thread beside the training."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable
 from typing import Protocol

@@ -1,7 +1,5 @@
 """Starts and follows the processes of a swarm on this machine, for ``demo`` and ``run``."""
 
-from __future__ import annotations
-
 import shlex
 import time
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The sites that ``init`` and ``next`` name, each with its PeerId and its address."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass

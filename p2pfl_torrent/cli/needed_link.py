@@ -3,8 +3,6 @@
 Used by the commands ``topology`` and ``testnet plan``.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace

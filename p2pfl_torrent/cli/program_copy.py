@@ -3,8 +3,6 @@
 ``python -m p2pfl_torrent.cli.program_copy PROGRAM ARGUMENTS`` runs it.
 """
 
-from __future__ import annotations
-
 import atexit
 import builtins
 import os

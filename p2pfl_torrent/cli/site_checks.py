@@ -1,7 +1,5 @@
 """The checks of ``doctor`` for a site: whether its swarm would let it take part."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 
@@ -19,7 +17,7 @@ def is_site_running(config: PeerConfig) -> bool:
     """Whether a peer uses the site's state directory now."""
     try:
         from p2pfl_torrent.peer.setup import site_check
-    except (ImportError, OSError):
+    except ImportError, OSError:
         return False  # without libp2p, no peer runs
     return site_check.is_running(config)
 
@@ -29,7 +27,7 @@ def check_site(config: PeerConfig) -> Iterator[CheckResult]:
     try:
         from p2pfl_torrent.peer.node import stored_settings
         from p2pfl_torrent.peer.setup import site_check
-    except (ImportError, OSError):
+    except ImportError, OSError:
         return  # libp2p cannot be imported; ``check_system`` reports that
     for warning in config_warnings(config):
         yield CheckResult("settings", "missing", warning)

@@ -1,7 +1,5 @@
 """The files that ``init --sites`` writes for each site, beside the common configuration."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterator

@@ -3,15 +3,13 @@
 The choice is made when a configuration is read, so all other code sees only the chosen values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import product
 
 from p2pfl_torrent.config.combination_checks import check_config
 from p2pfl_torrent.config.config_schema import TopologySection
 from p2pfl_torrent.config.open_keys import MODE, Settings, fill, is_auto, with_settings
-from p2pfl_torrent.config.sections import Config, Sections
+from p2pfl_torrent.config.sections import Sections
 from p2pfl_torrent.config.stages import unread_keys
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.model.aggregators import make_aggregator
@@ -27,7 +25,7 @@ MOST_PEERS_BY_CODEC = {"progressive": 39}  # its manifests list eight files for 
 PREFERRED_CODECS = ("progressive", "none")
 
 
-def choose(config: Config) -> Config:
+def choose[Config: Sections](config: Config) -> Config:
     """Return the first valid candidate, of those that leave the fewest given keys without effect.
 
     Raises:
@@ -79,7 +77,7 @@ def _count_unread(config: Sections) -> int:
     return len(list(unread_keys(shared, make_aggregator(config.federate.aggregator))))
 
 
-def adopt_choice(config: Config, theirs: Terms) -> Config:
+def adopt_choice[Config: Sections](config: Config, theirs: Terms) -> Config:
     """Return the configuration with an existing swarm's choice in place of its own.
 
     Another version may have chosen otherwise. Given keys stay, and the configuration is returned

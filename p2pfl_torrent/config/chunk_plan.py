@@ -1,7 +1,5 @@
 """Cuts a model into chunks and files, as a configuration and the rules of its run say."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 from importlib.util import find_spec

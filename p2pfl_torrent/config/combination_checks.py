@@ -1,7 +1,5 @@
 """Checks a whole configuration: bounds, addresses, and which settings can be combined."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from operator import attrgetter

@@ -1,7 +1,5 @@
 """Describes all keys: for the reference page, and as comments in a new configuration file."""
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Collection, Iterator
 from dataclasses import MISSING, Field, dataclass

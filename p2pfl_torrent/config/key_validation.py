@@ -1,7 +1,5 @@
 """Converts the values of a configuration to the types of their keys, and words the errors."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping

@@ -1,12 +1,10 @@
 """Checks the settings for shared metrics, and derives their terms."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 
 from p2pfl_torrent.config.open_keys import DIRECTION, fill
-from p2pfl_torrent.config.sections import Config, Sections
+from p2pfl_torrent.config.sections import Sections
 from p2pfl_torrent.core.errors import ConfigError, quoted
 from p2pfl_torrent.core.model.shared_metrics import MAX_METRIC_NAME, MetricTerms
 
@@ -35,13 +33,13 @@ def usual_direction(name: str) -> bool | None:
     return is_high if is_high != bool(words & _LOW) else None
 
 
-def with_usual_direction(config: Config) -> Config:
+def with_usual_direction[Config: Sections](config: Config) -> Config:
     """Return a copy with the direction that the name of ``best_metric`` shows, unless it is set."""
     direction = usual_direction(config.federate.best_metric)
     return config if direction is None else fill(config, {DIRECTION: direction})
 
 
-def with_direction_of(config: Config, theirs: MetricTerms | None) -> Config:
+def with_direction_of[Config: Sections](config: Config, theirs: MetricTerms | None) -> Config:
     """Return a copy with the direction of an existing swarm, unless it is set."""
     if theirs is None or theirs.greater_is_better == config.federate.greater_is_better:
         return config

@@ -4,15 +4,13 @@ A configuration remembers which of them were given. So a value that equals the d
 a copy with other settings gets new values for the rest.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from operator import attrgetter
 from typing import Any
 
 from p2pfl_torrent.config.config_schema import ChunkSection
-from p2pfl_torrent.config.sections import Config, Origin, Sections
+from p2pfl_torrent.config.sections import Origin, Sections
 from p2pfl_torrent.core.exchange.waiting import Patience
 from p2pfl_torrent.core.model.aggregators import defaults_of
 from p2pfl_torrent.core.parsing.user_input import is_sequence
@@ -157,7 +155,7 @@ def as_given(
     return data
 
 
-def with_settings(config: Config, settings: Settings) -> Config:
+def with_settings[Config: Sections](config: Config, settings: Settings) -> Config:
     """Return a copy with other values, which are not checked."""
     for path, value in settings.items():
         name, key = path.split(".")
@@ -170,18 +168,18 @@ def proposes_rounds(config: Sections) -> bool:
     return ROUNDS in dict(config._origin.filled)
 
 
-def as_proposal(config: Config) -> Config:
+def as_proposal[Config: Sections](config: Config) -> Config:
     """Return a copy for which ``proposes_rounds`` is true."""
     filled = (*config._origin.filled, (ROUNDS, config.federate.total_round_num))
     return replace(config, _origin=replace(config._origin, filled=filled))
 
 
-def with_rounds(config: Config, rounds: int) -> Config:
+def with_rounds[Config: Sections](config: Config, rounds: int) -> Config:
     """Return a copy with the number of rounds that its swarm has settled on."""
     return with_settings(config, {ROUNDS: rounds})
 
 
-def fill(config: Config, settings: Settings) -> Config:
+def fill[Config: Sections](config: Config, settings: Settings) -> Config:
     """Return a copy with these values for the open keys that were not given."""
     origin = config._origin
     new = {path: value for path, value in settings.items() if path not in origin.given}

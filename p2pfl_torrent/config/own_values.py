@@ -3,8 +3,6 @@
 Only this site's messages use them. The terms, which other peers get, have just the hash.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 from collections import deque

@@ -1,7 +1,5 @@
 """``PeerConfig``: the validated configuration of a peer."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress

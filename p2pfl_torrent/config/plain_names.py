@@ -3,8 +3,6 @@
 They are translated where a configuration is read, so all other code knows only the long keys.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

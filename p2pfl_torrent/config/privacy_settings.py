@@ -1,7 +1,5 @@
 """Checks the keys about privacy, and derives the terms that follow from them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from p2pfl_torrent.config.sections import Sections

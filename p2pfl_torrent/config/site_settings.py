@@ -1,7 +1,5 @@
 """Checks the keys that list a swarm's sites, and gives PeerIds their names."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections import Counter

@@ -4,8 +4,6 @@ Two settings are refused together only if one needs what the other prevents, and
 reads gives a warning. A new codec, route or aggregator gets both from its class's attributes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import Enum

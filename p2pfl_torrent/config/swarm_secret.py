@@ -1,7 +1,5 @@
 """A swarm's secret as text: in an address, a key or a variable."""
 
-from __future__ import annotations
-
 import base64
 import copy
 import os

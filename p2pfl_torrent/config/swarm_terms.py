@@ -1,8 +1,7 @@
 """Derives a swarm's terms from a configuration, and the rules of an existing run from its terms."""
 
-from __future__ import annotations
-
 from dataclasses import replace
+from typing import Any
 
 import msgspec
 
@@ -49,7 +48,7 @@ def swarm_terms(config: Sections, model: ModelSpec, layout: Layout | None = None
     graphs = hash_first_graphs(
         topology, config.swarm.seed, federate.client_num, federate.total_round_num
     )
-    terms = declared_terms(config) | {
+    terms: dict[str, Any] = declared_terms(config) | {
         "model": model_term(model, with_buffers=_must_agree_on_buffers(config, layout)),
         "compared": model.compared,
         "layout": layout.digest,
@@ -118,7 +117,8 @@ def adopt_join_timeout(config: Sections, ours: Terms, theirs: Terms) -> Terms:
 
 
 def _round_terms(config: Sections) -> RoundTerms:
-    terms = declared_terms(config, "rounds") | {"written": timings_set_to_defaults(config)}
+    terms = declared_terms(config, "rounds")
+    terms["written"] = timings_set_to_defaults(config)
     if sums := secure_sum_terms(config):
         terms["min_members"] = max(terms["min_members"], sums.needed)
     if MODES[config.federate.mode].has_committees:  # which average no late or older chunks

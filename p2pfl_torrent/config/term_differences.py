@@ -1,7 +1,5 @@
 """Explains how the settings of two swarms differ, by the keys that users can change."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 

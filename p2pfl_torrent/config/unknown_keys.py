@@ -1,7 +1,5 @@
 """Finds the unknown keys of a configuration, and the known keys that they may stand for."""
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Iterator, Mapping
 from dataclasses import is_dataclass

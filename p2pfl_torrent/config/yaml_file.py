@@ -4,8 +4,6 @@ Numbers stay strings, as the type depends on the key: ``007`` can be a name or a
 ``1e-3`` is a number, although it is text in YAML 1.1.
 """
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Iterator
 from pathlib import Path

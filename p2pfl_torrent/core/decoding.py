@@ -1,17 +1,11 @@
 """Makes decoding with msgspec safe, in several threads and for data from other peers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from threading import RLock
-from typing import TypeVar
 
 import msgspec
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
-
-T = TypeVar("T")
-_Data = TypeVar("_Data")
 
 MALFORMED = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 """What decoding raises for damaged data."""
@@ -19,7 +13,7 @@ MALFORMED = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 _PREPARING = RLock()
 
 
-def prepared(kind: T) -> T:
+def prepared[T](kind: T) -> T:
     """Return a type that msgspec may now decode or convert into, in any thread.
 
     msgspec analyses a class at its first use, and stores the result in the class before it is
@@ -31,7 +25,7 @@ def prepared(kind: T) -> T:
     return kind
 
 
-def decode_remote(decode: Callable[[_Data], T], data: _Data, what: str) -> T:
+def decode_remote[Data, T](decode: Callable[[Data], T], data: Data, what: str) -> T:
     """Decode data from another peer; RemoteProtocolError, naming ``what``, if it is malformed."""
     try:
         return decode(data)

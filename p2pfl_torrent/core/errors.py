@@ -1,7 +1,5 @@
 """The errors of this library, sorted by who caused them."""
 
-from __future__ import annotations
-
 import re
 
 from p2pfl_torrent.wording import escape_controls

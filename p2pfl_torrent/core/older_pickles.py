@@ -1,15 +1,11 @@
 """Lets objects that an earlier release has pickled load into classes with further fields."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import MISSING, fields
-from typing import Any, TypeVar
-
-_Class = TypeVar("_Class", bound=type)
+from typing import Any
 
 
-def loads_older_pickles(cls: _Class) -> _Class:
+def loads_older_pickles[Class: type](cls: Class) -> Class:
     """Give the fields that a pickle lacks their defaults. Apply it above ``dataclass``.
 
     A frozen class with slots is pickled as a list of values, so new fields must come last.

@@ -1,7 +1,5 @@
 """A snapshot of a peer's state, for views and metrics."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 

@@ -1,7 +1,5 @@
 """Peer ids and signatures, as the core uses them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import NewType
 

@@ -3,8 +3,6 @@
 An account comes from one site's report, from the signed record, or from ``combine``.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace

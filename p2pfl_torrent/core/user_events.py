@@ -3,8 +3,6 @@
 The logs, the metrics and all views of a run are made from events, round reports and statistics.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

@@ -4,8 +4,6 @@ The kernel needs 0.65 ms to clear a mebibyte, which SHA-256 hashes in 0.6 ms and
 ms (measured on two machines).
 """
 
-from __future__ import annotations
-
 MIN_BUFFER = 64 << 10  # bytes; the allocator reuses smaller buffers itself
 MAX_POOL_BYTES = 8 << 20  # bytes in total: the five pieces of up to 1.2 MB that a peer sends at a
 # time

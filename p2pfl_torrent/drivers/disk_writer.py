@@ -1,10 +1,7 @@
 """Writes updates to the store. While the disk is full, the data waits in memory."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection
 from functools import partial
-from typing import TypeVar
 
 import trio
 from msgspec.structs import replace
@@ -15,8 +12,6 @@ from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.drivers.interfaces import UpdateStore
 
 RETRY_INTERVAL = 1.0  # seconds between attempts to write to a full disk
-
-T = TypeVar("T")
 
 
 class DiskWriter:
@@ -85,7 +80,7 @@ class DiskWriter:
         while not self.has_space:
             await self._state_changed.wait()
 
-    async def retry(self, step: Callable[[], Awaitable[T]]) -> T:
+    async def retry[T](self, step: Callable[[], Awaitable[T]]) -> T:
         """Run a step that writes to the disk, and repeat it as long as the disk is full."""
         is_retrying = False
         try:
@@ -100,7 +95,7 @@ class DiskWriter:
         finally:
             self._num_retries -= is_retrying
 
-    async def run_in_thread(self, step: Callable[..., T], *args: object) -> T:
+    async def run_in_thread[T](self, step: Callable[..., T], *args: object) -> T:
         """Like ``retry``, for a step that blocks: runs it in a thread."""
         return await self.retry(partial(trio.to_thread.run_sync, step, *args))
 

@@ -1,7 +1,5 @@
 """Keeps a stream open to each neighbour, and connects again when it breaks."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass

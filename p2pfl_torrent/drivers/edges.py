@@ -1,7 +1,5 @@
 """The state of one edge: its two streams, the messages waiting to be sent, and its traffic."""
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass, field
 

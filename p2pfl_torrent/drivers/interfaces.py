@@ -1,7 +1,5 @@
 """The interfaces that this package needs from other packages, as structural types."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Protocol
 

@@ -4,8 +4,6 @@ The node that owns the driver reports what it receives on the chunk streams, and
 from the roster. No method fails because of data from another peer, unless its docstring says so.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence, Set
 from typing import Protocol
 

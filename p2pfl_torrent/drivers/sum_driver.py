@@ -1,10 +1,8 @@
 """Runs a ``SumMachine`` with trio: it draws secrets, sends requests, and waits for results."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -17,8 +15,6 @@ from p2pfl_torrent.core.secure_sums.sum_messages import DealRequest, SumRequest,
 from p2pfl_torrent.drivers.interfaces import EdgeClosedError
 
 ROSTER_INTERVAL = 0.1  # seconds between two looks at the live members, while something waits
-
-_T = TypeVar("_T")
 
 
 class SumDriver:
@@ -72,9 +68,9 @@ class SumDriver:
                 if interval.cancelled_caught:
                     self._notify()
 
-    async def compute(self, function: Callable[[], _T]) -> _T:
+    async def compute[T](self, function: Callable[[], T]) -> T:
         """Run a function in a worker thread."""
-        result: _T = await trio.to_thread.run_sync(self._calculate, function)
+        result: T = await trio.to_thread.run_sync(self._calculate, function)
         return result
 
     def _notify(self) -> None:

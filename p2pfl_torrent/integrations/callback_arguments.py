@@ -1,7 +1,5 @@
 """Checks the arguments of a trainer's callback, and plans its peer from them."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Words the peer's advice for programs that do not call ``exchange`` themselves."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from p2pfl_torrent.core.program.advice import FOR_ROUNDS, Advice

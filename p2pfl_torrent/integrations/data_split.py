@@ -1,7 +1,5 @@
 """Gives a site its part of a data set, for experiments in which all sites load the same one."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sized
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """Decides when a loop or a trainer exchanges the model, and where it resumes."""
 
-from __future__ import annotations
-
 import atexit
 import math
 import os

@@ -1,7 +1,5 @@
 """Runs an unchanged ClientApp of Flower as a site, in place of a ServerApp with FedAvg."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Mapping
 from functools import cache, partial

@@ -1,7 +1,5 @@
 """Brings the reports of a trainer's worker process back to the program that has started it."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import tempfile

@@ -1,7 +1,5 @@
 """A callback for the ``Trainer`` of Hugging Face's transformers."""
 
-from __future__ import annotations
-
 import math
 import os
 from functools import partial

@@ -1,7 +1,5 @@
 """Keeps the validations and checkpoints of Hugging Face's trainer in place after short rounds."""
 
-from __future__ import annotations
-
 import math
 
 from transformers import TrainerControl, TrainerState, TrainingArguments

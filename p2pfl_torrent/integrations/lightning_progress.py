@@ -1,7 +1,5 @@
 """Advances Lightning's counters and schedulers past skipped batches. It has no method for that."""
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Reads the losses that Hugging Face's trainer logs, and keeps skipped steps out of them."""
 
-from __future__ import annotations
-
 import inspect
 from typing import Any
 

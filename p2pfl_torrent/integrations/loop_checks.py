@@ -3,8 +3,6 @@
 It may validate the site's own training in place of the swarm's model, or overlook a short round.
 """
 
-from __future__ import annotations
-
 from p2pfl_torrent.learning.state import Module
 
 # These compute nothing. Keras keeps its weights in them, and calls eval() after each epoch.

@@ -1,7 +1,5 @@
 """Follows where a loop validates and saves, for the schedule that ends its rounds there."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from p2pfl_torrent.core.program.pauses import Forecast, Stops, guess_epoch

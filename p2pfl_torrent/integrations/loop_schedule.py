@@ -1,7 +1,5 @@
 """The schedule of a loop that, unlike a trainer, cannot be stopped and does not report its end."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial

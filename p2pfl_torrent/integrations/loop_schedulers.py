@@ -1,7 +1,5 @@
 """Advances the learning rate schedulers of a plain loop past the steps that its site skips."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from typing import Any

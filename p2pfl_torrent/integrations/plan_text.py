@@ -1,7 +1,5 @@
 """The lines in which a schedule shows its plan when the training begins."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 from p2pfl_torrent.config import PeerConfig

@@ -1,7 +1,5 @@
 """Finds out in an exit handler why the program has ended."""
 
-from __future__ import annotations
-
 import dis
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Finds the copy of its model with which a trainer compares it, as DPO and GRPO do."""
 
-from __future__ import annotations
-
 import inspect
 
 from p2pfl_torrent.learning.state import Module, has_same_weights

@@ -1,7 +1,5 @@
 """Chooses the number of rounds for a training of known length, and checks that the two fit."""
 
-from __future__ import annotations
-
 import math
 
 from p2pfl_torrent.config import OVERRIDES_VARIABLE

@@ -1,7 +1,5 @@
 """Finds out how many samples a data loader trains on."""
 
-from __future__ import annotations
-
 from collections.abc import Sized
 from dataclasses import dataclass
 from typing import Any
@@ -92,5 +90,5 @@ def _is_a(value: object, name: str) -> bool:
 def _length(value: object) -> int | None:
     try:
         return len(value) if isinstance(value, Sized) else None
-    except (TypeError, NotImplementedError):  # a wrapper of a stream
+    except TypeError, NotImplementedError:  # a wrapper of a stream
         return None

@@ -1,7 +1,5 @@
 """Notices SIGTERM in a program whose handler does not end it, but asks its trainer to stop."""
 
-from __future__ import annotations
-
 import signal
 import threading
 from collections.abc import Callable

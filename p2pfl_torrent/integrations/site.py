@@ -1,7 +1,5 @@
 """`attach`: federates a training loop that the program already has."""
 
-from __future__ import annotations
-
 import math
 import os
 import sys
@@ -288,7 +286,7 @@ class Site:
         try:
             if loss is not None:
                 self._loss.add(loss)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise UpdateError(
                 f"The loss is {quoted(loss)}: give site.step a number, a tensor or nothing."
             ) from None

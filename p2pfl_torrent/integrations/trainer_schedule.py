@@ -1,7 +1,5 @@
 """Adds to the schedule what a trainer reports and a loop does not: its length, scores and end."""
 
-from __future__ import annotations
-
 import copy
 import math
 import signal

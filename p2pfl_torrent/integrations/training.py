@@ -1,7 +1,5 @@
 """What a loop or a trainer tells its schedule, and whether a peer can serve such a training."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Compares how often a trainer validates with how often the swarm shares a validation."""
 
-from __future__ import annotations
-
 from p2pfl_torrent.config.config_schema import FederateSection
 from p2pfl_torrent.core.program.step_plan import StepPlan
 from p2pfl_torrent.wording import joined

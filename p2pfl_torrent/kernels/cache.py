@@ -4,8 +4,6 @@ The file is beside the package's bytecode or, if that is read-only, in the user'
 It is ignored if more users can change it than this module. It begins with a hash of the rest.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable

@@ -4,14 +4,13 @@ It runs the code first, so that code which crashes or computes wrong bits never 
 ends early when its standard input is closed.
 """
 
-from __future__ import annotations
-
 import inspect
 import os
 import signal
 import sys
 import threading
 import traceback
+from annotationlib import Format, get_annotations
 from typing import Any
 
 import msgspec
@@ -51,7 +50,7 @@ def compile_loops() -> bytes:
     signatures = {}
 
     def compile_loop(name: str, loop: Any, known: dict[str, Any]) -> None:
-        *arguments, result = (known[each] for each in loop.__annotations__.values())
+        *arguments, result = (known[each] for each in _type_names(loop))
         compiled = cfunc(result(*arguments), error_model="numpy")(loop)
         modules.append(llvm.parse_assembly(compiled.inspect_llvm()))
         signatures[name] = Signature(compiled.native_name, [*map(str, arguments)], str(result))
@@ -63,7 +62,7 @@ def compile_loops() -> bytes:
         if function.__module__ == source.__name__ and not name.startswith("_")
     }
     for name, loop in sorted(by_name.items()):
-        if set(loop.__annotations__.values()) <= by_annotation.keys():
+        if set(_type_names(loop)) <= by_annotation.keys():
             compile_loop(name, loop, by_annotation)
             continue
         for dtype, element in stored_as.items():
@@ -113,3 +112,8 @@ def main() -> None:
 
 if __name__ == "__main__":
     main()
+
+
+def _type_names(loop: Any) -> list[str]:
+    """Return the annotations of a loop's arguments and result, as they are written."""
+    return list(get_annotations(loop, format=Format.STRING).values())

@@ -1,7 +1,5 @@
 """Loads the compiled kernels, and has them compiled first if the cache lacks them."""
 
-from __future__ import annotations
-
 import atexit
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The compiled loops as bytes, and as functions of this process."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

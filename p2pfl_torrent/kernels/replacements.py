@@ -1,7 +1,5 @@
 """Replaces each kernel by calls of compiled loops, and checks that the arrays fit them."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from itertools import pairwise

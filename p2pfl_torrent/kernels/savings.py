@@ -1,7 +1,5 @@
 """Finds out whether the compiled kernels would shorten the run of a site that lacks them."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

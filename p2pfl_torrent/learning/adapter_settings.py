@@ -1,7 +1,5 @@
 """Reads the settings of a model's PEFT adapters, without importing PEFT."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Iterator
 from typing import Any

@@ -4,8 +4,6 @@ Modules are recognised by their class names, so that blocks of other libraries (
 GPT2Attention, LlamaAttention) are found as well as torch's own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from torch import nn

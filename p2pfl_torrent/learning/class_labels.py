@@ -1,7 +1,5 @@
 """Finds the names of the classes that a model or a data set carries with it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any
 

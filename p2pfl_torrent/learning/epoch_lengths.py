@@ -1,7 +1,5 @@
 """Finds the length of an epoch in the first step."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Observes forward passes, without becoming part of a saved or a compiled model."""
 
-from __future__ import annotations
-
 import sys
 import warnings
 from collections.abc import Callable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Notices forward passes, which show that a program works although it makes no call of a peer."""
 
-from __future__ import annotations
-
 import functools
 import threading
 from collections.abc import Callable

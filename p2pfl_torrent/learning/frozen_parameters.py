@@ -1,7 +1,5 @@
 """Finds the frozen part of a model, and describes it so that peers can compare theirs."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -14,8 +14,6 @@ The hook reads true gradients, also where a loss scaler leaves the unscaling to 
 callback may read scaled ones, which does not change the ranks of snip and fisher.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import prod

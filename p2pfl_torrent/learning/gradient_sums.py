@@ -5,8 +5,6 @@ parameter is summed without copying it, and all later steps handle the sums of a
 call.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
@@ -93,7 +91,7 @@ def widest_float(device: torch.device) -> torch.dtype:
     """Return float64, or float32 if a device lacks it."""
     try:
         return torch.zeros(1, dtype=torch.float64, device=device).dtype
-    except (TypeError, RuntimeError):  # Apple's GPUs and some of Intel's lack it
+    except TypeError, RuntimeError:  # Apple's GPUs and some of Intel's lack it
         return torch.float32
 
 

@@ -1,7 +1,5 @@
 """Computes a checksum of the samples that a model is scored on, to compare sites' test data."""
 
-from __future__ import annotations
-
 import hashlib
 import sys
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ changes no weight's meaning, so sites may differ in these. Only attributes that 
 versions of torch have are read.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import hashlib

@@ -1,8 +1,5 @@
 """Advances a learning rate schedule past steps that were not trained."""
 
-from __future__ import annotations
-
-import inspect
 import math
 import warnings
 from collections.abc import Callable
@@ -12,17 +9,19 @@ from typing import Any
 from torch import Tensor
 from torch.optim.lr_scheduler import LRScheduler, OneCycleLR
 
+from p2pfl_torrent.system.signatures import signature_of
+
 
 def follows_metric(scheduler: Any) -> bool:
     """Whether a scheduler's ``step`` takes a metric, as that of ``ReduceLROnPlateau`` does."""
-    return scheduler is not None and "metrics" in inspect.signature(scheduler.step).parameters
+    return scheduler is not None and "metrics" in signature_of(scheduler.step).parameters
 
 
 def needs_argument(scheduler: Any) -> bool:
     """Whether a scheduler's ``step`` needs an argument, so that only the program can call it."""
     return follows_metric(scheduler) or any(
         each.default is each.empty and each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD)
-        for each in inspect.signature(scheduler.step).parameters.values()
+        for each in signature_of(scheduler.step).parameters.values()
     )
 
 

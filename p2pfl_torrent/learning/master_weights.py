@@ -1,7 +1,5 @@
 """Writes an average into an optimizer's master weights, which would otherwise undo it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any
 

@@ -1,9 +1,6 @@
 """Runs the user's ``evaluate`` so that the training goes on as it would without it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import TypeVar
 
 import torch
 from torch import nn
@@ -11,10 +8,8 @@ from torch import nn
 from p2pfl_torrent.learning.norm_layers import local_tensors
 from p2pfl_torrent.learning.tensor_bytes import has_values
 
-T = TypeVar("T")
 
-
-def measure(evaluate: Callable[[nn.Module], T], model: nn.Module) -> T:
+def measure[T](evaluate: Callable[[nn.Module], T], model: nn.Module) -> T:
     """Return ``evaluate(model)``, and undo its side effects.
 
     These are restored: each module's mode, the running statistics of norm layers, torch's random

@@ -1,7 +1,5 @@
 """Finds the moving averages that a program keeps beside its model."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Collection
 from typing import Any

@@ -1,7 +1,5 @@
 """Norm layers in federated averaging: what is exchanged, and how statistics are recomputed."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext

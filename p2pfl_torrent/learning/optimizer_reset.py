@@ -1,7 +1,5 @@
 """Resets optimizers, without freeing memory on which a CUDA graph may replay their steps."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import torch

@@ -1,11 +1,9 @@
 """Finds the user's optimizers, and reads their state and the gradients that a step will use."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import torch
 from torch import optim
@@ -17,7 +15,6 @@ from p2pfl_torrent.learning.wrappers import unwrap_optimizer
 Optimizers = optim.Optimizer | Sequence[optim.Optimizer]
 """One optimizer, or all of a model that has several."""
 
-_T = TypeVar("_T")
 
 OWN_RATE_CLASSES = re.compile("Prodigy|DAdapt|DoW?G|COCOB|Mechanic|Momo")
 OWN_RATE_OPTIONS = {"d0", "growth_rate", "reps_rel"}  # of Prodigy, D-Adaptation and DoG
@@ -85,11 +82,11 @@ def has_state(optimizer: object) -> bool:
     return isinstance(getattr(optimizer, "state", None), MutableMapping)
 
 
-def uncompiled(hook: Callable[..., _T]) -> Callable[..., _T]:
+def uncompiled[T](hook: Callable[..., T]) -> Callable[..., T]:
     """Return a hook that ``torch.compile`` leaves out of a compiled step."""
     if "torch._dynamo" not in sys.modules:  # then nothing is compiled, and importing is slow
         return hook
-    return cast("Callable[..., _T]", torch.compiler.disable(hook))  # type: ignore[no-untyped-call]
+    return cast("Callable[..., T]", torch.compiler.disable(hook))  # type: ignore[no-untyped-call]
 
 
 def records_cuda_graph() -> bool:

@@ -3,8 +3,6 @@
 Nothing of this becomes part of a saved, copied or compiled model.
 """
 
-from __future__ import annotations
-
 import inspect
 import linecache
 import re

@@ -1,7 +1,5 @@
 """Observes how a program trains its model. The checks of a program only read these facts."""
 
-from __future__ import annotations
-
 import gc
 import sys
 import threading

@@ -1,7 +1,5 @@
 """FedProx's penalty on the distance between the trained weights and the start of the round."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import torch

@@ -1,7 +1,5 @@
 """Averages the losses of a round's batches, without waiting for the device in each of them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import torch

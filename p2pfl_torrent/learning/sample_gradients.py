@@ -1,7 +1,5 @@
 """Computes gradients of given samples, apart from the user's training."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 

@@ -6,8 +6,6 @@ adds to the state_dict is only compared. Names are those of the state_dict witho
 ``torch.compile`` and ``nn.DataParallel``.
 """
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from fnmatch import fnmatchcase

@@ -4,16 +4,11 @@ The setting makes a processor round the smallest numbers to zero, so a member wo
 averages than the rest. It belongs to a thread, and on Linux new threads inherit it.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TypeVar
 
 from p2pfl_torrent.core.round.arithmetic_check import flushes_to_zero
-
-T = TypeVar("T")
 
 
 class _ThreadState(threading.local):
@@ -39,7 +34,7 @@ def keeping_subnormals() -> Iterator[None]:
             _set_flushing(True)
 
 
-def call_with_subnormals(function: Callable[[], T]) -> T:
+def call_with_subnormals[T](function: Callable[[], T]) -> T:
     """Call a function in ``keeping_subnormals``.
 
     trio's worker threads need this, because the user's program may have trained in them.

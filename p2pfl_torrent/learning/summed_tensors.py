@@ -1,7 +1,5 @@
 """Converts the tensors that a program passes to ``sum`` to arrays, and their sums back."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy.typing as npt

@@ -1,7 +1,5 @@
 """Reads the bytes of any tensor, also of a quantised, sharded or offloaded one, and sums them."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
@@ -102,7 +100,8 @@ def _row_sums(rows: torch.Tensor) -> bytes:
 
 @cache
 def _factors() -> np.ndarray[Any, np.dtype[np.int64]]:
-    return np.frombuffer(hashlib.shake_128(b"factors").digest(8 * ROW), "<i8") | 1
+    factors = np.frombuffer(hashlib.shake_128(b"factors").digest(8 * ROW), "<i8")
+    return (factors | 1).astype(np.int64)
 
 
 class OffloadedTensors:

@@ -1,7 +1,5 @@
 """Tells apart tensors that lie in one storage, as the weights of cuDNN's recurrent layers do."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 
@@ -30,7 +28,7 @@ def _place(tensor: torch.Tensor) -> tuple[object, range]:
         steps = zip(tensor.shape, tensor.stride(), strict=True)
         length = 1 + sum(max(0, side - 1) * stride for side, stride in steps)
         begin = int(tensor.storage_offset()) * tensor.element_size()
-    except (RuntimeError, ValueError):  # sharded, sparse, or without a shape yet
+    except RuntimeError, ValueError:  # sharded, sparse, or without a shape yet
         return id(tensor), range(1)
     if not address:
         return (None if tensor.numel() == 0 else id(tensor)), range(1)

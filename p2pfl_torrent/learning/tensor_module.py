@@ -1,7 +1,5 @@
 """Wraps loose tensors in a module, so that a peer can exchange them."""
 
-from __future__ import annotations
-
 import torch
 
 Tensors = dict[str, torch.Tensor]

@@ -1,7 +1,5 @@
 """Writes learning curves for TensorBoard from a peer's events."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Finds out which torch is installed, and how much GPU memory it has reserved."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import dataclass
 

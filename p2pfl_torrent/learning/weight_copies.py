@@ -1,7 +1,5 @@
 """Finds an optimizer's copies of the weights, which would undo an average."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Sequence
 from typing import Any

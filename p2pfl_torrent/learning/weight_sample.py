@@ -1,7 +1,5 @@
 """Keeps a few of a model's values, to notice later that other weights were loaded or trained."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Collection, Iterable
 from typing import Any

@@ -7,18 +7,14 @@ several accelerators can train with peers that do not. Opacus adds ``_module.``,
 were started with it have in their names.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from fnmatch import fnmatchcase
-from typing import TypeVar
 
 from torch import nn
 
 OPACUS_PREFIX = "_module."
 CHECKPOINTED = "_checkpoint_wrapped_module"  # the module in torch's checkpoint or offload wrapper
 
-_T = TypeVar("_T")
 
 # By class name, because importing torch's OptimizedModule takes long.
 _WRAPPERS = {
@@ -102,7 +98,7 @@ def real_parameters(model: nn.Module) -> dict[str, tuple[str, nn.Parameter]]:
     }
 
 
-def unwrap_optimizer(optimizer: _T) -> _T:
+def unwrap_optimizer[T](optimizer: T) -> T:
     """Return the optimizer inside the wrappers of Opacus and Accelerate, which take no hooks."""
     for attribute in ("original_optimizer", "optimizer"):
         if (inner := getattr(optimizer, attribute, None)) is not None:

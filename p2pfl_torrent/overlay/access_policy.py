@@ -1,7 +1,5 @@
 """Decides which peers may open streams with a host."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 

@@ -1,7 +1,5 @@
 """Reads and orders the addresses of peers (docs/specs/reachability.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from ipaddress import (
@@ -45,7 +43,7 @@ def ip_of(address: str) -> IpAddress | None:
     parts = address.split("/", 3)
     try:
         return ip_address(parts[2]) if parts[1] in ("ip4", "ip6") else None
-    except (IndexError, ValueError):
+    except IndexError, ValueError:
         return None
 
 

@@ -1,7 +1,5 @@
 """Lets periodic checks rest while nothing happens. To wake a process costs more than a check."""
 
-from __future__ import annotations
-
 import math
 
 import trio

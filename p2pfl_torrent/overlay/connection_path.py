@@ -1,7 +1,5 @@
 """Describes the way that a connection takes to the other peer."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 

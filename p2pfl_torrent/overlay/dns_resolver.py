@@ -4,8 +4,6 @@ py-libp2p creates a DNS resolver when it is imported, and another one for every 
 refuses to create one if ``/etc/resolv.conf`` is missing or names no server.
 """
 
-from __future__ import annotations
-
 from functools import cached_property
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Answers identify, the protocol by which a libp2p peer describes itself to others."""
 
-from __future__ import annotations
-
 from libp2p.abc import IHost, INetStream
 from libp2p.identity.identify.identify import _mk_identify_protobuf, _remote_address_to_multiaddr
 from libp2p.utils import encode_varint_prefixed

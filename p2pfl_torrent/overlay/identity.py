@@ -4,8 +4,6 @@ The key file has the format of py-libp2p's ``save_identity``: the protobuf ``Pri
 libp2p peer-id specification, with the 32-byte seed as its data (36 bytes in all).
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import os
@@ -174,7 +172,7 @@ def is_signed_by(peer_id: str, message: bytes, signature: bytes) -> bool:
         return False
     try:
         key.verify(message, signature)
-    except (CryptoError, ValueError, TypeError):  # a wrong signature, a wrong length, or not bytes
+    except CryptoError, ValueError, TypeError:  # a wrong signature, a wrong length, or not bytes
         return False
     return True
 

@@ -5,8 +5,6 @@ sequence. It also calls functions such as ``logging.debug()``, which install a l
 program's own call of ``logging.basicConfig`` would then have no effect.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 

@@ -1,12 +1,9 @@
 """Reads and writes the protobuf messages of libp2p's own protocols, each preceded by its length."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
 from itertools import islice
-from typing import TypeVar
 
 from google.protobuf.message import DecodeError, Message
 from libp2p.utils import encode_varint_prefixed
@@ -22,14 +19,12 @@ MESSAGE_TIMEOUT = 15.0  # seconds for a message to arrive or be sent
 
 _PLAIN_ADDRESS = re.compile(r"(/[A-Za-z0-9._:-]+)+")
 
-M = TypeVar("M", bound=Message)
-
 
 class MalformedMessageError(StreamBroken):
     """The other peer sent something that is not a message of the stream's protocol."""
 
 
-def decode_message(data: bytes, kind: type[M]) -> M:
+def decode_message[M: Message](data: bytes, kind: type[M]) -> M:
     """Decode a message without its length; MalformedMessageError if it is none."""
     try:
         return kind.FromString(data)
@@ -48,7 +43,7 @@ async def read_length(read: Callable[[int], Awaitable[bytes | bytearray]], most:
     return None
 
 
-async def read_message(stream: Stream, kind: type[M], max_size: int = MAX_MESSAGE) -> M:
+async def read_message[M: Message](stream: Stream, kind: type[M], max_size: int = MAX_MESSAGE) -> M:
     """Read one message, and no byte beyond it.
 
     Raises:

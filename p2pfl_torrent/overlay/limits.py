@@ -1,7 +1,5 @@
 """Limits on what one peer, one address and all peers together may use of a host."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ Peers have Ed25519 keys, so they need coincurve only to read another node's secp
 never use libp2p's module for UPnP.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader

@@ -1,7 +1,5 @@
 """Converts PeerIds to py-libp2p's objects."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 from libp2p.peer.id import ID

@@ -7,8 +7,6 @@ A swarm is filed by its name and by whom it admits: the authority that its secre
 or its authorities. So a stranger can use the same name, and cannot occupy it.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import dataclass

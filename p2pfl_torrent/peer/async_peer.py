@@ -1,7 +1,5 @@
 """`AsyncPeer`: a peer in a trio program."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import AsyncExitStack
 from functools import partial
@@ -95,7 +93,7 @@ class AsyncPeer(BasePeer):
             self._feed.warnings.issue()
         return result
 
-    async def rounds(self) -> AsyncGenerator[int, None]:
+    async def rounds(self) -> AsyncGenerator[int]:
         """Yield the number of each round to train; call ``exchange`` once for each."""
         for round in self._member.rounds():
             yield round

@@ -1,7 +1,5 @@
 """What `Peer` and `AsyncPeer` share: it moves weights between the model and the swarm."""
 
-from __future__ import annotations
-
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping

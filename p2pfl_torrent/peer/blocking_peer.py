@@ -1,7 +1,5 @@
 """`Peer`: a peer in an ordinary, blocking training program."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager

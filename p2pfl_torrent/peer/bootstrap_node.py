@@ -1,7 +1,5 @@
 """A bootstrap node that is a member of no swarm: it helps peers to find and reach each other."""
 
-from __future__ import annotations
-
 import logging
 import re
 import signal
@@ -181,7 +179,7 @@ class BootstrapAdmission:
     async def _send(self, peer: PeerId, revocation: Revoked) -> None:
         try:
             await send_admission_request(self._host, peer, revocation)
-        except (EdgeClosedError, RemoteProtocolError):
+        except EdgeClosedError, RemoteProtocolError:
             pass  # disconnected, or not in that swarm; members pass the revocation on as well
 
 

@@ -1,7 +1,5 @@
 """Finds the place in the user's program that calls ``Peer.sum``, which tells its sums apart."""
 
-from __future__ import annotations
-
 import hashlib
 import inspect
 from collections.abc import Iterator

@@ -1,9 +1,6 @@
 """`join`: the short way to make a peer, which prints its address and its progress."""
 
-from __future__ import annotations
-
 import difflib
-import inspect
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -27,6 +24,7 @@ from p2pfl_torrent.peer.model.local_model import Evaluate
 from p2pfl_torrent.peer.node.local_peer import AddressPrinter
 from p2pfl_torrent.peer.outputs.error_output import print_errors_briefly
 from p2pfl_torrent.peer.ranks.distributed_peer import DistributedPeer
+from p2pfl_torrent.system.signatures import signature_of
 
 USUAL_ARGUMENTS = ("address", "listen", "peers", "rounds")
 """Messages advise these arguments to a program without ``config=``, even if it passes none."""
@@ -149,15 +147,15 @@ def plan_peer(
             "config=."
         )
     kind = DistributedPeer if count_ranks() > 1 else Peer
-    known = inspect.signature(kind).parameters
-    if unusable := options.keys() & inspect.signature(Peer).parameters.keys() - known.keys():
+    known = signature_of(kind).parameters
+    if unusable := options.keys() & signature_of(Peer).parameters.keys() - known.keys():
         raise ConfigError(f"{min(unusable)}= does not work with several ranks: leave it out.")
     given = {name: options.pop(name) for name in PLAIN_NAMES if name in options}
     if address:
         given["address"] = address
     keys = {name: options.pop(name) for name in list(options) if name not in known}
     if unknown := [name for name in keys if "__" not in name and "." not in name]:
-        advice = _suggestion(unknown[0], function, [*known, *inspect.signature(caller).parameters])
+        advice = _suggestion(unknown[0], function, [*known, *signature_of(caller).parameters])
         raise ConfigError(f"{function} takes no {unknown[0]}=; {advice}")
     advised = [] if config else [n for n in USUAL_ARGUMENTS if PLAIN_NAMES[n] not in dotted(keys)]
     arguments = {

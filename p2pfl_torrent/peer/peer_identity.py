@@ -1,7 +1,5 @@
 """Finds out a peer's id from its state directory, before the peer runs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from p2pfl_torrent.core.peers import PeerId

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import replace
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING
 
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
@@ -48,7 +48,7 @@ def open_status_line() -> AbstractContextManager[StatusLine]:
 
 def _utc_time(seconds: int) -> str:
     """Format a Unix time. On Windows, ``fromtimestamp`` would fail for far dates."""
-    when = datetime(1970, 1, 1, tzinfo=timezone.utc) + timedelta(seconds=seconds)
+    when = datetime(1970, 1, 1, tzinfo=UTC) + timedelta(seconds=seconds)
     return f"{when:%Y-%m-%d %H:%M:%S} UTC"
 
 

@@ -1,7 +1,5 @@
 """Finds and keeps the training that a site has done in a round before a restart."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path

@@ -1,11 +1,9 @@
 """What the schedules of `attach` and the callbacks need from a peer to resume a training."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from p2pfl_torrent.core.program.resumption import KeptTraining
 from p2pfl_torrent.core.program.step_plan import PlanHistory
@@ -14,8 +12,6 @@ from p2pfl_torrent.peer.restart import CheckpointRound
 from p2pfl_torrent.peer.site_parts import SiteCall, SiteParts, ask_first_rank, call_directly
 from p2pfl_torrent.store import StoreError
 from p2pfl_torrent.store.restart_files import load_plans, save_plans
-
-T = TypeVar("T")
 
 
 class RestartLink:
@@ -83,5 +79,5 @@ class RestartLink:
         parts = self._parts
         return None if parts is None else parts.runner.state_dir
 
-    def _ask(self, function: Callable[[SiteParts], T], kind: Any) -> T:
+    def _ask[T](self, function: Callable[[SiteParts], T], kind: Any) -> T:
         return ask_first_rank(self._parts, self._call, "attach", function, kind)

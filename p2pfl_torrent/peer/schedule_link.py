@@ -1,10 +1,8 @@
 """What the schedules of `attach` and the callbacks need from a peer beyond its public methods."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from p2pfl_torrent.core.errors import PeerStoppedError
 from p2pfl_torrent.core.lifecycle.ending import Ending
@@ -19,8 +17,6 @@ from p2pfl_torrent.peer.model.same_values import meanings
 from p2pfl_torrent.peer.outputs.replaced_model import ReplacementWatch
 from p2pfl_torrent.peer.outputs.user_warnings import UserWarnings
 from p2pfl_torrent.peer.site_parts import SiteCall, SiteParts, ask_first_rank, call_directly
-
-T = TypeVar("T")
 
 
 class ScheduleLink:
@@ -147,7 +143,7 @@ class ScheduleLink:
         """Whether an optimizer of the model has taken a step in this round, at rank 0."""
         return self._parts is not None and self._parts.model.has_trained
 
-    def at_first_rank(self, function: Callable[[], T], kind: Any) -> T:
+    def at_first_rank[T](self, function: Callable[[], T], kind: Any) -> T:
         """Return at every rank what a function returns at rank 0; ``kind`` is its type."""
         return self._ask("step", lambda _: function(), kind)
 
@@ -202,5 +198,5 @@ class ScheduleLink:
 
         return self._ask("attach", choose, bool)
 
-    def _ask(self, name: str, function: Callable[[SiteParts], T], kind: Any) -> T:
+    def _ask[T](self, name: str, function: Callable[[SiteParts], T], kind: Any) -> T:
         return ask_first_rank(self._parts, self._call, name, function, kind)

@@ -1,10 +1,8 @@
 """The parts of a site's peer, and how every rank of the site gets an answer from them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from p2pfl_torrent.peer.member.swarm_member import SwarmMember
 from p2pfl_torrent.peer.model.local_model import LocalModel
@@ -13,8 +11,6 @@ from p2pfl_torrent.peer.node.event_feed import EventFeed
 from p2pfl_torrent.peer.peer_runner import PeerRunner
 from p2pfl_torrent.peer.progress_output import ProgressOutput
 from p2pfl_torrent.peer.restart import Restart
-
-T = TypeVar("T")
 
 SiteCall = Callable[[str, Callable[[], Any], Any], Any]
 """Runs a function at rank 0 and returns its result at every rank, as ``SiteRanks.call``."""
@@ -42,7 +38,7 @@ def call_directly(name: str, function: Callable[[], Any], kind: Any) -> Any:
     return function()
 
 
-def ask_first_rank(
+def ask_first_rank[T](
     parts: SiteParts | None,
     call: SiteCall,
     name: str,

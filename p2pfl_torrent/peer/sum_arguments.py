@@ -1,7 +1,5 @@
 """Checks and copies the arguments of ``Peer.sum``, and gives the sums their types again."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Mapping, Sequence
@@ -101,7 +99,7 @@ def count_numbers(value: Any) -> int:
             count, value = count * len(value), next(iter(value), 0)
     try:
         return count * int(math.prod(value.shape))
-    except (AttributeError, RuntimeError, TypeError, ValueError):
+    except AttributeError, RuntimeError, TypeError, ValueError:
         return count  # a number, or something that `to_array` refuses
 
 
@@ -120,7 +118,7 @@ def to_array(name: str, value: Any) -> npt.NDArray[Any]:
             return array
     except SumError:
         raise
-    except (RuntimeError, TypeError, ValueError):
+    except RuntimeError, TypeError, ValueError:
         pass  # such as a ragged list, or a tensor without data
     raise SumError(
         f"{quoted(name)} is {quoted(value)}, which cannot be summed: pass a real number, a numpy "

@@ -5,8 +5,6 @@ stream carries one request and its response. Each message has the sender's wire 
 this module adds and checks.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Protocol
 
 import msgspec

@@ -1,7 +1,5 @@
 """The chunk exchange protocol on a libp2p stream: only framing, no decisions (docs/specs)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from p2pfl_torrent.core.errors import RemoteProtocolError

@@ -1,11 +1,8 @@
 """Sends and receives the messages of all request protocols, each preceded by its length."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TypeVar
 
 import msgspec
 
@@ -14,8 +11,6 @@ from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.drivers.interfaces import ByteStream
 
 LENGTH = struct.Struct("!I")
-
-_T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,9 +55,9 @@ class Framing:
         """Encode a message as MessagePack, and send it."""
         await self.write(stream, msgspec.msgpack.encode(message))
 
-    async def receive(
-        self, stream: ByteStream, decode: Callable[[bytes], _T], timeout: float | None = None
-    ) -> _T:
+    async def receive[T](
+        self, stream: ByteStream, decode: Callable[[bytes], T], timeout: float | None = None
+    ) -> T:
         """Receive and decode a message that begins within ``timeout``, by default ``seconds``."""
         body = await self.read(stream, self.seconds if timeout is None else timeout)
         try:

@@ -4,8 +4,6 @@ A stream carries any number of requests, each followed by its response. Each mes
 its length.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Iterator

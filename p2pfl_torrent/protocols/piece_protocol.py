@@ -5,8 +5,6 @@ for the next batch, so the next request is on its way while the pieces arrive
 (docs/specs/pieces.md).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager

@@ -5,8 +5,6 @@ them for a second at most, and answers with the number of their bytes. Only the 
 them, because much of what was written may still wait in a buffer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 

@@ -3,8 +3,6 @@
 The sums of values and the record of a run use this (docs/specs/sums.md, docs/specs/record.md).
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import trio

@@ -8,14 +8,11 @@
 Each line of the two logs has ``t``, ``what`` and ``text``; ``testnet`` writes more fields.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import os
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -32,8 +29,6 @@ FLEET_EVENTS_FILE = "fleet.jsonl"
 FAULTS = "faults.jsonl"
 LOCK = "lock"
 
-
-N = TypeVar("N", bound=FleetEvent)
 
 RUNS_VARIABLE = "P2PFL_TESTNET_RUNS"
 
@@ -226,7 +221,7 @@ class FleetEventTail:
         return found
 
 
-def decode_fleet_event(line: bytes, kind: type[N]) -> N | None:
+def decode_fleet_event[N: FleetEvent](line: bytes, kind: type[N]) -> N | None:
     """Decode a line as an event of class ``kind``; None if it is not one."""
     try:
         return msgspec.json.decode(line, type=prepared(kind))

@@ -1,7 +1,5 @@
 """Places the nodes of a graph on a circle, for the terminal and for the page."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """The format of a run directory: its file names, events as JSON, and ``chunk_exchange.log``."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Any, get_args

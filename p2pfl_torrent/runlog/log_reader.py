@@ -1,10 +1,7 @@
 """Reads run directories, completely or while they grow."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -29,7 +26,6 @@ OnUnreadable = Callable[[RunLogError], object]
 """Called with the error of each line that cannot be read; the line is skipped."""
 
 _SAMPLE = msgspec.json.Decoder(prepared(Sample))
-T = TypeVar("T")
 
 
 def read_events(run_dir: Path, on_unreadable: OnUnreadable | None = None) -> Iterator[LoggedEvent]:
@@ -61,7 +57,7 @@ def read_samples(run_dir: Path, on_unreadable: OnUnreadable | None = None) -> It
     yield from _read_lines(run_dir / SAMPLES, decode, on_unreadable)
 
 
-def _read_lines(
+def _read_lines[T](
     path: Path, decode: Callable[[bytes], T], on_unreadable: OnUnreadable | None
 ) -> Iterator[T]:
     """Yield the decoded lines of a file, except an incomplete last one; none if it is missing."""
@@ -82,7 +78,7 @@ def read_statistics(run_dir: Path) -> PeerStatistics | None:
     return read_json(run_dir / STATISTICS, PeerStatistics)
 
 
-def read_json(path: Path, kind: type[T]) -> T | None:
+def read_json[T](path: Path, kind: type[T]) -> T | None:
     """Read a JSON file as an object of class ``kind``; None if the file does not exist.
 
     Raises:

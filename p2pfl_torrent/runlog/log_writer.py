@@ -1,14 +1,12 @@
 """Writes the files of a run directory."""
 
-from __future__ import annotations
-
 import mmap
 import os
 import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import ExitStack
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import IO
 
@@ -101,7 +99,7 @@ class RunLogWriter:
             text for text in (exchange_line(event), self._transfers.handle_event(t, event)) if text
         ]
         if texts:
-            stamp = datetime.fromtimestamp(t, timezone.utc).isoformat(timespec="milliseconds")
+            stamp = datetime.fromtimestamp(t, UTC).isoformat(timespec="milliseconds")
             lines = "".join(f"{stamp} {text}\n" for text in texts)
             self._unwritten.append((self._exchange, lines.encode()))
         self._metrics.handle_event(event)

@@ -1,7 +1,5 @@
 """Writes ``metrics.json``, to which each round adds its report without rewriting the others."""
 
-from __future__ import annotations
-
 import mmap
 from collections.abc import Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Writes a running peer's events and statistics to its run directory."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -1,7 +1,5 @@
 """Samples of a peer's traffic, processor time and memory."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

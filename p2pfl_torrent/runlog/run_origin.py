@@ -1,7 +1,5 @@
 """``origin.json``: the command, the versions and the files that have made a fleet's run."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path

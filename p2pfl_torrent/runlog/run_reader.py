@@ -1,14 +1,11 @@
 """Reads the run directory of a peer, a fleet or a demo into a history, also while it grows."""
 
-from __future__ import annotations
-
 import heapq
 import time
 from collections.abc import Iterator
 from contextlib import suppress
 from operator import itemgetter
 from pathlib import Path
-from typing import TypeVar
 
 from p2pfl_torrent.core.user_events import PeerEvent
 from p2pfl_torrent.runlog import fleet_files
@@ -29,11 +26,10 @@ from p2pfl_torrent.runlog.log_reader import (
 )
 from p2pfl_torrent.runlog.run_origin import ORIGIN
 
-R = TypeVar("R", bound=RunHistory)
 _Timed = tuple[float, PeerHistory | None, FleetEvent | PeerEvent]  # with its time and its peer
 
 
-def new_history(directory: Path, kind: type[R]) -> R:
+def new_history[R: RunHistory](directory: Path, kind: type[R]) -> R:
     """Return a history without events for the peers in a run directory; errors as ``read_run``."""
     fleet = fleet_files.read_run(directory)
     is_fleet = (directory / fleet_files.FLEET).exists()

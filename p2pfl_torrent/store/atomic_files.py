@@ -1,7 +1,5 @@
 """Atomic file writes: after a crash, a file is complete or absent."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from io import FileIO

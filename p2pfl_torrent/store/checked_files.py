@@ -3,11 +3,8 @@
 Files of earlier versions have none, and are read as they are.
 """
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -21,8 +18,6 @@ _KEY = "checksum"  # in a JSON object
 _MARK = b"\nsha256="  # begins the last line of any other file
 _LINE_BYTES = len(_MARK) + 64
 _DAMAGED = "it is damaged: its checksum is wrong"
-
-_Struct = TypeVar("_Struct", bound=msgspec.Struct)
 
 
 def save_checked(path: Path, data: bytes) -> None:
@@ -53,10 +48,10 @@ def save_checked_json(path: Path, value: msgspec.Struct) -> None:
     replace_file(path, [msgspec.json.encode({**fields, _KEY: checksum})])
 
 
-def read_checked_json(path: Path, kind: type[_Struct]) -> _Struct:
+def read_checked_json[Struct: msgspec.Struct](path: Path, kind: type[Struct]) -> Struct:
     """As ``read_checked``, for ``save_checked_json``. It may also raise one of ``MALFORMED``."""
     data = read_file(path)
-    value: _Struct = msgspec.json.decode(data, type=prepared(kind))
+    value: Struct = msgspec.json.decode(data, type=prepared(kind))
     fields = msgspec.json.decode(data)
     checksum = fields.pop(_KEY, None)
     if checksum not in (None, _checksum(msgspec.json.encode(fields, order="sorted"))):

@@ -6,8 +6,6 @@
 files of weights have theirs in ``NAME.hash``, unless an earlier version has written them.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -282,7 +280,7 @@ def checkpoint_files(state_dir: Path) -> dict[int, Path]:
     directory = state_dir / "checkpoints"
     try:
         matches = [_NAME.fullmatch(entry.name) for entry in directory.iterdir()]
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return {}
     except OSError as error:
         raise storage_error(directory, error) from error

@@ -4,8 +4,6 @@ Statements are queued and executed in order by the next transaction. If the disk
 queued, so nothing is lost while the process runs.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress

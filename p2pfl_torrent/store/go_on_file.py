@@ -1,7 +1,5 @@
 """``<state>/go-on``, by which the user ends a wait."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping, Set

@@ -1,7 +1,5 @@
 """``<state>/peer-id.txt``: shows damage to ``identity.key``, in which any bytes are a valid key."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Arrays in files: those that a stage keeps for the next round, and copies of a large model."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress

@@ -4,8 +4,6 @@
 and the path of its state directory. So the secret stays in one file, and is deleted with the run.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from contextlib import suppress

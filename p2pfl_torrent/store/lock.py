@@ -1,7 +1,5 @@
 """Lets only one peer at a time use a state directory."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

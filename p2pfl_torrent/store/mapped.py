@@ -3,8 +3,6 @@
 They are mapped for reading only: writing to a mapping kills the process if the disk is full.
 """
 
-from __future__ import annotations
-
 import mmap
 from pathlib import Path
 from typing import IO

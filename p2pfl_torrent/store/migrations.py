@@ -6,8 +6,6 @@ cannot read them, add an empty migration: older versions then refuse the directo
 reporting damaged files.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Mapping
 from pathlib import Path

@@ -5,8 +5,6 @@
 begun yet. No file is synchronised: hashes show if a power cut damaged them.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import tempfile

@@ -3,8 +3,6 @@
 The files are not synchronised: a peer that applies a patch checks the hash of its result.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path

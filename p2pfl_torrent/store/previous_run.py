@@ -1,7 +1,5 @@
 """Reads what the next run takes over from the state directory of the previous one."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path

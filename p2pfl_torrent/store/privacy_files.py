@@ -4,8 +4,6 @@
 ``<state>/secure-sums.json`` for which round it has last drawn secrets.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

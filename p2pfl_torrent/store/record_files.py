@@ -8,8 +8,6 @@ the disk: other members have the same entries, and this peer signs its current m
 ``<state>/earlier-runs/`` has the records of the runs before this one, each under its digest.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import struct

@@ -12,13 +12,11 @@ A damaged file counts as missing, unless its function says otherwise. Saving rai
 the disk is full or fails.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 import msgspec
 
@@ -34,7 +32,6 @@ ABSENCES_FILE = "absences.json"
 PLAN_FILE = "plan.json"
 DEFAULTS_FILE = "defaults.json"
 
-_T = TypeVar("_T")
 _Port = Annotated[int, msgspec.Meta(gt=0, le=65535)]
 
 
@@ -135,9 +132,9 @@ def save_defaults(state_dir: Path, values: Mapping[str, Any]) -> None:
     _save(state_dir / DEFAULTS_FILE, {"version": 1, "values": values})
 
 
-def _load(path: Path, kind: type[_T]) -> _T | None:
+def _load[T](path: Path, kind: type[T]) -> T | None:
     try:
-        value: _T = msgspec.json.decode(read_file(path), type=prepared(kind))
+        value: T = msgspec.json.decode(read_file(path), type=prepared(kind))
     except (OSError, *MALFORMED):
         return None
     return value

@@ -1,7 +1,5 @@
 """Errors of a state directory."""
 
-from __future__ import annotations
-
 import errno
 import sqlite3
 from pathlib import Path

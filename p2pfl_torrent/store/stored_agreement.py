@@ -1,7 +1,5 @@
 """``<state>/agreement.bin``: the result of ``agree``, after its SHA-256."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from pathlib import Path
@@ -69,7 +67,7 @@ def save_fingerprint(state_dir: Path, fingerprint: bytes) -> None:
 def _read(path: Path) -> bytes | None:
     try:
         return read_checked(path)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except OSError as error:
         raise storage_error(path, error) from error

@@ -1,7 +1,5 @@
 """``<state>/genesis.json``: the swarm to which a state directory belongs."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing, suppress
 from pathlib import Path

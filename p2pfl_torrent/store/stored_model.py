@@ -1,7 +1,5 @@
 """``<state>/model.json``: names the tensors of the checkpoints, to read them without the model."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The seals that a peer needs after a restart: the last that it has signed, and has merged."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """``<state>/secret``: the swarm's secret, if a peer has drawn it or taken it from an address."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path
@@ -21,7 +19,7 @@ def load_secret(state_dir: Path) -> str:
     try:
         with open_file(state_dir / SECRET_FILE) as file:
             data = file.read(_MAX_BYTES).strip()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return ""
     except OSError as error:
         raise storage_error(state_dir, error) from error

@@ -4,8 +4,6 @@ A file is named ``ROUND-STAGE-INDEX`` after its place. It has a SHA-256 of the s
 contents, and then these.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from contextlib import suppress
@@ -36,7 +34,7 @@ class SumFiles:
         """Return an encoded result; None if there is none, or it is damaged."""
         try:
             return self._read(self._path(place, "result"))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
 
     def bound_to(self, place: Place) -> tuple[PeerId, ...]:

@@ -5,8 +5,6 @@ so that a later start can find out whether it is the same site. Other peers dele
 at the latest: it holds the others' updates.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import socket

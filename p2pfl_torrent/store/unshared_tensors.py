@@ -1,7 +1,5 @@
 """``<state>/unshared.json``: what ``export`` and the next run need beyond the checkpoints."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

@@ -16,8 +16,6 @@ then show an older update. So a chunk is hashed again before it is mapped, unles
 that it is still in the kernel's cache, and no write to its file has failed.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import time

@@ -5,8 +5,6 @@ kill at any moment loses no verified data. A power cut may lose chunks, but neit
 nor the manifest that this peer has published.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
@@ -133,7 +131,7 @@ class Store:
         """Load the update that was published last, even if the database has lost it."""
         try:
             manifest = decode(read_file(self.state_dir / PUBLISHED))
-        except (OSError, RemoteProtocolError):  # none, or a partial write before publishing
+        except OSError, RemoteProtocolError:  # none, or a partial write before publishing
             return
         self.published = manifest.update
         self._add_manifest(manifest)

@@ -3,8 +3,6 @@
 Such a peer draws its masks and its noise from the fleet's seed, so they hide nothing.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Keeps a program from exiting with 0 while one of its loops has not reached the swarm's model."""
 
-from __future__ import annotations
-
 import atexit
 import functools
 import gc

@@ -5,8 +5,6 @@ was opened by ``open_descriptor``. So ``remove`` and ``replace`` move it out of 
 that ends in ``.tmp``, and Windows deletes it when its last user closes it.
 """
 
-from __future__ import annotations
-
 import atexit
 import ctypes
 import errno
@@ -23,7 +21,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from io import FileIO
 from pathlib import Path
-from typing import TypeVar
 
 if sys.platform == "win32":
     import msvcrt
@@ -35,7 +32,6 @@ if sys.platform == "win32":
 else:
     import fcntl
 
-T = TypeVar("T")
 AnyPath = str | os.PathLike[str]
 
 PRIVATE = 0o600
@@ -460,7 +456,7 @@ if sys.platform == "win32":
             os.lseek(descriptor, offset, os.SEEK_SET)
             yield
 
-    def _when_free(action: Callable[[], T]) -> T:
+    def _when_free[T](action: Callable[[], T]) -> T:
         """Repeat an action while Windows refuses it, for at most ``BUSY_SECONDS``."""
         deadline, pause = time.monotonic() + BUSY_SECONDS, 0.001
         while time.monotonic() < deadline:

@@ -1,7 +1,5 @@
 """Calls machine code by this system's convention for C functions."""
 
-from __future__ import annotations
-
 import ctypes
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Signals, pipes, priorities and limits of processes."""
 
-from __future__ import annotations
-
 import math
 import os
 import signal
@@ -142,7 +140,7 @@ def resident_memory() -> int | None:
 
     try:
         return int(psutil.Process().memory_info().rss)
-    except (psutil.Error, OSError):  # /proc is missing in some sandboxes
+    except psutil.Error, OSError:  # /proc is missing in some sandboxes
         return None
 
 
@@ -196,6 +194,6 @@ def _read_quota(folder: Path, names: tuple[str, ...]) -> float:
     try:
         text = " ".join((folder / name).read_text(encoding="ascii") for name in names)
         quota, period = map(int, text.split())
-    except (OSError, ValueError):  # no such group, or the word "max"
+    except OSError, ValueError:  # no such group, or the word "max"
         return math.inf
     return quota / period if quota > 0 and period > 0 else math.inf

@@ -1,7 +1,5 @@
 """Calls and options of sockets that differ between systems, and between builds of Python."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

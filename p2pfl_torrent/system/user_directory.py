@@ -1,7 +1,5 @@
 """The directory in which the package keeps what belongs to a user, with and without ``sudo``."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator

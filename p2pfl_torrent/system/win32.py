@@ -1,7 +1,5 @@
 """Calls of Windows for which Python has no function. They raise OSError if they fail."""
 
-from __future__ import annotations
-
 import ctypes
 import msvcrt
 import os

@@ -4,8 +4,6 @@ The engine creates a new network interface whenever a container starts, and the 
 each node's link is also stored in a file, next to the node's start script.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import re

@@ -4,8 +4,6 @@ Packets on the run's bridge are passed to ``testnet.network.queue``, a tagged pr
 machine.
 """
 
-from __future__ import annotations
-
 import hashlib
 import shlex
 import signal

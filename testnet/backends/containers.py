@@ -4,8 +4,6 @@ A container starts with a script that waits for its command. So its link can be 
 first, and if the engine restarts the container, the command runs again.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import shlex

@@ -4,8 +4,6 @@ Links are shaped from this machine, since the containers have no privileges. If 
 that, only fleets without shaped links can run.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Iterable, Sequence

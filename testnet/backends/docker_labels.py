@@ -1,7 +1,5 @@
 """Finds and removes a run's containers and networks by their label, without its directory."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any

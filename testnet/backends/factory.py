@@ -1,7 +1,5 @@
 """Creates the back end that a plan names."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from pathlib import Path
 

@@ -5,8 +5,6 @@ container then takes away the right to open them (nvidia-container-toolkit, issu
 engine was given these nodes too.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from pathlib import Path

@@ -5,8 +5,6 @@ has two: its router takes its place at the switch, with its address and its link
 in a second one behind the router.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -5,8 +5,6 @@ process's exit code, so the server writes it to a file. In large fleets, the pee
 share the server's memory.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import signal

@@ -4,8 +4,6 @@ The actors are named and detached, so that any process finds them. On a cluster 
 all must have this package and see the run directory.
 """
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Mapping, Sequence

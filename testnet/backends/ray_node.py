@@ -5,8 +5,6 @@ exit code of a killed peer, and start it again. Also, Ray's workers have threads
 their own. The process has the run's tag, and ends with its actor.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import signal

@@ -4,8 +4,6 @@ Unlike the other back ends, this one lives in its launcher, and its nodes end wi
 process can only learn which of them are alive.
 """
 
-from __future__ import annotations
-
 import errno
 import time
 from collections import Counter

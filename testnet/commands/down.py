@@ -1,7 +1,5 @@
 """``python -m testnet down``: removes a run, even if its launcher was killed."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 
 from p2pfl_torrent.cli.command_output import print_lines

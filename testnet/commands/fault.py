@@ -1,7 +1,5 @@
 """``python -m testnet fault``: applies a fault to a running fleet."""
 
-from __future__ import annotations
-
 import time
 from argparse import Namespace
 from collections.abc import Sequence

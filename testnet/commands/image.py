@@ -1,7 +1,5 @@
 """``python -m testnet image``: builds the image for peers in containers."""
 
-from __future__ import annotations
-
 import sys
 from argparse import Namespace
 

@@ -1,11 +1,9 @@
 """``python -m testnet logs``: prints what the launcher or a node of a run has logged."""
 
-from __future__ import annotations
-
 import time
 from argparse import Namespace
 from collections.abc import Iterable, Iterator
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 
 from p2pfl_torrent.runlog.fleet_files import FleetEventTail
 from p2pfl_torrent.runlog.history.fleet import FleetEvent
@@ -40,7 +38,7 @@ def _events(run: RunDir) -> Iterator[list[str]]:
 
 
 def _line(note: FleetEvent) -> str:
-    when = datetime.fromtimestamp(note.t, timezone.utc).isoformat(" ", "milliseconds")
+    when = datetime.fromtimestamp(note.t, UTC).isoformat(" ", "milliseconds")
     return f"{when[:-6]} {escape_controls(note.text)}"
 
 

@@ -1,7 +1,5 @@
 """``python -m testnet plan``: shows what a fleet would start on this machine."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 from dataclasses import replace
 

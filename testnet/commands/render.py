@@ -1,7 +1,5 @@
 """``python -m testnet render``: writes files for Docker Compose or Kubernetes."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 from pathlib import Path
 

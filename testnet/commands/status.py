@@ -1,9 +1,7 @@
 """``python -m testnet status``: lists the runs, or shows the state of one."""
 
-from __future__ import annotations
-
 from argparse import Namespace
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 
 from rich.console import Console
 from rich.table import Table
@@ -44,7 +42,7 @@ def _row(run: RunDir) -> list[str]:
     life = read_run_status(run)
     if life is None:
         return ["", "never started", "", ""]
-    begun = datetime.fromtimestamp(run.plan.stat().st_mtime, timezone.utc)
+    begun = datetime.fromtimestamp(run.plan.stat().st_mtime, UTC)
     words = life.words + (f" (process {life.launcher})" if life.launcher else "")
     return [
         life.backend,

@@ -1,7 +1,5 @@
 """``python -m testnet sweep``: runs a fleet with several values and seeds."""
 
-from __future__ import annotations
-
 import signal
 import sys
 from argparse import Namespace

@@ -1,7 +1,5 @@
 """``python -m testnet up``: starts a fleet, shows it, and removes it when it has finished."""
 
-from __future__ import annotations
-
 import signal
 from argparse import Namespace
 from collections.abc import Sequence

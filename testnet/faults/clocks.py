@@ -4,8 +4,6 @@ The library must be loaded when the process starts. It does not change the monot
 real machine whose clock is set.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The actions of faults. Imports nothing heavy, because the command line's help lists them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 KEYS: Mapping[str, tuple[str, ...]] = {

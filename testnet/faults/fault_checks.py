@@ -3,8 +3,6 @@
 While a fleet runs, a fault that fails is only logged. Here the user sees it in time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any

@@ -4,8 +4,6 @@ A fault is active from its first action until its end. The effect depends only o
 are active now, not on earlier ones, so that faults may overlap and end in any order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 

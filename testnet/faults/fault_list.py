@@ -1,7 +1,5 @@
 """Lists the faults that a fleet's file plans."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 

@@ -1,10 +1,8 @@
 """Reads and checks the keys of a ``[[faults]]`` table. Errors name the table and the key."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 from p2pfl_torrent.config import coerce
 from p2pfl_torrent.core.errors import quoted
@@ -13,8 +11,6 @@ from p2pfl_torrent.core.parsing.user_input import match_word
 from p2pfl_torrent.wording import suggest
 from testnet.faults.fault_actions import KEYS
 from testnet.testnet_errors import DescriptionError
-
-T = TypeVar("T")
 
 WHEN = ("at", "round")
 WHO = ("peers", "share")  # `heal` takes neither
@@ -79,7 +75,7 @@ class FaultTable:
             raise self.error(key, f"is missing: {self.action} needs a number")
         return self._checked(key, self.raw[key], least, most)
 
-    def number_or(self, key: str, default: T, least: float, most: float | None) -> float | T:
+    def number_or[T](self, key: str, default: T, least: float, most: float | None) -> float | T:
         """Return a number after checking its bounds, or the default if the key is missing."""
         return self.number(key, least, most) if key in self.raw else default
 

@@ -4,8 +4,6 @@ The active faults are read from the run's ``faults.jsonl`` each time, under a lo
 ``python -m testnet fault`` may apply faults at the same time, and either may be killed.
 """
 
-from __future__ import annotations
-
 import fcntl
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ They are mounted before the back end starts anything, so that namespaces and con
 part of the run directory. Their contents are lost when the run is removed.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterable

@@ -9,8 +9,6 @@ Random choices depend only on the fleet's seed and the table's number. So the fa
 every run, and adding a table at the end does not change the others.
 """
 
-from __future__ import annotations
-
 import random
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence

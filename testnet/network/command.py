@@ -1,7 +1,5 @@
 """Runs commands of the system, and reports their errors."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -1,7 +1,5 @@
 """Measures a fleet's links before they are used, and compares them with the plan."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Iterable, Sequence

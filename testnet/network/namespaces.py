@@ -5,8 +5,6 @@ One process, the holder, has a network namespace for the switch, and a mount nam
 it ends, all of them disappear.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from contextlib import suppress

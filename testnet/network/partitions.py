@@ -1,7 +1,5 @@
 """Partitions: blackhole routes at both ends."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 
 from testnet.network.command import batch, run_command

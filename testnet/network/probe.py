@@ -5,8 +5,6 @@ return and how long that takes. ``rates`` sends as much as possible in each dire
 device's counters, which are exact even on a busy machine. Both print a JSON object.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

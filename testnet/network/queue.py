@@ -5,8 +5,6 @@ keeps it until the process decides. If the process dies, no packets pass, so the
 of becoming too fast. Needs no other package, so any Python can run it.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import errno

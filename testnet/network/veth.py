@@ -9,8 +9,6 @@ netem only delays and loses packets. Those that exceed the rate wait in the toke
 which counts bytes. netem's own limit counts packets, and so cannot suit all of their sizes.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from testnet.backends import BOOTSTRAP, PROBE

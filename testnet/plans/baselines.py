@@ -1,7 +1,5 @@
 """Derives the runs to which a federated one is compared: each site alone, and all data pooled."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

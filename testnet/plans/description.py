@@ -3,8 +3,6 @@
 docs/reference/fleets.md lists the keys, and testnet/fleets has examples.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -294,7 +292,7 @@ def _real_clock(given: object) -> tuple[str, ...]:
             raise DescriptionError(
                 f"real_clock has {quoted(module)}, which the peer needs on virtual time: remove it."
             )
-    return tuple(sorted(set(modules)))
+    return tuple(sorted(set(map(str, modules))))
 
 
 def checked_packages(packages: object) -> tuple[str, ...]:
@@ -305,7 +303,7 @@ def checked_packages(packages: object) -> tuple[str, ...]:
             raise DescriptionError(
                 f'packages has {quoted(package)}: give names such as "timm" or "pandas>=2".'
             )
-    return tuple(sorted(set(listed)))
+    return tuple(sorted(set(map(str, listed))))
 
 
 def swarm_config(fleet: Fleet, plan: Plan, bootstrap: str = "") -> PeerConfig:

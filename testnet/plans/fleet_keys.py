@@ -1,7 +1,5 @@
 """Chooses a fleet's secret, and its nodes' keys: those of all virtual fleets, or the user's own."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

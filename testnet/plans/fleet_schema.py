@@ -1,14 +1,12 @@
 """Reads a fleet's file, and converts its tables to structs. Every error names the key."""
 
-from __future__ import annotations
-
 import re
-import sys
+import tomllib
 from collections.abc import Collection, Mapping, Sequence
 from functools import cache
 from pathlib import Path
 from types import UnionType
-from typing import Annotated, Any, TypeVar, Union, get_args, get_origin
+from typing import Annotated, Any, Union, get_args, get_origin
 
 import msgspec
 
@@ -22,12 +20,6 @@ from p2pfl_torrent.wording import suggest
 from testnet import units
 from testnet.testnet_errors import DescriptionError
 
-if sys.version_info >= (3, 11):
-    import tomllib
-else:
-    import tomli as tomllib
-
-S = TypeVar("S", bound=msgspec.Struct)
 Table = dict[str, Any]
 MAX_FILE_BYTES = 1 << 20  # a custom graph of 1,000 peers with 200 neighbours each
 MAX_KEY_PARTS = 32  # a fleet's keys have 4; the parser's memory grows with the square of the parts
@@ -79,7 +71,7 @@ def one_of(words: Collection[str]) -> msgspec.Meta:
     return msgspec.Meta(pattern=pattern, extra={"words": tuple(words)})
 
 
-def read_table(data: object, path: str, schema: type[S]) -> S:
+def read_table[S: msgspec.Struct](data: object, path: str, schema: type[S]) -> S:
     """Convert a table of a fleet's file to the struct that declares its keys.
 
     Args:

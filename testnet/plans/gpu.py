@@ -4,8 +4,6 @@ Shares are counted in thousandths. Besides its share, each process needs a CUDA 
 allocator counts. Room for the contexts is kept free.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

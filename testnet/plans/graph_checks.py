@@ -1,7 +1,5 @@
 """Describes a fleet's graph: its centre, and how it differs from the user's custom graph."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from p2pfl_torrent.cli.commands.topology_command import build_overlay

@@ -1,7 +1,5 @@
 """Compares the links of a plan with what its deadline needs."""
 
-from __future__ import annotations
-
 import math
 
 from p2pfl_torrent.cli.commands.topology_command import build_overlay

@@ -4,8 +4,6 @@ A plan reduces what the peers ask for until ``place`` finds room for all. The ba
 ``place`` again when a run starts, since the machines of a cluster may change during a sweep.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 

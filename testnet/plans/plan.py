@@ -4,8 +4,6 @@ A plan is plain data. It is written to the run directory before anything is crea
 later command reads it from there.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """Prints a plan as a table: the peers with their limits, and what this machine cannot provide."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from itertools import groupby
 from pathlib import Path

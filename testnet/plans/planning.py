@@ -4,8 +4,6 @@ The plan contains as much of the fleet as the machine can provide, and a sentenc
 it cannot.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Chooses the addresses at which the nodes of a run are reached. Pure."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection
 from dataclasses import dataclass

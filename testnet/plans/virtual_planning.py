@@ -4,8 +4,6 @@ Nothing in this plan depends on the machine or on the run's name, except for GPU
 the same run everywhere.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from testnet.plans import run_addresses

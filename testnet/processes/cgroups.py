@@ -4,8 +4,6 @@ Each run has a group, and in it one for each node. Version 2 was only tested wit
 the kernel's files.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import time

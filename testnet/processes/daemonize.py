@@ -1,7 +1,5 @@
 """Starts a launcher in the background, for ``up --detach``."""
 
-from __future__ import annotations
-
 import tempfile
 import time
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ When Python exits, it destroys every object, and so writes to every memory page 
 With a hundred forks this takes 15 GB and minutes of the kernel's time.
 """
 
-from __future__ import annotations
-
 import atexit
 import ctypes
 import gc

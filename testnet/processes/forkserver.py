@@ -11,8 +11,6 @@ were at ``exec``. There a fork overwrites the server's node name, which is long 
 other.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import gc

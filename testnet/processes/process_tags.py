@@ -5,8 +5,6 @@ Nothing is stored in files. ``/proc/*/environ`` shows the variables from the mom
 whoever started the process, and children inherit them.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import signal

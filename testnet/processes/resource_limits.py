@@ -1,7 +1,5 @@
 """Applies a peer's limits once it has started, and checks that the system has them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 

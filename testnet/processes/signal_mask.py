@@ -1,7 +1,5 @@
 """Protects work from Ctrl-C and SIGTERM."""
 
-from __future__ import annotations
-
 import signal
 import threading
 from collections.abc import Iterator

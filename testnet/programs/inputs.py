@@ -1,7 +1,5 @@
 """Finds what peers need from this machine: the program, data, packages and downloaded models."""
 
-from __future__ import annotations
-
 import glob
 import os
 import pwd

@@ -4,8 +4,6 @@ Every folder is created, and small files are copied. Any other file shows throug
 lower layer, or else is linked. Paths are strings here, since there may be millions.
 """
 
-from __future__ import annotations
-
 import heapq
 import os
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Finds where the symbolic links in a user's folders lead."""
 
-from __future__ import annotations
-
 import os
 from collections import deque
 from collections.abc import Iterable

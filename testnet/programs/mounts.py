@@ -1,7 +1,5 @@
 """Mounts folders in a namespace that only this process and its children see."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

@@ -4,8 +4,6 @@ The options are those of ``p2pfl-torrent join``. They have what only the node ma
 address in a cluster.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -6,8 +6,6 @@
 prints the failures. Nothing here may import numpy: a process with threads gets no user namespace.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

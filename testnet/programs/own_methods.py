@@ -5,8 +5,6 @@ find a misspelt name before anything starts. A name is refused only if the sourc
 that are registered; otherwise the program checks it.
 """
 
-from __future__ import annotations
-
 import ast
 import sys
 from collections.abc import Iterator

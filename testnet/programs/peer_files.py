@@ -1,7 +1,5 @@
 """Creates the file from which each peer starts, for the back ends and for ``render``."""
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Mapping

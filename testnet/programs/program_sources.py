@@ -1,7 +1,5 @@
 """Finds the source files of a user's program without running it."""
 
-from __future__ import annotations
-
 import ast
 import os
 import sys
@@ -52,7 +50,7 @@ def source_files(spec: ModuleSpec) -> list[Path]:
 def _imports_of(source: bytes) -> set[str]:
     try:
         return set(imported_packages(ast.parse(source)))
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return set()
 
 

@@ -1,7 +1,5 @@
 """Decides which of the user's folders get overlays, and names what stays unprotected."""
 
-from __future__ import annotations
-
 import os
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator

@@ -3,8 +3,6 @@
 Nobody knows how long a program's rounds should take, so its fleet has no overall deadline.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Creates a peer's working directory, and reduces it to the program's results after the run."""
 
-from __future__ import annotations
-
 import filecmp
 import json
 import os

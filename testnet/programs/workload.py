@@ -1,7 +1,5 @@
 """What the peers of a fleet run, and which keys of their configuration the user has given."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping, Sequence

@@ -4,8 +4,6 @@ With shaped links, each peer uses the network of a second container, which alone
 to shape it. So the shape stays when the peer restarts, and the peer cannot change it.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

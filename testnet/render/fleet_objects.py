@@ -1,7 +1,5 @@
 """What Compose and Kubernetes files have in common: commands, configuration and key."""
 
-from __future__ import annotations
-
 import base64
 import math
 import shlex

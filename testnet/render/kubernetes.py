@@ -4,8 +4,6 @@ With shaped links, an init container shapes the pod's network, and it alone has 
 so. The shape lasts as long as the pod.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Any

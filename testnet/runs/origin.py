@@ -1,7 +1,5 @@
 """Finds the versions and the files on which a run's figures depend."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import platform

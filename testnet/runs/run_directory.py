@@ -14,8 +14,6 @@ peers/NAME/state, peers/NAME/run, peers/NAME/log, and the same in bootstrap/
 peers/NAME/work      the working directory of a user's program
 """
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import os

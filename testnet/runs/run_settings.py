@@ -1,7 +1,5 @@
 """Describes what defines a run, so that ``p2pfl-torrent report`` can tell runs apart."""
 
-from __future__ import annotations
-
 import hashlib
 import shlex
 from dataclasses import asdict

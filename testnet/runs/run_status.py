@@ -1,7 +1,5 @@
 """Finds out whether a run is active, and which of its peers are alive."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from testnet.backends.factory import open_backend

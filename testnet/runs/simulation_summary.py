@@ -1,7 +1,5 @@
 """What the summary of a virtual fleet says about its simulation."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The results of a fleet, as tables and as JSON: its rounds, peers and faults."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Finds how the finished runs of a sweep differ from those that it would make now."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import cache

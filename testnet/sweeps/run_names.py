@@ -4,8 +4,6 @@ So the same command finds the runs that have finished, also after values or seed
 is hashed must stay as it is, or sweeps that an earlier version has begun would start again.
 """
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import replace
 from pathlib import Path

@@ -4,8 +4,6 @@ A swarm with exact averages and no deadline computes the same models as a server
 scores, the training times and the size of an update. The transfers are played afterwards.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, replace

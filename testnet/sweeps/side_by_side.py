@@ -1,7 +1,5 @@
 """Keeps several runs going at a time, and prints the rounds done and the time left."""
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Plans the runs of a sweep: each combination of values with each seed, and their baselines."""
 
-from __future__ import annotations
-
 import json
 import math
 import os
@@ -61,7 +59,7 @@ class Trial:
             return False
         try:
             return not json.loads(read_file(self.run.summary))["problem"]
-        except (OSError, ValueError, KeyError):
+        except OSError, ValueError, KeyError:
             return False
 
     def peer_ids(self) -> dict[int, str]:

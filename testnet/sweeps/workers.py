@@ -1,7 +1,5 @@
 """Starts each run of a sweep as a command of its own: in a process, or as a task of Ray."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import Mapping, Sequence

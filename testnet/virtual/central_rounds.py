@@ -4,8 +4,6 @@ Each client keeps one TCP connection to the server. It trains as soon as it has 
 uploads the result. When all updates of a round have arrived, the server sends the average to all.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable, Sequence

@@ -6,8 +6,6 @@ run side by side, and their reports are handled in a fixed order. So neither the
 the machine's load changes what happens.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 import socket

@@ -1,7 +1,5 @@
 """Congestion control: how many bytes a simulated connection may have in flight. Pure."""
 
-from __future__ import annotations
-
 import math
 
 PAYLOAD = 1448  # bytes in a full packet

@@ -5,8 +5,6 @@ link, and what is passed on arrives after the delay of the other link. It simula
 several packets, which take turns on a link, and no single packets.
 """
 
-from __future__ import annotations
-
 import errno
 import heapq
 import itertools

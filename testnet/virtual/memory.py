@@ -1,7 +1,5 @@
 """Refuses virtual fleets that cannot fit into the memory."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

@@ -1,10 +1,8 @@
 """The messages between the conductor and a node. ``at`` is a virtual time in seconds."""
 
-from __future__ import annotations
-
 import socket
 import struct
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -12,7 +10,6 @@ from p2pfl_torrent.core.decoding import prepared
 
 Address = tuple[str, int]
 FileId = tuple[int, int]  # device and inode
-Received = TypeVar("Received")
 
 LENGTH = struct.Struct("!Q")
 READ_BYTES = 1 << 16
@@ -205,7 +202,7 @@ class NodeRequest(msgspec.Struct):
     will_be_killed: bool
 
 
-class Channel(Generic[Received]):
+class Channel[Received]:
     """Sends objects over a socket, and receives objects of one type. The two ends take turns."""
 
     def __init__(self, end: socket.socket, received: Any) -> None:

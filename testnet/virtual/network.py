@@ -1,7 +1,5 @@
 """Opens and breaks the connections between the hosts of a virtual fleet. Pure."""
 
-from __future__ import annotations
-
 import errno
 import random
 from collections.abc import Collection

@@ -4,8 +4,6 @@ The nodes share the modules that the server has imported. It answers its launche
 this descriptor. When that closes, even because the launcher was killed, it kills all nodes.
 """
 
-from __future__ import annotations
-
 import gc
 import importlib
 import os

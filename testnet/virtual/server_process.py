@@ -1,7 +1,5 @@
 """Starts the server of a virtual fleet, and asks it to start and end nodes."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

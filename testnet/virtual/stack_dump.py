@@ -1,7 +1,5 @@
 """Finds out where a node hangs. A signal makes it write its stacks to its log, and ends it."""
 
-from __future__ import annotations
-
 import faulthandler
 import os
 import re

@@ -1,7 +1,5 @@
 """The benchmark `aggregate`: both ways of averaging give the same result."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The benchmark `churn`: which rounds a peer has to finish."""
 
-from __future__ import annotations
-
 from benchmarks.faults.churn import rounds_of_returning
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import Joined, RoundFinished, RoundStarted

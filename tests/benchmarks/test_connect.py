@@ -1,7 +1,5 @@
 """The benchmark `connect`: results from the peers' answers."""
 
-from __future__ import annotations
-
 import pytest
 
 from benchmarks.speed.connect import figures

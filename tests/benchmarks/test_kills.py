@@ -1,7 +1,5 @@
 """Real processes are killed at random and restarted: nothing is lost or repeated."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The learning experiments: their runs and tables."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Namespaces with shaped links, as the benchmark ``links`` uses them."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The best possible time on shaped links, and results from the peers' answers."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

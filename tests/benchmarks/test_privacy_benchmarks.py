@@ -1,7 +1,5 @@
 """The benchmarks ``secure_sums`` and ``noise``."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from random import Random

@@ -1,7 +1,5 @@
 """The benchmark `rounds`: results from the peers' answers."""
 
-from __future__ import annotations
-
 from benchmarks.speed.exchange import specs
 from benchmarks.speed.rounds import figures, summary
 from benchmarks.swarm_member import noise_model

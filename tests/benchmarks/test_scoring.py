@@ -1,7 +1,5 @@
 """The benchmark `scoring`: every method is measured."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

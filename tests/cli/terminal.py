@@ -1,7 +1,5 @@
 """Runs a program in a pseudo-terminal, so that tests can read the screen and press keys."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import pty
@@ -14,7 +12,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any
 
 import pyte
 import pytest
@@ -25,9 +23,6 @@ fcntl.ioctl(0, termios.TIOCSCTTY, 0)  # make it the controlling terminal, for Ct
 os.execv(sys.executable, [sys.executable, "-m", *sys.argv[1:]])
 """
 PATIENCE = 100.0  # seconds; the machine may be slow
-
-
-T = TypeVar("T", bound="Terminal")
 
 
 class Terminal:
@@ -68,7 +63,7 @@ class Terminal:
         self._reader = threading.Thread(target=self._read, daemon=True)
         self._reader.start()
 
-    def __enter__(self: T) -> T:
+    def __enter__[T: Terminal](self: T) -> T:
         return self
 
     def __exit__(

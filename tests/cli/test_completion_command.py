@@ -1,7 +1,5 @@
 """Tab completion in bash, fish and zsh."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

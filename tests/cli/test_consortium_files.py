@@ -1,7 +1,5 @@
 """`init --site` and `next` write a consortium's runs, and overwrite nothing."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The demo as a user runs it, with real processes and real sockets on 127.0.0.1."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """`doctor` on the machine that runs the tests, where a peer can run."""
 
-from __future__ import annotations
-
 import json
 import socket
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A rehearsal does not wait for a copy that has ended."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

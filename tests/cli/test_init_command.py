@@ -1,7 +1,5 @@
 """`init` writes files that `join` can read, and overwrites none."""
 
-from __future__ import annotations
-
 import io
 import json
 import re

@@ -1,7 +1,5 @@
 """Ctrl-C and SIGTERM end `join` cleanly in every phase: exit code 130, no temporary files."""
 
-from __future__ import annotations
-
 import re
 import signal
 import time

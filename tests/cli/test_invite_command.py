@@ -1,7 +1,5 @@
 """`invite`: inviting, revoking and listing peers with an authority's key."""
 
-from __future__ import annotations
-
 import codecs
 import json
 import re

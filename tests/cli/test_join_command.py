@@ -1,7 +1,5 @@
 """`join` and `bootstrap` as processes, as a user starts them in several terminals."""
 
-from __future__ import annotations
-
 import json
 import re
 import signal

@@ -1,7 +1,5 @@
 """Common mistakes, in real processes: each gives one sentence and leaves no files behind."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

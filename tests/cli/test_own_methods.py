@@ -1,7 +1,5 @@
 """``--import`` lets commands read files that name the user's own methods."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

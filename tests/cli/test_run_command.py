@@ -1,7 +1,5 @@
 """`run` starts copies of a user's program as a swarm."""
 
-from __future__ import annotations
-
 import json
 import runpy
 import shlex

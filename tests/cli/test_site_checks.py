@@ -1,7 +1,5 @@
 """`doctor` finds a site's mistakes before it starts."""
 
-from __future__ import annotations
-
 import socket
 from pathlib import Path
 

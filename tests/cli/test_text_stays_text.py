@@ -1,7 +1,5 @@
 """Escape codes and line breaks in names and paths reach neither a terminal nor a YAML file."""
 
-from __future__ import annotations
-
 import io
 import logging
 import os

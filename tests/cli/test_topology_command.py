@@ -1,7 +1,5 @@
 """`topology`: printing and drawing an overlay without running peers."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

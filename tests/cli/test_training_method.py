@@ -1,7 +1,5 @@
 """How the built-in task trains for each aggregator, and what it tells the user about that."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pfl_torrent.cli.training_method import choose_training_method

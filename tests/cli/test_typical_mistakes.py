@@ -4,8 +4,6 @@ Those that need another peer (a different model or genesis, a taken port, an unr
 peer, a state directory in use) are in ``test_mistakes.py``, with real processes.
 """
 
-from __future__ import annotations
-
 import io
 import sys
 from pathlib import Path

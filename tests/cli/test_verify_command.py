@@ -1,7 +1,5 @@
 """``verify`` accepts what the members have signed, and nothing else."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """The live view in a terminal: it fits the window and restores the terminal at the end."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

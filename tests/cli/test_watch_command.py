@@ -1,7 +1,5 @@
 """`watch` shows a run of other processes, given by its directory or name, until it ends."""
 
-from __future__ import annotations
-
 import io
 import json
 import subprocess

@@ -3,8 +3,6 @@
 A folder whose name ends with a commit has what that later release has added to the format.
 """
 
-from __future__ import annotations
-
 import tarfile
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Joins swarms with the terms that ``scripts/record_cuts.py`` recorded of released versions."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Reads configurations, run directories and invitations that released versions wrote."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import get_args

@@ -1,7 +1,5 @@
 """Continues the loops with ``attach`` that ``scripts/record_loops.py`` stopped within a round."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from safetensors.numpy import load_file

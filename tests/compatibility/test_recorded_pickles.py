@@ -1,7 +1,5 @@
 """Loads the objects that ``scripts/record_pickles.py`` pickled like users' model files."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """Continues and verifies the studies that ``scripts/record_studies.py`` recorded."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 
@@ -56,7 +54,7 @@ def contains(current: object, released: object) -> bool:
     if isinstance(released, dict):
         return all(key in current and contains(current[key], released[key]) for key in released)
     if isinstance(released, list):
-        return len(current) == len(released) and all(map(contains, current, released))
+        return len(current) == len(released) and all(map(contains, current, released, strict=True))
     return current == released
 
 

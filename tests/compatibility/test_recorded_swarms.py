@@ -1,7 +1,5 @@
 """Continues swarms started by released versions, as ``scripts/record_swarms.py`` recorded them."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A plain name has the effect of its long key, wherever a user can write it."""
 
-from __future__ import annotations
-
 from operator import attrgetter
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Which settings secure sums accept, and the terms that follow from them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

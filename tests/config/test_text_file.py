@@ -1,7 +1,5 @@
 """Text files as different programs save them."""
 
-from __future__ import annotations
-
 import codecs
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """One message names all unknown keys, and guesses only where a known key is close."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pfl_torrent import ConfigError, PeerConfig

@@ -1,7 +1,5 @@
 """Values in the spellings that people use are accepted if they can only have one meaning."""
 
-from __future__ import annotations
-
 import unicodedata
 from operator import attrgetter
 from pathlib import Path

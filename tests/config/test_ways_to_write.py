@@ -1,7 +1,5 @@
 """Keys and values as people write them: each is read as it was meant, or refused with its cause."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Reading YAML: merge keys, and files made to use much time, memory or stack."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -5,8 +5,6 @@ its own roster, as in a real peer. Pings use these connections every second, and
 along them. Probes and synchronisations can reach any peer.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import random

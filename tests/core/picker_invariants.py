@@ -1,7 +1,5 @@
 """The invariants of a ``Picker``."""
 
-from __future__ import annotations
-
 import functools
 
 from p2pfl_torrent.core.transfer.messages import REQUEST_NUMBERS

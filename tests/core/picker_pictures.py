@@ -1,7 +1,5 @@
 """A picker and its holders as text: ``picker("2213", importance="1111").take("p0", 1)``."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Random model specs and values for tests, and merging them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Small update registries for tests, with held chunks as text such as "##......."."""
 
-from __future__ import annotations
-
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import Manifest
 from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry

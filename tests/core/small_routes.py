@@ -1,7 +1,5 @@
 """Creates a peer's route without a machine."""
 
-from __future__ import annotations
-
 import random
 
 from p2pfl_torrent.core.exchange.exchange_state import ExchangePolicy, ExchangeState

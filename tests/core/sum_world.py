@@ -1,13 +1,11 @@
 """Members with real keys that run secure sums without a network, and record all they send."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Callable, Coroutine, Iterable
 from functools import partial
 from itertools import count, product
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
@@ -38,7 +36,6 @@ from p2pfl_torrent.overlay.identity import Identity, verify
 
 VALUES = 4  # of a chunk
 RANGE = 1000.0
-T = TypeVar("T")
 
 
 def hashed(*names: object) -> bytes:
@@ -46,7 +43,7 @@ def hashed(*names: object) -> bytes:
     return hashlib.sha256(" ".join(map(str, names)).encode()).digest()
 
 
-def finish(coroutine: Coroutine[Any, Any, T]) -> T:
+def finish[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that never suspends."""
     try:
         coroutine.send(None)
@@ -67,7 +64,7 @@ class Runtime:
         self._world.run()
         self._world.timeouts += self._world.lives(self.machine.number) and not condition()
 
-    async def compute(self, function: Callable[[], T]) -> T:
+    async def compute[T](self, function: Callable[[], T]) -> T:
         return function()
 
 

@@ -1,13 +1,11 @@
 """A simulated network for tests, whose peers have names of one letter and random updates."""
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import random
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -45,7 +43,6 @@ TERMS = RoundTerms(
 Counts = tuple[
     tuple[PeerId, int, float, tuple[int, ...], tuple[tuple[int, ev.Substitute], ...]], ...
 ]
-Event = TypeVar("Event")
 
 
 @dataclass
@@ -68,11 +65,11 @@ class Node(simulation.SimulatedNode):
             for c in self.closed[round].contributions
         )
 
-    def told(self, kind: type[Event]) -> list[Event]:
+    def told[Event](self, kind: type[Event]) -> list[Event]:
         """Return the events of one type that were reported to the user."""
         return [event for event in self.events if isinstance(event, kind)]
 
-    def sent(self, kind: type[Event]) -> list[Event]:
+    def sent[Event](self, kind: type[Event]) -> list[Event]:
         """Return the effects of one type."""
         return [effect for effect in self.effects if isinstance(effect, kind)]
 

@@ -1,7 +1,5 @@
 """No type is first used by msgspec in two threads at once, which crashes the interpreter."""
 
-from __future__ import annotations
-
 import ast
 import subprocess
 import sys

@@ -4,8 +4,6 @@ Nothing here writes the vectors. A change that breaks one of these tests changes
 needs a new protocol id.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from dataclasses import replace

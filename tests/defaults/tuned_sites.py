@@ -61,7 +61,9 @@ def compare(seed):
         "pooled": [pooled] * len(train),
         "pooled, tuned": [tune(pooled, *data) for data in train],
     }
-    return {way: [*map(sensors.accuracy, by_site, test)] for way, by_site in models.items()}
+    return {
+        way: [*map(sensors.accuracy, by_site, test, strict=True)] for way, by_site in models.items()
+    }
 
 
 def main():

@@ -1,7 +1,5 @@
 """Membership drivers that are connected in memory, under a mock clock."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence, Set
 

@@ -1,7 +1,5 @@
 """Limits on what other peers can make an exchange remember and queue."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 from functools import partial

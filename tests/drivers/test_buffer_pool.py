@@ -1,7 +1,5 @@
 """Buffers are reused, but never by two users, and the pool is limited."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """On a full disk, data waits in memory until there is space."""
 
-from __future__ import annotations
-
 from typing import Any, cast
 
 import pytest

@@ -1,7 +1,5 @@
 """When the stream to a neighbour is opened again, or closed."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Several drivers and a bootstrap node: joining, failures, leaving and returning."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 

@@ -1,7 +1,5 @@
 """A neighbour whose large message arrives slowly counts as alive."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from typing import cast

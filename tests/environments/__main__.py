@@ -3,8 +3,6 @@
 An environment that cannot be built is reported with the reason, and is no failure.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

@@ -1,7 +1,5 @@
 """Tests that span several environments. Only ``make test-environments`` runs them."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

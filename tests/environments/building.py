@@ -4,8 +4,6 @@ Their Pythons come from conda-forge by micromamba, and their packages from PyPI 
 package installed: each imports it from the clone.
 """
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import os

@@ -4,20 +4,14 @@
 with versions of their own dependencies that go with these.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 from packaging.version import Version
-
-if sys.version_info >= (3, 11):
-    import tomllib
-else:
-    import tomli as tomllib
 
 ROOT = Path(__file__).parents[2]
 OLDEST = Path(__file__).with_name("oldest.txt")

@@ -1,7 +1,5 @@
 """Links and fleets on a kernel with netem, as most Linux machines have. See ``netem_kernel``."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -4,8 +4,6 @@ That is the machine's own kernel if it has netem, and otherwise User-Mode Linux,
 machine's files but cannot change them. Either way, Python has a network of its own.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

@@ -4,8 +4,6 @@ The testnet's probe must send for seconds without a pause, which User-Mode Linux
 few system calls fill the link's queue, and the kernel notes the times by itself.
 """
 
-from __future__ import annotations
-
 import ctypes
 import math
 import select

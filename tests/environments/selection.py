@@ -1,7 +1,5 @@
 """The tests that run in each environment: few, deterministic, and about what differs there."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 It prints a line of JSON with its address, and one before and after each round.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import sys

@@ -1,7 +1,5 @@
 """Each lower bound in pyproject.toml is a version with which tests run."""
 
-from __future__ import annotations
-
 from tests.environments.lower_bounds import FROM_CONDA, OLDEST, ROOT, bounds, pinned
 
 

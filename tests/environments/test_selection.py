@@ -1,7 +1,5 @@
 """``make test-environments`` names only tests that exist, and reports what it cannot build."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import sys

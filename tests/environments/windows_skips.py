@@ -1,7 +1,5 @@
 """The tests of store, overlay and peer that cannot run on Windows, with the reasons."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from types import SimpleNamespace

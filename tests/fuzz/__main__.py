@@ -6,8 +6,6 @@ This needs atheris (extra ``fuzz``). A decoder fails if it crashes, takes 10 s f
 2 GiB of memory. Its error is then printed, with the folder that contains the input.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import re

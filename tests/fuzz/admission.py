@@ -1,7 +1,5 @@
 """Decoders for closed swarms, used by ``decoders``: what strangers may send to be admitted."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

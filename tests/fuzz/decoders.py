@@ -5,8 +5,6 @@ a bug. Checks of hashes and signatures are bypassed, because an attacker can sig
 code behind them must be tested, too.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

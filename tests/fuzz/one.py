@@ -3,8 +3,6 @@
 python -m tests.fuzz.one NAME [options and folders of libFuzzer]
 """
 
-from __future__ import annotations
-
 import sys
 
 import atheris

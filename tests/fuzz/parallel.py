@@ -1,7 +1,5 @@
 """Decoders of the messages and frames of further connections."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any, cast

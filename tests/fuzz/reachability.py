@@ -1,7 +1,5 @@
 """Decoders of the messages about relays, reachability tests and direct connections."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from google.protobuf.message import Message

@@ -1,7 +1,5 @@
 """Decoders of secure sums, used by ``decoders``. What decodes is also handled by a member."""
 
-from __future__ import annotations
-
 import functools
 import json
 from pathlib import Path

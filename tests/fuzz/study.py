@@ -1,7 +1,5 @@
 """Decoders of sums, agreements and the record, for ``decoders``. What decodes is also handled."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Every decoder rejects invalid inputs. docs/contributing/testing.md describes longer runs."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from hypothesis import given, settings

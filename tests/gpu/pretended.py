@@ -187,7 +187,7 @@ class _Collectives(dist.ProcessGroup):
         return self.allgather([list(output.view(self.size(), *shard.shape))], [shard])
 
     def all_gather_single_coalesced(self, outputs, shards, options=None):
-        *_, last = map(self.all_gather_single, outputs, shards)
+        *_, last = map(self.all_gather_single, outputs, shards, strict=True)
         return last
 
     def reduce_scatter_single(self, shard, values, options):

@@ -1,7 +1,5 @@
 """One training job, written as a loop with `attach`, for Hugging Face and for Lightning."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import sys

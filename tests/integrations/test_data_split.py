@@ -1,7 +1,5 @@
 """``split_indices`` gives sites the parts that the built-in recipes would give them."""
 
-from __future__ import annotations
-
 import numpy as np
 import pandas as pd
 import pytest

@@ -1,7 +1,5 @@
 """A trainer's steps are divided into rounds. The peer is real, and alone in its swarm."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 

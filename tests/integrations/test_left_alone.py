@@ -46,7 +46,7 @@ def left_alone(entry, last, **keys):
 
         try:
             return values(federate(entry, model, train, options))
-        except (KeyboardInterrupt, SystemExit):
+        except KeyboardInterrupt, SystemExit:
             return has_left.set()
         except PeerStoppedError as error:
             return error

@@ -20,7 +20,7 @@ def model_of(number, wrapped=(0, 1)):
 
 
 def have_equal_parameters(one, other):
-    return all(map(torch.equal, one.model.parameters(), other.model.parameters()))
+    return all(map(torch.equal, one.model.parameters(), other.model.parameters(), strict=True))
 
 
 @pytest.mark.thorough

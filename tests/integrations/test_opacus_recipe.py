@@ -70,4 +70,6 @@ def test_the_noise_depends_on_more_than_the_seed(monkeypatch):
     monkeypatch.setattr(torch, "seed", lambda: torch.manual_seed(1))
     alone = {"federate.total_round_num": 1, "bittorrent.enable": False}
     one, other = (run_recipe(join, {**alone, "storage.state_dir": name}) for name in "ab")
-    assert not any(map(torch.equal, one["model"].parameters(), other["model"].parameters()))
+    assert not any(
+        map(torch.equal, one["model"].parameters(), other["model"].parameters(), strict=True)
+    )

@@ -1,7 +1,5 @@
 """The callbacks in the real trainers, with a peer that is alone in its swarm."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

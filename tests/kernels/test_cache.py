@@ -1,7 +1,5 @@
 """The machine code is made once, and never read from a damaged file."""
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Kernels are loaded in the background, and whatever fails leaves a peer with NumPy."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

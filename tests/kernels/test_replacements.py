@@ -1,7 +1,5 @@
 """Compiled kernels return the bits of the NumPy code, for any values, sizes and dtypes."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """One of three peers. It prints its address, and at the end its hashes and imports as JSON."""
 
-from __future__ import annotations
-
 import json
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Published architectures at their real size, with random weights instead of a download."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

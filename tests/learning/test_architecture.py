@@ -1,7 +1,5 @@
 """Architectures of torch modules, and layouts that keep their heads and blocks together."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

@@ -1,7 +1,5 @@
 """Every kind of tensor, exchanged by two real peers."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import torch
 
 from p2pfl_torrent.learning.gradient_sums import DeviceSums, ParameterSlice

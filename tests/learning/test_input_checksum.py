@@ -1,7 +1,5 @@
 """The checksum of test data depends on the samples alone."""
 
-from __future__ import annotations
-
 import copy
 import io
 

@@ -4,8 +4,6 @@ Three owners train for three rounds. Training is simulated: weights move alike a
 some noise, and running statistics are drawn anew, over eight orders of magnitude.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from functools import cache

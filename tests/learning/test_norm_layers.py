@@ -1,7 +1,5 @@
 """Norm policies: what is not exchanged, and running statistics recomputed after a merge."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

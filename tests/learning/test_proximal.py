@@ -1,7 +1,5 @@
 """FedProx's term compared with its formula, its gradient, and its effect on a real step."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

@@ -1,7 +1,5 @@
 """Published architectures at their real size, encoded as chunk files and decoded."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

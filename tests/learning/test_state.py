@@ -1,7 +1,5 @@
 """Models as arrays and back: tied, 0-d, half-precision, integer and strided tensors."""
 
-from __future__ import annotations
-
 import tracemalloc
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """The same model in two programs that register its modules in another order."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

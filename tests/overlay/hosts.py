@@ -1,7 +1,5 @@
 """Hosts on the loopback interface, for tests."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager

@@ -1,7 +1,5 @@
 """A relay and peers that accept no connections, on the loopback interface."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass

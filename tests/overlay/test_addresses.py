@@ -1,7 +1,5 @@
 """Reading and ordering addresses."""
 
-from __future__ import annotations
-
 from ipaddress import ip_address, ip_interface
 
 import pytest

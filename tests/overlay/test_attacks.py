@@ -1,7 +1,5 @@
 """A host with gossip survives hostile peers and goes on serving the others."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

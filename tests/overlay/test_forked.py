@@ -1,7 +1,5 @@
 """Processes forked from a peer, such as a data loader's workers, keep none of its sockets open."""
 
-from __future__ import annotations
-
 import re
 import socket
 import subprocess

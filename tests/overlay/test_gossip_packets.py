@@ -1,7 +1,5 @@
 """Gossip packets are cut to their limits before they are processed."""
 
-from __future__ import annotations
-
 from libp2p.pubsub.pb import rpc_pb2
 
 from p2pfl_torrent.overlay.pubsub.gossip_packets import MAX_IDS, MAX_RPC, decode_packet

@@ -1,7 +1,5 @@
 """Hosts on the loopback interface connect, notice lost connections, and limit each other."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Peers connect even if /etc/resolv.conf names no DNS server, as on a machine without a network."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

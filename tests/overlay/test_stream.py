@@ -1,7 +1,5 @@
 """Streams between two hosts: timeouts, closing, and resets."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

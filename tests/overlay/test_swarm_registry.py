@@ -1,7 +1,5 @@
 """What a bootstrap node answers to peers that look for a swarm."""
 
-from __future__ import annotations
-
 import time
 
 import msgspec

@@ -1,7 +1,5 @@
 """A host with many connections closes those that it does not use."""
 
-from __future__ import annotations
-
 from p2pfl_torrent.overlay.connection_trimmer import ConnectionTrimmer
 from tests.overlay.hosts import ECHO, PATIENCE, a_pair, until
 

@@ -1,7 +1,5 @@
 """Fixtures for the tests of peers."""
 
-from __future__ import annotations
-
 import pytest
 from trio.testing import MockClock
 

@@ -1,7 +1,5 @@
 """Runs the named sites of ``init --site`` in one trio program, from the files that it wrote."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path

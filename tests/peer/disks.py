@@ -1,7 +1,5 @@
 """Simulates a full disk, and damages files."""
 
-from __future__ import annotations
-
 import errno
 import os
 from contextlib import suppress

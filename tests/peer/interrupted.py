@@ -6,8 +6,6 @@ It prints "now" when it reaches MOMENT. After KeyboardInterrupt, it prints "rele
 has stopped and another one can use its state directory.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 import time

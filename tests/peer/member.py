@@ -6,8 +6,6 @@ It prints its events as JSON, one a line, and its statistics after each exchange
 it waits for a line on stdin, so that the test controls the order of events.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Starts members as processes (``member.py``), controls them and reads their output."""
 
-from __future__ import annotations
-
 import json
 import queue
 import threading

@@ -1,7 +1,5 @@
 """Runs one training program at several sites, through the public API alone."""
 
-from __future__ import annotations
-
 import copy
 import warnings
 from contextlib import aclosing

@@ -1,7 +1,5 @@
 """Correct and malformed messages of all protocols, sent by a peer that is not a member."""
 
-from __future__ import annotations
-
 import math
 import struct
 from collections.abc import AsyncIterator, Callable
@@ -260,7 +258,7 @@ async def receive_until(stream: Stream, data: bytes) -> bytes:
     while data not in got:
         try:
             got += await stream.read_exactly(1, TEST_TIMEOUT)
-        except (EndOfStream, StreamBroken):
+        except EndOfStream, StreamBroken:
             break
     return got
 

@@ -5,8 +5,6 @@
 It prints as ``member.py`` does. The last site waits for a line on stdin before each sum.
 """
 
-from __future__ import annotations
-
 import sys
 from functools import partial
 

@@ -1,11 +1,9 @@
 """Runs swarms of real peers in one trio program, with real hosts, stores and gossip."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, asynccontextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import trio
@@ -29,7 +27,6 @@ PLAIN_SWARM = {"federate": {"mode": "swarm", "start_weights": "first", "secure_a
 ANY_SECRET = "/secret/" + "a" * 32
 """Completes an address that no peer has printed."""
 SECRET = "the secret of sites with fixed addresses"
-Event = TypeVar("Event")
 
 
 class Member:
@@ -79,7 +76,7 @@ class Member:
         self._events.extend(self._subscription.drain())
         return self._events
 
-    def events_of(self, kind: type[Event]) -> list[Event]:
+    def events_of[Event](self, kind: type[Event]) -> list[Event]:
         """All events of one type so far."""
         return [event for event in self.events if isinstance(event, kind)]
 

@@ -1,7 +1,5 @@
 """The public classes and the schedules use their own parts, and do not reach through them."""
 
-from __future__ import annotations
-
 import ast
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The thread of a blocking peer starts and ends with its ``with`` block, also after errors."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

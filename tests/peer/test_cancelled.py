@@ -1,7 +1,5 @@
 """Cancels ``AsyncPeer.exchange`` and calls it again."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """`join`, and the ways to give a peer its configuration."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections import UserDict, UserList

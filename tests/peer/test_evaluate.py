@@ -1,7 +1,5 @@
 """Errors in the user's ``evaluate``."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator, Mapping
 

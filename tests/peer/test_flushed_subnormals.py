@@ -1,7 +1,5 @@
 """A program that calls ``torch.set_flush_denormal(True)`` gets the same averages as all others."""
 
-from __future__ import annotations
-
 import queue
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack

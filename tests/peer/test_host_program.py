@@ -1,7 +1,5 @@
 """A peer does not change the random state, locale, signals or logging of its program."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

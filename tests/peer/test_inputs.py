@@ -1,7 +1,5 @@
 """Numbers that a training loop passes to its peer: any type is accepted, wrong ones are errors."""
 
-from __future__ import annotations
-
 import logging
 import math
 from pathlib import Path

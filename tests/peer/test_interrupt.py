@@ -1,7 +1,5 @@
 """After Ctrl-C at any moment, a peer stops and its state directory can be used again."""
 
-from __future__ import annotations
-
 import itertools
 import signal
 import sys

@@ -1,7 +1,5 @@
 """User mistakes raise a P2PFLError with one sentence, and leave nothing running."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import AsyncIterator, Iterator

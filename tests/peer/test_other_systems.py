@@ -1,7 +1,5 @@
 """Peers on Pythons and machines that differ from this one."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

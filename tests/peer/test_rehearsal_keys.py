@@ -1,7 +1,5 @@
 """The keys of `demo`, `run` and the testnet are the same in each run, and secret."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """`Peer` inside an application: another thread stops it, and event loops get clear errors."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading

@@ -1,7 +1,5 @@
 """``sum`` at real peers."""
 
-from __future__ import annotations
-
 from contextlib import aclosing
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Real peers tell different calls of ``sum`` apart, at one site and between sites."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

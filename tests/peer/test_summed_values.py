@@ -1,7 +1,5 @@
 """A sum keeps what its values mean: their labels, masks and names."""
 
-from __future__ import annotations
-
 import enum
 from collections import namedtuple
 

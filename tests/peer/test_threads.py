@@ -1,7 +1,5 @@
 """Work that is slow for large models does not run in the network's thread."""
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 from typing import Any

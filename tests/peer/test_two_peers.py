@@ -1,7 +1,5 @@
 """Two real peers on this machine train an ordinary model, and end with identical ones."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """A peer leaves the user's training as it is, and points out training that has no effect."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from torch import nn

@@ -1,7 +1,5 @@
 """Real peers refuse the keys of virtual fleets, wherever somebody has copied them."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 

@@ -1,7 +1,5 @@
 """The admission protocol on a stream in memory: test vectors, limits and malformed messages."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Messages on a chunk stream: which of them share a write."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import trio

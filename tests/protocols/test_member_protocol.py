@@ -1,7 +1,5 @@
 """The members protocol: limits on a scripted stream, then two real hosts."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import AsyncIterator

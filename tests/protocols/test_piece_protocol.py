@@ -1,7 +1,5 @@
 """The piece protocol on a stream in memory: test vectors, and requests that must be refused."""
 
-from __future__ import annotations
-
 import json
 from contextlib import closing, suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The state protocol on a stream in memory: test vectors and claims."""
 
-from __future__ import annotations
-
 import json
 import math
 from pathlib import Path

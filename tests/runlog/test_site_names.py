@@ -1,7 +1,5 @@
 """A site names itself, and all sites show that name."""
 
-from __future__ import annotations
-
 import io
 
 import pytest

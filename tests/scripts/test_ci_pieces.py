@@ -1,7 +1,5 @@
 """``.ci/run --all`` can be run in pieces. The scripts are real; all that they call only logs."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The summary of ``.ci/run`` tells a stage that has passed from one that could not run."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from scripts.command_line_reference import PAGE, main, markdown
 
 

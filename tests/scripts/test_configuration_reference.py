@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from p2pfl_torrent.config import KeyReference, list_keys
 from scripts.configuration_reference import PAGE, main, markdown
 

@@ -1,7 +1,5 @@
 """After a pull, ``make`` installs again, but does not mix two Pythons in ``.venv``."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

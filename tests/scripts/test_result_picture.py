@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from scripts.result_picture import PICTURE, svg
 
 

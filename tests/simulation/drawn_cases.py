@@ -3,8 +3,6 @@
 ``python -m tests.simulation.drawn_cases FIRST COUNT`` runs them, and prints those that fail.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import sys

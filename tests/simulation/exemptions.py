@@ -1,7 +1,5 @@
 """Counts the runs in which an invariant was switched off, and so could not fail."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 

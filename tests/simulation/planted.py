@@ -4,8 +4,6 @@
 and prints the table in ``tests/README.md``. ``test_planted`` runs only those seeds.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """A site that is away costs time, and that only once."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, replace
 

@@ -1,7 +1,5 @@
 """``python -m simulation``: its output, and the command that repeats a failure."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from pathlib import Path

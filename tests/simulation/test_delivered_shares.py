@@ -1,7 +1,5 @@
 """The mode ``reduce`` after its first round, when standing requests bring the shares."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import numpy as np

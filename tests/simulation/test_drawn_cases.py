@@ -1,7 +1,5 @@
 """Every scenario with and without a deadline, and seeds that have found a fault."""
 
-from __future__ import annotations
-
 import pytest
 
 from simulation.fault_injector import parse_fault

@@ -3,8 +3,6 @@
 Each sum has the pooled values of its own call, or its site gets a warning or an error.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter, defaultdict
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Rounds of a swarm with groups on virtual time, with delegates that die, are silent, or cheat."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

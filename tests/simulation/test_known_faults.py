@@ -3,8 +3,6 @@
 Settings and faults are written out, so that the cases stay the same when seeds draw other things.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from p2pfl_torrent.core.exchange import waiting

@@ -1,7 +1,5 @@
 """Federations on virtual time: which model all peers get, and when."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Rounds of minutes and hours on virtual time: who counts, and how long the others wait."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The tests' README lists all invariants and all planted bugs."""
 
-from __future__ import annotations
-
 import inspect
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The simulation finds each planted bug with the seed in the table."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.planted import BUGS, Bug

@@ -1,7 +1,5 @@
 """Members have the same record at the moment at which they leave."""
 
-from __future__ import annotations
-
 import pytest
 
 from simulation.fault_injector import Fault

@@ -1,7 +1,5 @@
 """``federate.sample`` on virtual time. The invariants check every average."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

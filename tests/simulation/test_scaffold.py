@@ -1,7 +1,5 @@
 """SCAFFOLD on virtual time: control variates are exchanged, and may be missing, like weights."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from itertools import pairwise, product
 

@@ -1,7 +1,5 @@
 """How long pieces take on simulated links."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

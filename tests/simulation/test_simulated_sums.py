@@ -1,7 +1,5 @@
 """Whole runs with secure sums on virtual time. The invariants check each sum that is opened."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pfl_torrent import ConfigError

@@ -1,7 +1,5 @@
 """Members stop or are cut off, and come back: hours of a real peer's lifecycle, on virtual time."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable
 

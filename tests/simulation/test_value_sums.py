@@ -1,7 +1,5 @@
 """Sums of values on virtual time. The simulated programs check that each result is exact."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pfl_torrent.core.value_sums import messages

@@ -4,8 +4,6 @@ Each line of its input is a JSON list: a method of ``BareHost``, and its argumen
 result as JSON.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable

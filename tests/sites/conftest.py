@@ -1,7 +1,5 @@
 """Fixtures that start programs on the hosts of a module's laboratory, its fixture ``lab``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -4,8 +4,6 @@ It forwards ports by nftables, and prints each request that changes one. With th
 it refuses the port that the peer itself listens on, with ``permanent`` all leases that end.
 """
 
-from __future__ import annotations
-
 import re
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Runs Python programs on the hosts of a laboratory."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

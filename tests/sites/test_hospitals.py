@@ -1,7 +1,5 @@
 """The README's program trains between two sites that let out only port 443, or only TLS."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

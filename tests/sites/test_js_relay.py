@@ -1,7 +1,5 @@
 """An unmodified relay of js-libp2p carries the rounds of two members that accept no connections."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Peers find each other by multicast DNS, and open a port by UPnP, inside a site."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

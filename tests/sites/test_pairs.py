@@ -4,8 +4,6 @@ Whole peers are in the other files here. ``tests/peer/network/test_hidden_member
 during a round, and ``tests/overlay/reach/test_relay_server.py`` checks its limits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The stored absences, and the file by which the user ends a wait."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pfl_torrent.core.exchange.absences import SavedAbsences

@@ -1,7 +1,5 @@
 """Checkpoints are valid safetensors files that are written atomically."""
 
-from __future__ import annotations
-
 import os
 import tracemalloc
 from pathlib import Path

@@ -1,7 +1,5 @@
 """State directories of all released versions can be opened, and newer ones are refused."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path

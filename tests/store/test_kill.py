@@ -4,8 +4,6 @@ A child process works like a peer and prints what it has done. It is killed in t
 everything that it printed must be there when its state is opened again.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

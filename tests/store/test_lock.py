@@ -1,7 +1,5 @@
 """The lock of a state directory."""
 
-from __future__ import annotations
-
 import errno
 import os
 import subprocess

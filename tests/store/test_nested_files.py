@@ -1,7 +1,5 @@
 """A stored file that is nested too deeply to decode is treated like any other damaged file."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Patches on the disk stay within their bounds, and never stop a peer."""
 
-from __future__ import annotations
-
 from p2pfl_torrent.core.round.patches import MAX_PATCHES, encode_patch
 from p2pfl_torrent.store.patch_files import PatchFiles
 from tests.peer.disks import Disk

@@ -1,7 +1,5 @@
 """The file with the genesis of a state directory."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

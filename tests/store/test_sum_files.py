@@ -1,7 +1,5 @@
 """The files of ``Peer.sum`` in a state directory."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pfl_torrent.core.value_sums.places import Place, Stage

@@ -1,7 +1,5 @@
 """``Store``: chunk bytes, finished rounds, pruning, and damaged or full disks."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

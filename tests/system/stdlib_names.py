@@ -3,8 +3,6 @@
 Their authors check these stubs against the real modules on Linux, macOS and Windows.
 """
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterable, Iterator
 from functools import cache

@@ -1,7 +1,5 @@
 """Files behave alike on all systems, also while they are open or mapped."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import threading

@@ -1,7 +1,5 @@
 """Drives, containers and shells that differ from a plain Linux machine, imitated on one."""
 
-from __future__ import annotations
-
 import errno
 import math
 import mmap

@@ -1,7 +1,5 @@
 """Outside ``system``, the package uses only what Linux, macOS and Windows all have."""
 
-from __future__ import annotations
-
 import ast
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Other users of the machine can read no keys and no weights."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

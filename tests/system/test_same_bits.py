@@ -1,7 +1,5 @@
 """Every machine computes the recorded bits. ``make test-environments`` runs this in several."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

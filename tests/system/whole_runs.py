@@ -4,8 +4,6 @@ They need no torch. Training is element-wise arithmetic on hashed bytes, so any 
 two machines comes from the library.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

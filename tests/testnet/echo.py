@@ -1,8 +1,6 @@
 """Sends echoes between nodes: ``serve``; ``ask ADDRESS COUNT`` prints UDP round trips in ms;
 ``talk ADDRESS`` opens a TCP connection and sends something ten times a second."""
 
-from __future__ import annotations
-
 import socket
 import sys
 import threading

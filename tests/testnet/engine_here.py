@@ -1,7 +1,5 @@
 """Finds out what this machine offers for tests with a Docker engine, or why it has none."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 

@@ -1,7 +1,5 @@
 """Small plans, and modules for nodes to run."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Launches a small fleet: ``python -m tests.testnet.launching NAME BACKEND PEERS [FAULTS]``."""
 
-from __future__ import annotations
-
 import json
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Machines for which tests plan fleets."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from testnet.machine import Machine

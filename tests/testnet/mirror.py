@@ -4,8 +4,6 @@
 ``ask HOST PORT FIRST_BYTE [PAUSE]`` prints its own port and the answer, or the name of the error.
 """
 
-from __future__ import annotations
-
 import socket
 import sys
 import threading

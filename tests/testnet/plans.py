@@ -1,7 +1,5 @@
 """Small plans for tests, made without inspecting a machine."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from testnet.plans.plan import Limits, LinkShape, PeerPlan, Plan

@@ -1,7 +1,5 @@
 """A back end that only records its calls, to test decisions without a real system."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

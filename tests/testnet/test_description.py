@@ -1,7 +1,5 @@
 """Reading fleets' files, and the message for each mistake."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 from typing import Any

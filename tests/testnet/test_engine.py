@@ -1,7 +1,5 @@
 """The package ``docker`` reaches the engine that the command ``docker`` would use."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Shares of GPUs: assignment, MIG slices, and environment variables."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

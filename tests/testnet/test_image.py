@@ -1,7 +1,5 @@
 """The image: its build context, its hash, and an interrupted build."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import re

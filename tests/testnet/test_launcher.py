@@ -1,7 +1,5 @@
 """Whole fleets of real peers, from the plan to the summary, also if the launcher is killed."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Inspecting a machine."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """Plans for an existing Ray cluster come from its machines, not from the one that launches."""
 
-from __future__ import annotations
-
 import socket
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Plans for machines with different capabilities."""
 
-from __future__ import annotations
-
 from ipaddress import IPv4Address, IPv4Network
 from typing import Any
 

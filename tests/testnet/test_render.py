@@ -4,8 +4,6 @@
 Apache License 2.0. Kubernetes' schemas come with the package kubernetes-validate.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Run directories: names, earlier runs, logs and locks."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Each kind of site treats connections as described, in the laboratory and in a fleet."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Lists what a run leaves on a machine, besides its directory."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

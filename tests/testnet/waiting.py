@@ -1,7 +1,5 @@
 """Waits for other processes by checking again and again what they leave."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Runs real peers on virtual time, with the settings and faults that each seed draws."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 

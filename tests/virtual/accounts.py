@@ -1,7 +1,5 @@
 """Runs cases with a deadline, and compares every display with what has happened."""
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import sys

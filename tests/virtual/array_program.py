@@ -1,7 +1,5 @@
 """A program that loops over a peer's rounds, without torch and threads."""
 
-from __future__ import annotations
-
 import trio
 
 from p2pfl_torrent.core.model.drift_correction import next_controls

@@ -1,7 +1,5 @@
 """Describes a run, and what it has shown. All kinds of cases are values of one ``Case``."""
 
-from __future__ import annotations
-
 import math
 import random
 from dataclasses import dataclass, field, replace

@@ -7,8 +7,6 @@ Further arguments are passed to pytest, or with --drawn to `python -m tests.virt
 library is taken from the commit, so both sides have the working tree's cases and checks.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

@@ -1,7 +1,5 @@
 """Draws runs in which a deadline cuts rounds short, because some links are slow."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 from typing import Any

@@ -4,8 +4,6 @@ The rules are those of POSIX. A file's bytes are safe once the file is synced. A
 deleted name is safe once its directory is synced. Any other change may be lost, in any order.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

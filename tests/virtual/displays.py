@@ -1,7 +1,5 @@
 """Renders every display from the sites' own logs, and compares it with what has happened."""
 
-from __future__ import annotations
-
 import io
 import re
 from collections import Counter

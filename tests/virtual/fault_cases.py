@@ -1,7 +1,5 @@
 """Draws runs with one to three faults, such as kills and outages."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 from typing import Any

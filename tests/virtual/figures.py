@@ -1,7 +1,5 @@
 """What is measured in a run. A figure is left out if the run's task cannot show it."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from functools import partial
 from statistics import fmean, median

@@ -3,8 +3,6 @@
 Each run needs a process of its own, because the tasks of killed peers never end.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import resource

@@ -1,7 +1,5 @@
 """Draws runs in which nothing fails, and all links are fast enough."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from typing import Any, NamedTuple

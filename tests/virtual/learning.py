@@ -1,7 +1,5 @@
 """Lets real peers learn on virtual time, and prints what the model knows of slow sites' digits."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from statistics import fmean

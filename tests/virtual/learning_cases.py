@@ -1,7 +1,5 @@
 """Draws runs in which real peers learn digits, and only sites on slow links have some of them."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from dataclasses import replace

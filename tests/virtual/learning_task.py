@@ -1,7 +1,5 @@
 """A small network that learns scikit-learn's digits in NumPy, and federated runs without peers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from importlib.util import find_spec
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """A model from which one can read how much each training has counted, without the library."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 
 import numpy as np

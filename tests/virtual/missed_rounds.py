@@ -3,8 +3,6 @@
 Real peers with ``attach`` and a deadline learn scikit-learn's digits on virtual time.
 """
 
-from __future__ import annotations
-
 import argparse
 from itertools import product
 from statistics import fmean

@@ -1,7 +1,5 @@
 """Connects the sockets and links of ``testnet.virtual`` within one process, on a ``Timeline``."""
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import socket

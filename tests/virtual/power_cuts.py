@@ -1,7 +1,5 @@
 """Draws power cuts among the syncs of a run, and compares each with a kill."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import replace

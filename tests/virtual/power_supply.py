@@ -1,7 +1,5 @@
 """Cuts the power of one site or of all at a sync, and restarts them from what is left."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The log of a run, as people and the suite's tests read it."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 

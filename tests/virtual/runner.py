@@ -1,7 +1,5 @@
 """Runs each case in a fork of its own, and returns its outcome."""
 
-from __future__ import annotations
-
 import os
 import traceback
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Ordinary swarms with a deadline, in each of which one ordinary thing goes wrong."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

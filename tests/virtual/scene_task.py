@@ -1,7 +1,5 @@
 """A network that learns digits, and whose weights also show how much each training has counted."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from itertools import pairwise
 

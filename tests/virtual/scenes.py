@@ -1,7 +1,5 @@
 """Runs ordinary swarms with a deadline on virtual time, and prints what their users get."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """One site: its machine, what its program does and prints, and what faults do to them."""
 
-from __future__ import annotations
-
 import json
 import math
 import re
@@ -11,7 +9,7 @@ from collections.abc import Callable, Collection, Set
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import numpy as np
 import trio
@@ -37,8 +35,6 @@ from tests.virtual.world import network, timeline
 JAMMED_RATE = 300  # bytes per second; enough for signs of life
 CHECK_BOOTSTRAP = "that the peer there is running"
 START_ALL = "start all sites again"  # what a site prints that ends for lack of members
-
-Event = TypeVar("Event")
 
 
 class ProgramError(Exception):
@@ -231,7 +227,7 @@ class Site:
         """The calls of ``exchange`` except those that it has ended alone."""
         return [call for call in self.exchanges if not call.report.solo]
 
-    def events(self, *kinds: type[Event]) -> list[tuple[float, Event]]:
+    def events[Event](self, *kinds: type[Event]) -> list[tuple[float, Event]]:
         """Return its events of some kinds, with their times."""
         return [(when, event) for when, event in self.history if isinstance(event, kinds)]
 

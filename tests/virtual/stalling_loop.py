@@ -1,7 +1,5 @@
 """A loop with `attach` and a scheduler, which learns digits and stalls in some rounds."""
 
-from __future__ import annotations
-
 from statistics import fmean
 
 import numpy as np

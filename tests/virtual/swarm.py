@@ -1,7 +1,5 @@
 """Runs the sites of any case, injects its faults, and has the run judged."""
 
-from __future__ import annotations
-
 import io
 import time
 from collections.abc import Callable

@@ -7,8 +7,6 @@
 - "marked digits": that network with a ledger's marks in it (``scene_task.py``).
 """
 
-from __future__ import annotations
-
 from typing import Protocol
 
 import numpy as np

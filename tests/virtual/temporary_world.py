@@ -1,7 +1,5 @@
 """Runs one async function on virtual time, and then gives the process its real world back."""
 
-from __future__ import annotations
-
 import gc
 import socket
 import threading

@@ -4,8 +4,6 @@ Each thread has a task. Only one of the two runs at any moment, and the task doe
 So a seed decides the order of threads as it does that of tasks, and they freeze with their process.
 """
 
-from __future__ import annotations
-
 import contextvars
 import threading
 from collections.abc import Awaitable, Callable

@@ -3,8 +3,6 @@
 trio has no public way to choose the next task, so this module, and no other, uses private names.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -3,8 +3,6 @@
 Importing this module puts `Peer` on virtual time.
 """
 
-from __future__ import annotations
-
 import warnings
 from abc import ABC, abstractmethod
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Records when weights are on their way between peers, without asking any peer."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 

@@ -5,8 +5,6 @@ directory for each site into the folder, and its facts into ``facts.jsonl``. The
 come from the ledger's marks in its weights, and those about a link from the simulated network.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections import Counter

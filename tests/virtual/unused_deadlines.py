@@ -1,7 +1,5 @@
 """Runs a healthy swarm without a deadline, and again with one that never passes."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import replace

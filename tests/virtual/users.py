@@ -1,7 +1,5 @@
 """The people at the sites. They start a program that has ended only if a site has asked for it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import trio

@@ -4,8 +4,6 @@
 references to some of them. ``temporary_world.py`` does it for one test.
 """
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os

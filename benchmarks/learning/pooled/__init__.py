@@ -6,8 +6,6 @@ docs/results/pooled.md lists the experiments, and the data sets that DIR needs.
 Runs that are already in the results file are not repeated.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import time
@@ -51,7 +49,7 @@ def measure(name: str, method: Method, seed: int, data: Path) -> Run:
         costs = {"seconds": round(time.process_time() - began, 1)}
     samples = [*map(len, task.train)]
     run = {"seed": seed, "task": name, "method": str(method), "samples": samples, **costs}
-    run["accuracy"] = [*map(task.score, models, task.test)]
+    run["accuracy"] = [*map(task.score, models, task.test, strict=True)]
     smallest = samples.index(min(samples))
     run["memorised"] = task.score(models[smallest], task.train[smallest])
     if method.kind == "alone":
@@ -59,7 +57,7 @@ def measure(name: str, method: Method, seed: int, data: Path) -> Run:
         run["everywhere"] = np.average(scores, axis=1, weights=samples).round(2).tolist()
     if method in (NESTEROV, CORRECTED_POOLED_STEPS, RECOMMENDED):
         tuned = (tune(task, models[0], own, seed) for own in task.train)
-        run["tuned"] = [*map(task.score, tuned, task.test)]
+        run["tuned"] = [*map(task.score, tuned, task.test, strict=True)]
     return run
 
 

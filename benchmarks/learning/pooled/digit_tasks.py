@@ -1,7 +1,5 @@
 """Tasks on MNIST: classification, segmentation and generation."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from functools import cache, partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Trains a task of three sites with real peers on the fleet ``hospitals``, and kills one once."""
 
-from __future__ import annotations
-
 import copy
 import json
 import os

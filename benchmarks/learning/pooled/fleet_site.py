@@ -3,8 +3,6 @@
 Its arguments are the folder that ``fleet_run`` has prepared, and the site's number.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tasks on text: Python's library, Shakespeare's plays, and questions to a bank."""
 
-from __future__ import annotations
-
 import csv
 import re
 import sysconfig

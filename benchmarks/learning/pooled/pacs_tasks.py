@@ -1,7 +1,5 @@
 """Tasks on PACS (Li et al. 2017): pictures of seven classes, with another style at each site."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The experiments: which methods are compared, on which tasks, and with which seeds."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 

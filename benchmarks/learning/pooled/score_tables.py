@@ -1,7 +1,5 @@
 """Reads recorded runs, and turns them into an experiment's table."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Callable

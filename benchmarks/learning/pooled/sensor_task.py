@@ -3,8 +3,6 @@
 A record is a noisy signal of 48 values, in which the shape of its class begins anywhere.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np
@@ -49,8 +47,8 @@ def site_data(seed: int, *, is_standardised: bool = False) -> tuple[list[Records
             x = (x - x.mean()) / x.std()
         return x[:, None], y
 
-    train = [*map(draw, SIZES, mixes, SENSORS)]
-    return train, [*map(draw, [TEST_SIZE] * len(SIZES), mixes, SENSORS)]
+    train = [*map(draw, SIZES, mixes, SENSORS, strict=True)]
+    return train, [*map(draw, [TEST_SIZE] * len(SIZES), mixes, SENSORS, strict=True)]
 
 
 def make_model() -> nn.Module:

@@ -1,7 +1,5 @@
 """A site's training loop, and its rounds in a swarm without sockets."""
 
-from __future__ import annotations
-
 import copy
 import math
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Trains a task with the same loop on pooled data, at each site alone, or in a simulated swarm."""
 
-from __future__ import annotations
-
 import copy
 from dataclasses import dataclass, replace
 from typing import Literal

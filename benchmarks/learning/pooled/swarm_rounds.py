@@ -1,7 +1,5 @@
 """Runs a swarm's rounds without sockets: only their arithmetic, or all of it on virtual time."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from random import Random

@@ -1,7 +1,5 @@
 """Tasks on tables: heart records, and flights."""
 
-from __future__ import annotations
-
 import runpy
 from functools import partial
 from pathlib import Path

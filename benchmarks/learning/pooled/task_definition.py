@@ -1,11 +1,10 @@
 """What a task consists of, and helpers that divide its data among sites."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -73,7 +72,7 @@ def pool(parts: Sequence[Samples]) -> Samples:
     return Samples(torch.cat([part.x for part in parts]), torch.cat([part.y for part in parts]))
 
 
-def select(samples: Samples, rows: Tensor | slice | npt.NDArray[np.generic]) -> Samples:
+def select(samples: Samples, rows: Tensor | slice | npt.NDArray[Any]) -> Samples:
     """Return the samples that a mask, a slice or indices name."""
     return Samples(samples.x[rows], samples.y[rows])
 

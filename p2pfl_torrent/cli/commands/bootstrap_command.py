@@ -1,7 +1,5 @@
 """``p2pfl-torrent bootstrap``: runs a bootstrap node, which prints its address, until Ctrl-C."""
 
-from __future__ import annotations
-
 import sys
 from argparse import Namespace
 from pathlib import Path

@@ -3,8 +3,6 @@
 Each peer is a process of its own.
 """
 
-from __future__ import annotations
-
 import tempfile
 import time
 from argparse import Namespace

@@ -1,7 +1,5 @@
 """``p2pfl-torrent doctor``: checks this machine, and says how to install what is missing."""
 
-from __future__ import annotations
-
 import sys
 from argparse import Namespace
 from collections.abc import Iterable

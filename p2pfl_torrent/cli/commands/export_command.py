@@ -1,7 +1,5 @@
 """``p2pfl-torrent export``: writes the model in a state directory as a safetensors file."""
 
-from __future__ import annotations
-
 import os
 import sys
 from argparse import Namespace

@@ -1,7 +1,5 @@
 """``p2pfl-torrent init``: writes a commented configuration, and a program to edit."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 from argparse import Namespace

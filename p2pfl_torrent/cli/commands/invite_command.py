@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from argparse import Namespace
 from collections.abc import Sequence
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -85,7 +85,7 @@ def _print_invitees(invitees: Sequence[Invitee], target: str | None, names: Site
     write_json(target, invitees)
     if target != STDOUT:
         for invitee in invitees:
-            until = datetime.fromtimestamp(invitee.until, timezone.utc)
+            until = datetime.fromtimestamp(invitee.until, UTC)
             dated = f" until {until:%Y-%m-%d %H:%M} UTC" if invitee.until else ""
             print_lines(names.in_text(f"{invitee.peer} {invitee.state}{dated}", keep_ids=True))
     return 0

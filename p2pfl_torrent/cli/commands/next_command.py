@@ -1,7 +1,5 @@
 """``p2pfl-torrent next``: writes the files of a consortium's next run, from those of the last."""
 
-from __future__ import annotations
-
 import re
 from argparse import Namespace
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """``p2pfl-torrent report``: writes a page and plots on one run, or compares several runs."""
 
-from __future__ import annotations
-
 import dataclasses
 import webbrowser
 from argparse import Namespace

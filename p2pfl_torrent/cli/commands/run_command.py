@@ -1,7 +1,5 @@
 """``p2pfl-torrent run``: runs copies of a user's program as a swarm on this machine."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """``p2pfl-torrent topology``: shows the overlay of a configuration without running any peer."""
 
-from __future__ import annotations
-
 from argparse import Namespace
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """``p2pfl-torrent verify``: checks a model against the signed record of its run."""
 
-from __future__ import annotations
-
 import json
 import os
 from argparse import Namespace

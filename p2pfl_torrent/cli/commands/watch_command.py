@@ -1,7 +1,5 @@
 """``p2pfl-torrent watch``: shows a running peer or fleet by reading its run directory."""
 
-from __future__ import annotations
-
 import time
 from argparse import Namespace
 from contextlib import AbstractContextManager, nullcontext

@@ -1,7 +1,5 @@
 """Which files a lead takes, how long it waits for them, and how deep its average is."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from statistics import fmean, median_low

@@ -1,7 +1,5 @@
 """From whom a checker gets the files that the lead has taken."""
 
-from __future__ import annotations
-
 from p2pfl_torrent.core.adaptation.lead_rules import REGULAR, Candidate
 from p2pfl_torrent.core.adaptation.uplink_rules import LEAST_CHANGE
 

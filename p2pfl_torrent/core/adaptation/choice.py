@@ -1,16 +1,11 @@
 """The result of a rule, and the phrases that the reasons of several rules share."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
-class Choice(Generic[T]):
+class Choice[T]:
     """The result of a rule.
 
     Attributes:

@@ -1,7 +1,5 @@
 """Collects the choices of a round, to report them when it ends."""
 
-from __future__ import annotations
-
 from typing import Any, Literal
 
 from p2pfl_torrent.core.adaptation.choice import Choice

@@ -1,7 +1,5 @@
 """Which downlink a member reports, and whose downlinks the others consider."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 

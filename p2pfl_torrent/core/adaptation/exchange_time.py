@@ -1,7 +1,5 @@
 """Estimates how long an exchange takes on a given link, and the timeout that it needs."""
 
-from __future__ import annotations
-
 import math
 
 HEADROOM = 1.25  # for protocol overhead, and for links that are not always at their best rate

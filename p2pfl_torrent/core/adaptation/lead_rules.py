@@ -4,13 +4,11 @@ All members must get the same result, so these numbers belong to the protocol
 (docs/specs/reduce.md).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from statistics import fmean, median
 from typing import NamedTuple
 
-from p2pfl_torrent.core.adaptation.choice import Choice, T, describe_rate
+from p2pfl_torrent.core.adaptation.choice import Choice, describe_rate
 from p2pfl_torrent.core.adaptation.observations import Observations
 from p2pfl_torrent.core.adaptation.time_rules import exact_bytes
 from p2pfl_torrent.core.adaptation.uplink_rules import OUTLIER_SHARE
@@ -118,7 +116,7 @@ def seconds_to_spread(configured: float, uplinks: Collection[int], layout: Layou
     return min(configured, max(LEAST_SPREAD * configured, SPREAD_MARGIN * sending))
 
 
-def deep_enough(depths: Mapping[T, int]) -> Collection[T]:
+def deep_enough[T](depths: Mapping[T, int]) -> Collection[T]:
     """Return the updates that have counted deep enough, or all if most have not."""
     deep = [update for update, depth in depths.items() if depth >= PUNCTUAL_DEPTH]
     return deep if 2 * len(deep) >= len(depths) else depths

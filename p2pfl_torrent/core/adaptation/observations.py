@@ -1,7 +1,5 @@
 """What a peer has observed of its links, its processor and the other members."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Which layers an owner offers to the leads."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Sequence
 from statistics import fmean, median_low

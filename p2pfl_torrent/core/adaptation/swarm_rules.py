@@ -1,7 +1,5 @@
 """How deep an update is in the mode ``swarm``, in which every member fetches whole updates."""
 
-from __future__ import annotations
-
 import math
 from statistics import median_low
 

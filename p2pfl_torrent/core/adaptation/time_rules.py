@@ -1,7 +1,5 @@
 """How long exact values may take, and when a link counts as slow. The other rules build on it."""
 
-from __future__ import annotations
-
 from p2pfl_torrent.core.adaptation.observations import Observations
 from p2pfl_torrent.core.model.chunking import Layout
 

@@ -1,7 +1,5 @@
 """Which uplink a member reports."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from itertools import accumulate, pairwise

@@ -1,7 +1,5 @@
 """Checks that the sites' calls fit together, and combines them into the result."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping
 from itertools import chain, islice

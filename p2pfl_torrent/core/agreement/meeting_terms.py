@@ -1,7 +1,5 @@
 """The terms of the swarm in which sites that agree register at bootstrap nodes."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 

@@ -1,7 +1,5 @@
 """The requests and responses of an agreement, its result, and their encoding."""
 
-from __future__ import annotations
-
 import hashlib
 from typing import Annotated
 

@@ -3,8 +3,6 @@
 A correct site can see the same difference, so each warning gives both figures and blames nobody.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Sequence
 from itertools import combinations

@@ -1,20 +1,15 @@
 """Unites the sites' lists of names."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from typing import TypeVar
 
 from p2pfl_torrent.core.agreement.messages import MAX_NAME_BYTES, MAX_NAMES, Name, Names, encode
 from p2pfl_torrent.core.errors import SumError
 
 MAX_SLIPS = 10  # a site with more variants within its own list, as in a vocabulary, means them
 
-_N = TypeVar("_N", bound=Name)
 
-
-def in_order(names: Iterable[_N]) -> tuple[_N, ...]:
+def in_order[N: Name](names: Iterable[N]) -> tuple[N, ...]:
     """Sort names: first numbers by value, then texts by code point."""
     return tuple(sorted(names, key=lambda name: (isinstance(name, str), name)))
 

@@ -1,7 +1,5 @@
 """Reduces a table to numbers that can be summed, and derives pooled statistics from their sums."""
 
-from __future__ import annotations
-
 from fractions import Fraction
 from typing import NamedTuple
 
@@ -82,7 +80,8 @@ def correlation(x: Floats, y: Floats) -> tuple[int, float]:
     pairs = np.stack([x, y])[:, ~(np.isnan(x) | np.isnan(y))]
     if not pairs.size or not (spans := np.ptp(pairs, axis=1, keepdims=True)).all():
         return 0, 0.0
-    return pairs.shape[1], float(np.corrcoef(pairs[:, np.lexsort(pairs)] / spans)[0, 1])
+    matrix = np.asarray(np.corrcoef(pairs[:, np.lexsort(pairs)] / spans))
+    return pairs.shape[1], float(matrix[0, 1])
 
 
 def summands(own: Statistics) -> Floats:

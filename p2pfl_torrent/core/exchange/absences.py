@@ -6,8 +6,6 @@ on each absence. A peer that has missed a loss learns of it that way, and follow
 others have stopped waiting.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable, Mapping, Set
 from typing import NamedTuple

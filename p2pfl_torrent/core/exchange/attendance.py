@@ -1,7 +1,5 @@
 """Finds the members that were absent from a round, for the round's report."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Set
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Decides what one peer does in the exchange of a swarm's updates, without any I/O."""
 
-from __future__ import annotations
-
 import dataclasses
 import random
 from collections.abc import Mapping

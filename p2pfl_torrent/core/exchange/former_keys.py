@@ -5,8 +5,6 @@ key's update counts as it would without the claim, and the new one counts in the
 A claim is also a guess, so it costs only in the rounds in which the newcomer announces it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Container, Iterable, Mapping, Sequence, Set
 from typing import NamedTuple
 

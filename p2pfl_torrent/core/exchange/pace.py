@@ -1,7 +1,5 @@
 """Collects the facts from which ``waiting.decide`` works out for whom a peer waits."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Set
 from dataclasses import replace

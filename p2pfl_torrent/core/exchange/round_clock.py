@@ -5,8 +5,6 @@ manifests of a quorum of the live members, or when its own training deadline pas
 peer can start the countdown by publishing early. ``waiting`` says when the clock stands still.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Set
 from dataclasses import dataclass

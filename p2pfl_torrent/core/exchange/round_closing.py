@@ -1,7 +1,5 @@
 """The rules by which a round closes, and which updates are then merged."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Mapping, Set
 from dataclasses import dataclass

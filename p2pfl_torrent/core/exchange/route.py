@@ -1,7 +1,5 @@
 """The interface between the exchange machine and the route that it holds."""
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Draws the members that train in a round (``federate.sample``), alike at all peers."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Collection, Mapping

@@ -1,7 +1,5 @@
 """Connects the ``SealMachine`` with the exchange: its messages, its facts and its downloads."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence, Set
 from typing import Protocol

@@ -4,8 +4,6 @@ The site decides alone, from what the other members publish in any case. docs/re
 the rule as a table.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import NamedTuple

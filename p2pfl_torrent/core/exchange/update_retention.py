@@ -1,7 +1,5 @@
 """Finds the stored updates and averages that nobody can need any longer."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 

@@ -7,8 +7,6 @@ silent costs no more in a round of hours than in one of seconds.
 ``longest_wait`` has a case for each row of "Who waits for whom" in docs/reference/failures.md.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterator, Mapping, Set
 from dataclasses import dataclass, field

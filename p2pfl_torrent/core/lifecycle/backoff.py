@@ -1,7 +1,5 @@
 """Pauses between attempts that keep failing."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 

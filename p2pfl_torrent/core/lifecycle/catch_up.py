@@ -4,8 +4,6 @@ The peer asks the members which round they are in and from which weights. ``mode
 these claims, and the peer downloads the best weights that anybody provides.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace

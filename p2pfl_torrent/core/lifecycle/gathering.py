@@ -4,8 +4,6 @@ A new run waits until enough members are online. So does a run that all members 
 start again. A peer that joins a run in progress need not wait.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass

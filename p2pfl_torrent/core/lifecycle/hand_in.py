@@ -5,8 +5,6 @@ spends the privacy budget once. It publishes the same weights in the first round
 updates. Adding its change to the newer model instead would overshoot; weights cannot.
 """
 
-from __future__ import annotations
-
 import math
 
 from p2pfl_torrent.core.exchange.waiting import TRAININGS

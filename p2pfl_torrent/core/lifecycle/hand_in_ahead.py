@@ -5,8 +5,6 @@ the swarm's current round without that start, before it begins the next download
 its weights, or with a codec its change, which the others add to their own start.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from p2pfl_torrent.core.exchange import exchange_events as ev

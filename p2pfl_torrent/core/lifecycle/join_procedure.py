@@ -1,7 +1,5 @@
 """Brings a peer that has found its swarm into its first round."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from p2pfl_torrent.core.errors import JoinError, P2PFLError

@@ -13,8 +13,6 @@ Rule                     Decides                               A pending vote en
 =======================  ====================================  ===================================
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence

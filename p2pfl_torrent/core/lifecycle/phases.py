@@ -4,8 +4,6 @@
 a phase does not list leaves the phase as it is, so a cancelled call can be repeated.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import Literal
 

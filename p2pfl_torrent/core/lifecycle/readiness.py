@@ -3,8 +3,6 @@
 The lifecycle reports what has happened as an ``Occasion``, and ``awaited_from`` has all the rules.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Set
 from dataclasses import dataclass

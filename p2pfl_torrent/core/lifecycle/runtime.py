@@ -1,7 +1,5 @@
 """The interface between the lifecycle and the program that runs it."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping, Sequence, Set
 from contextlib import AbstractContextManager
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Notices when a peer that is left with too few members should end its rounds."""
 
-from __future__ import annotations
-
 from p2pfl_torrent.core.lifecycle.ending import Ending
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 

@@ -1,7 +1,5 @@
 """Reports to the user for whom the program waits, why, and until when."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager

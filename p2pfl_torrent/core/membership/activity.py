@@ -1,7 +1,5 @@
 """What a member is doing in a long round, as its record announces it (docs/specs/membership.md)."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass

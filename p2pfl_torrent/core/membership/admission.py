@@ -4,8 +4,6 @@
 of the last tick. Its methods collect effects, which ``take_effects`` returns.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Chooses the members that a peer probes and synchronises with, and the timeouts for that."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from p2pfl_torrent.core.membership.failure_detector import (

@@ -5,8 +5,6 @@ authority, or a proof that the peer is on the allowlist in the genesis. Each is 
 only, so it need not be kept secret.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 from collections.abc import Collection, Sequence

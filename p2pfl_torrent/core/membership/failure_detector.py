@@ -6,8 +6,6 @@ If the connection to a watched peer broke, it is probed at once, and a failed pr
 suspect it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ member stays dead until it publishes a record with a higher incarnation, even if
 leave.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

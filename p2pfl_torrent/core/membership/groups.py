@@ -4,8 +4,6 @@ The model is divided into *sections*. For each section, each group has one *dele
 of a group are neighbours, and so are all delegates of a section.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import defaultdict
 from collections.abc import Iterator, Sequence

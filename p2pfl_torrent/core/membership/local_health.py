@@ -8,8 +8,6 @@ the local health multiplier of Lifeguard (Dadgar, Hashimoto and Phillips 2018). 
 not raise it, because they also happen in a network partition.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from statistics import median_low
 

@@ -5,8 +5,6 @@ terms, ``Sync`` makes the member tables of two peers equal, and ``Probe`` checks
 alive. With ``HasMet``, a peer that has restarted finds out whether its swarm has gone on.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

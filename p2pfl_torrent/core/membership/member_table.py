@@ -4,8 +4,6 @@ Merging gives the same result whatever the order of arrival, and merging again c
 each peer, the record with the highest incarnation is kept, and the suspicions of that incarnation.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass

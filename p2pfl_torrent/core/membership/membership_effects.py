@@ -1,7 +1,5 @@
 """Effects of the membership state machine, which its caller carries out."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from p2pfl_torrent.core.membership.activity import Activity

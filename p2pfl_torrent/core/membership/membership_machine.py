@@ -25,8 +25,6 @@ dead.
 Methods return effects, which the caller carries out in order. None of them blocks.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable, Sequence
 

@@ -6,8 +6,6 @@ near it change. A random graph that is generated again, or a binary heap in whic
 positions shift by one, would replace most edges on every change.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence

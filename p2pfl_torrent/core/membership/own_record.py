@@ -1,7 +1,5 @@
 """Composes and signs the record that a peer publishes about itself."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 

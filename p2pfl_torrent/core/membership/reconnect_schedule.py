@@ -1,7 +1,5 @@
 """Schedules dials to members that do not answer."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from p2pfl_torrent.core.membership.local_health import OVERLOADED

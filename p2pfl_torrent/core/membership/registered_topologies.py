@@ -4,8 +4,6 @@ Each peer calls the function itself. The genesis has a hash of its first graphs,
 functions differ do not form one swarm.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import re

@@ -1,7 +1,5 @@
 """Requests between two members, as the sums of values and the record of a run send them."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """The status of each peer, and the roster that follows from it."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Iterable
 from operator import itemgetter

@@ -1,7 +1,5 @@
 """Makes the table of all sites from what one peer knows. No message is sent for it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from statistics import median_low

@@ -5,8 +5,6 @@ message of its own, a hundred members that announce something would cost each of
 messages.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from p2pfl_torrent.core.membership.member_table import MemberTable

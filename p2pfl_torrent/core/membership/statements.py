@@ -5,8 +5,6 @@ has left. Any peer may forward a record, and none can change it. About another m
 only sign a suspicion: that it can no longer reach that member.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Takes a suspicion from a failed probe, through further witnesses, to a verdict."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from p2pfl_torrent.core.membership.contacts import Contacts

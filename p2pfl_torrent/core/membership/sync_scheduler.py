@@ -5,8 +5,6 @@ new peers find the swarm there, or any peer that has not left, even one declared
 network partition in which each side declared the other dead, nothing else brings them together.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 

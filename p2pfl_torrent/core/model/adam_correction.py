@@ -19,8 +19,6 @@ With secure sums, s would reveal the numbers of samples. So sizes are sent and u
 sites have them, as the mean gradients of ``drift_correction`` are.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any

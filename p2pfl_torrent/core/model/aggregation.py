@@ -10,8 +10,6 @@ not promise an order. Memory never holds a whole model: values are read from map
 merged slices are written one by one.
 """
 
-from __future__ import annotations
-
 import copy
 import math
 from collections.abc import Collection, Mapping, Sequence

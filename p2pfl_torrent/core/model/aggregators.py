@@ -3,11 +3,9 @@
 docs/how-to/aggregators.md has an example.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 import numpy as np
@@ -63,7 +61,6 @@ class AggregationTerms(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 DEFAULT_TERMS = AggregationTerms()
 
-_Source = TypeVar("_Source", bound="tuple[PeerId, object, float]")
 """(owner, update, weight), such as a ``ChunkSource``."""
 
 
@@ -130,7 +127,9 @@ class Aggregator:
         """Return the state that a run starts from: these weights, and zeros for all else."""
         return first_state(self.state_spec(update), weights)
 
-    def of_the_best(self, ranking: Sequence[PeerId], listed: Sequence[_Source]) -> list[_Source]:
+    def of_the_best[Source: tuple[PeerId, object, float]](
+        self, ranking: Sequence[PeerId], listed: Sequence[Source]
+    ) -> list[Source]:
         """Return the sources from which to merge a chunk, in canonical order.
 
         Args:

@@ -5,8 +5,6 @@ processor's cache. Values that must be decoded are added one update after anothe
 holds only one of them beside float64 sums of the chunk.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from functools import partial
 

@@ -4,8 +4,6 @@ A peer needs only its own change and that of the average, so this works in every
 secure sums, and sends nothing. Norms are estimated from a sample of the values.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Encodes and decodes chunk files with the compression that the layout specifies."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 import numpy as np

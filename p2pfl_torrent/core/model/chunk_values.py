@@ -1,7 +1,5 @@
 """Reads the updates' values of a chunk, and refuses invalid ones with their owner's name."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace

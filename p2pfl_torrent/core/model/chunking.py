@@ -4,15 +4,13 @@ The layout depends only on the model and on settings that all peers share, so ev
 the same one. Chunks are ranked and merged as a whole, and transferred in blocks.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import Annotated, Protocol, TypeVar
+from typing import Annotated, Protocol
 
 import msgspec
 import numpy as np
@@ -47,14 +45,13 @@ MAX_HEADER_FIXED = 1 << 10  # braces, metadata and padding
 BASE_HASH_BYTES = 32  # at the end of a file, with ``Compression.names_base``
 MASKED_VALUE_BYTES = 4  # of a value of any dtype, with secure sums
 
-_T = TypeVar("_T")
-_Item = TypeVar("_Item")
-
 
 class MapChunks(Protocol):
     """Calls a function for each of some chunks, perhaps in several threads at once."""
 
-    def __call__(self, function: Callable[[_Item], _T], chunks: Sequence[_Item]) -> Iterator[_T]:
+    def __call__[Item, T](
+        self, function: Callable[[Item], T], chunks: Sequence[Item]
+    ) -> Iterator[T]:
         """Yield the results in the order of the chunks. Few are computed before they are taken."""
         ...
 

@@ -4,8 +4,6 @@ The input is an ``Architecture``, a description that does not depend on a framew
 ``learning`` makes it from a torch module.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Literal

@@ -1,7 +1,5 @@
 """The compression of a swarm: which codec stores each slice, and whether as a change."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import cast

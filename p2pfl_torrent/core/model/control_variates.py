@@ -13,8 +13,6 @@ absent peer forever; here it counts as long as the peer's last chunk replaces a 
 ``drift_correction`` computes the same tensors in another way.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """The depth of a file: how many layers it has, or that it has the exact values."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 EXACT = 255

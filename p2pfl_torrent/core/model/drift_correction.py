@@ -18,8 +18,6 @@ numbers of samples. So ``SHARES`` has integers, whose mean is not weighted, and 
 used only while all sites have gradients.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 import numpy as np

@@ -11,8 +11,6 @@ manifest contains the ranks. Tensors that are not trained count only in register
 - other names: a function registered by ``register_importance``.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable, Collection, Mapping, Sequence

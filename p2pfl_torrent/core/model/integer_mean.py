@@ -4,8 +4,6 @@ Only the differences from the first owner's values are summed in float64, since 
 themselves may have more than its 53 bits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

@@ -5,16 +5,11 @@ same bits, so a process may begin to use replacements at any moment. Only a kern
 allow another order of its sums. The package ``kernels`` makes the replacements.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import wraps
-from typing import Any, ParamSpec, TypeVar
-
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
+from typing import Any
 
 Replacements = Mapping[Callable[..., Any], Callable[..., Any]]
 """Kernel -> the function to call in its place, with the same arguments."""
@@ -30,12 +25,12 @@ class Unsupported(Exception):
     """A replacement leaves these arguments to NumPy, and has changed none of its inputs."""
 
 
-def kernel(function: Callable[_P, _T]) -> Callable[_P, _T]:
+def kernel[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Mark a function as one that may be replaced."""
 
     @wraps(function)
-    def call(*args: _P.args, **kwargs: _P.kwargs) -> _T:
-        replacement: Callable[_P, _T] | None = _chosen.get(_installed).get(call)
+    def call(*args: P.args, **kwargs: P.kwargs) -> T:
+        replacement: Callable[P, T] | None = _chosen.get(_installed).get(call)
         if replacement is not None:
             try:
                 return replacement(*args, **kwargs)

@@ -11,8 +11,6 @@ A file has either the exact values, as without compression, or these parts:
 So a file can be cut after any layer, and each further layer can be sent as a file of its own.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 

@@ -13,8 +13,6 @@ Nothing is kept of what the layers leave out: an owner trains on from the common
 that part again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 

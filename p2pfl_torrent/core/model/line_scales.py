@@ -8,8 +8,6 @@ A *line* is a row or a column of a slice. All results are the same on every mach
 maxima, sums have a fixed order, and factors are exact. docs/specs/progressive.md has the format.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -9,8 +9,6 @@ The last value of ``SIZES`` is the number of sites over their weight. Its ratio 
 times the ratio of the numbers of sites, is therefore that factor, also with secure sums.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 
 import numpy as np

@@ -5,8 +5,6 @@ of all owners' changes. So the bound adapts as training goes on, and fewer than 
 cannot shift it far. Sums are in float64 in a fixed order, so that all peers get the same bits.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import replace

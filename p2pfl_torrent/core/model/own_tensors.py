@@ -4,8 +4,6 @@ Inside a peer they are passed in the same dictionary as the weights: ``name:own`
 counterpart of the swarm's tensor ``name``.
 """
 
-from __future__ import annotations
-
 from p2pfl_torrent.core.model.tensors import Array, Arrays
 
 OWN_SUFFIX = ":own"

@@ -10,8 +10,6 @@ These are the r and d of Batch Renormalization (Ioffe 2017), held fixed for a ro
 the weight and the bias converted back, and the site's own statistics.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 
@@ -95,7 +93,7 @@ class Restatement:
     def convert_back(self, trained: NormValues) -> NormValues:
         """Return the layer to send: the swarm's, with what training has changed in this one."""
         common = self.common
-        change = NormValues(*map(np.subtract, trained, self.restated))
+        change = NormValues(*map(np.subtract, trained, self.restated, strict=True))
         weight_change = change.weight / self._divisor
         weight = common.weight + weight_change
         bias = common.bias + change.bias - self._shift * weight_change

@@ -5,8 +5,6 @@ an owner could claim any number. Sums are in float64 in a fixed order, so that a
 same bits.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 

@@ -8,8 +8,6 @@ train from w, and the common model is w + r. With the round's result a in float3
 The subtraction is exact, so a parameter that no site changes keeps its bits.
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from p2pfl_torrent.core.model.codecs.codec import largest_finite, narrow, widen

@@ -18,8 +18,6 @@ The moments m and v belong to the state that a round starts from: checkpoints co
 state's hash covers them, and a peer that downloads the state gets them too.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 from collections.abc import Callable, Mapping, Sequence

@@ -4,8 +4,6 @@ As tensors they are averaged, masked, stored and handed to newcomers with the we
 that have the same model have the same means, and decide alike (docs/specs/state.md).
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Collection, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The chunk files of a codec that stores each slice as tensors: one safetensors file a chunk."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import numpy as np

@@ -5,8 +5,6 @@ modules in another one. A peer knows the founder's order of the first tensors on
 swarm's settings list. It assumes that modules with the same parts have the same order everywhere.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 

@@ -1,7 +1,5 @@
 """Describes a model by its tensors' names, dtypes and shapes, and hashes their values."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Mapping
@@ -229,7 +227,7 @@ def array_bytes(array: Array) -> bytes | memoryview:
     if not array.size:
         return b""
     flat = np.ascontiguousarray(array).reshape(-1)
-    return memoryview(flat.view(np.uint8))  # type: ignore[arg-type]  # numpy arrays are buffers
+    return memoryview(flat.view(np.uint8))
 
 
 def is_changed(array: Array, before: Array) -> bool:

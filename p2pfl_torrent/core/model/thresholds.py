@@ -6,8 +6,6 @@ spread evenly, so the result is right in the mean (stochastic rounding). All mem
 thresholds, and so get the same bits. docs/specs/state.md specifies them.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import numpy as np

@@ -3,8 +3,6 @@
 Element-wise float64 arithmetic in a fixed order gives every peer the same bits.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 

@@ -4,8 +4,6 @@ The package `zstandard` is optional, and imported only if a swarm uses it. The c
 if it is missing.
 """
 
-from __future__ import annotations
-
 from p2pfl_torrent.core.errors import RemoteProtocolError
 
 

@@ -1,7 +1,5 @@
 """Converts numbers of any type, such as numpy scalars and tensors, to Python's int and float."""
 
-from __future__ import annotations
-
 import math
 
 
@@ -16,7 +14,7 @@ def as_float(value: object) -> float | None:
         return None
     try:
         return float(value)  # type: ignore[arg-type]  # it has __float__
-    except (ArithmeticError, TypeError, ValueError):
+    except ArithmeticError, TypeError, ValueError:
         return None
 
 
@@ -44,5 +42,5 @@ def _item(value: object) -> object:
         return value
     try:
         return item()
-    except (RuntimeError, TypeError, ValueError):  # several elements, or none
+    except RuntimeError, TypeError, ValueError:  # several elements, or none
         return None

@@ -1,7 +1,5 @@
 """Parses quantities such as "50 Mbit", "2 GB", "10 min" and "2 %"."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Mapping

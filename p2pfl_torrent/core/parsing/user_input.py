@@ -1,7 +1,5 @@
 """Parses names and numbers that users type, in any spelling that can have only one meaning."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections.abc import Iterable, Sequence

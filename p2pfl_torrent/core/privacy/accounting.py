@@ -5,8 +5,6 @@ sum of theirs (Dong, Roth, Su 2022, corollary 3.3). Its delta for an epsilon has
 (Balle, Wang 2018, theorem 8), so the account is tight.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """Clips an update's change and adds Gaussian noise: DP-FedAvg (McMahan et al., ICLR 2018)."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator
 from typing import Annotated

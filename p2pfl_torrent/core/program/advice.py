@@ -1,7 +1,5 @@
 """The parts of advice that depend on how the user's program drives its peer."""
 
-from __future__ import annotations
-
 from dataclasses import astuple, dataclass
 
 

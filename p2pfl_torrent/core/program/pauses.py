@@ -3,8 +3,6 @@
 A wrong prediction only changes the length of a round.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

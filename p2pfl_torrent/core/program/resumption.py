@@ -1,7 +1,5 @@
 """Decides how a site continues from its program's checkpoint: see docs/reference/restarts.md."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum
 

@@ -1,7 +1,5 @@
 """Divides a site's steps into rounds, and places a checkpoint in a plan that has changed."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections import deque

@@ -1,7 +1,5 @@
 """The records of the runs whose model a run continues. Each genesis names the one before it."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """What a member signs about a round."""
 
-from __future__ import annotations
-
 import hashlib
 from typing import Annotated
 

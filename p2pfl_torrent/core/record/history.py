@@ -1,7 +1,5 @@
 """Reads from a run's signed entries which rounds led to a model, and whose updates they had."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass

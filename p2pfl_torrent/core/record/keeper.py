@@ -1,7 +1,5 @@
 """Signs a peer's entries, and merges its record with those of other members."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from functools import partial

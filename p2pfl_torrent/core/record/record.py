@@ -1,7 +1,5 @@
 """A set of signed entries. It only grows, so merging gives the same set in any order."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 from array import array

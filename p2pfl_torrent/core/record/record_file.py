@@ -1,7 +1,5 @@
 """The file of a record beside an exported model, and what can be verified from the two."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Iterator, Mapping, Set
 from dataclasses import dataclass, fields

@@ -4,8 +4,6 @@ They compare digests of spans of rounds, and divide those that differ, so a long
 costs a few bytes. Within a round, they send only the signatures that the other lacks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence, Set
 from itertools import pairwise
 from typing import Annotated

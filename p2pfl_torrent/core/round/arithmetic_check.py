@@ -6,8 +6,6 @@ small vector, and compares the hashes with ``arithmetic_hashes``. Compiled kerne
 same check before they are used.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial

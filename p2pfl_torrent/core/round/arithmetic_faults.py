@@ -1,7 +1,5 @@
 """Reports that this peer has computed another model than the others from the same seal."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from p2pfl_torrent.core.errors import ModelMismatchError

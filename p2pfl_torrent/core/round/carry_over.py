@@ -5,8 +5,6 @@ seal does not count is added to the owner's model (`carry_over`), because nobody
 two never hold the same change: the second is only what the update's files contain.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Plans how a closed round is merged: which versions of each chunk, and with what weights."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from p2pfl_torrent.core.exchange import exchange_events as ev

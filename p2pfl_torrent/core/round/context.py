@@ -1,11 +1,9 @@
 """What the stages of a round need from the peer that runs them: its disk, threads and key."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from p2pfl_torrent.core.model.chunking import TensorSlice
 from p2pfl_torrent.core.model.server_optimizers import SliceWriter
@@ -18,10 +16,6 @@ from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk
 from p2pfl_torrent.core.transfer.manifest import Manifest
 from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry
 from p2pfl_torrent.core.user_events import PeerEvent
-
-_T = TypeVar("_T")
-_Item = TypeVar("_Item")
-
 
 File = bytes | memoryview
 FileParts = list[File]
@@ -49,15 +43,17 @@ class KeptArrays(Protocol):
 class Storage(Protocol):
     """A peer's disk and worker threads. Any coroutine may be cancelled while it waits."""
 
-    async def compute(self, function: Callable[[], _T], *, shield: bool = False) -> _T:
+    async def compute[T](self, function: Callable[[], T], *, shield: bool = False) -> T:
         """Run a function that takes long. With ``shield``, the call cannot be cancelled."""
         ...
 
-    async def write(self, function: Callable[[], _T]) -> _T:
+    async def write[T](self, function: Callable[[], T]) -> T:
         """Run a function that writes to the disk, again and again while that is full."""
         ...
 
-    def map_chunks(self, function: Callable[[_Item], _T], chunks: Sequence[_Item]) -> Iterator[_T]:
+    def map_chunks[Item, T](
+        self, function: Callable[[Item], T], chunks: Sequence[Item]
+    ) -> Iterator[T]:
         """As ``chunking.MapChunks``. It blocks, so call it within ``compute`` or ``write``."""
         ...
 
@@ -85,9 +81,9 @@ class Storage(Protocol):
         """Download a checkpoint again unless it has this hash; P2PFLError if that fails."""
         ...
 
-    async def write_checkpoint(
-        self, round: int, fill: Callable[[SliceWriter], _T]
-    ) -> tuple[_T, bytes]:
+    async def write_checkpoint[T](
+        self, round: int, fill: Callable[[SliceWriter], T]
+    ) -> tuple[T, bytes]:
         """Store the state that ``fill`` writes. Returns its result, and the state's hash."""
         ...
 

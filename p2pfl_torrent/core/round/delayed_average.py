@@ -5,8 +5,6 @@ and continues from a + (y - x). This is CoCoD-SGD (Shen et al. 2019), or DaSGD w
 round (Zhou et al. 2020).
 """
 
-from __future__ import annotations
-
 import numpy as np
 
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, TensorSpec

@@ -3,8 +3,6 @@
 There is one encoder for each kind of file.
 """
 
-from __future__ import annotations
-
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Stores the tensors that a site needs for its next round: control variates and statistics."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Trains each round while the previous one is still exchanged (``federate.overlap``)."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace

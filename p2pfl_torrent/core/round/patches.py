@@ -4,8 +4,6 @@ With layers or another codec, it is far smaller than the model. So a peer that i
 downloads their patches instead of the latest checkpoint (docs/specs/pieces.md).
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable
 from dataclasses import replace

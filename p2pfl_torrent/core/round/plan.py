@@ -1,7 +1,5 @@
 """What a swarm's settings mean for the stages of its rounds."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass, replace
 

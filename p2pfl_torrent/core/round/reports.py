@@ -1,7 +1,5 @@
 """Builds the report of a round, and its entries about each owner's update."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Set
 
 from msgspec.structs import replace

@@ -3,8 +3,6 @@
 Each implements ``core.exchange.route.Route``. To add one, see docs/contributing/architecture.md.
 """
 
-from __future__ import annotations
-
 from p2pfl_torrent.core.exchange.route import Route
 from p2pfl_torrent.core.routes.everybody import EverybodyRoute
 from p2pfl_torrent.core.routes.neighbours import FragmentRoute, NeighbourRoute

@@ -1,7 +1,5 @@
 """Measures how fast progressive updates spread, where every peer fetches them completely."""
 
-from __future__ import annotations
-
 import math
 from statistics import median_high
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The route of the mode ``independent``: each peer fetches all updates, and decides by itself."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass

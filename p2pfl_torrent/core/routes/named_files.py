@@ -1,7 +1,5 @@
 """Follows the download of the files that a seal names."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from p2pfl_torrent.core.exchange.exchange_events import Contribution

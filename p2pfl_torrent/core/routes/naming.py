@@ -1,7 +1,5 @@
 """Chooses the chunks that this peer names if it decides a round."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 

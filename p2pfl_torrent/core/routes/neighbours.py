@@ -1,7 +1,5 @@
 """The routes of the modes ``neighbour`` and ``fragment``."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Collection, Iterable, Sequence

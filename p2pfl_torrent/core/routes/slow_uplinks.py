@@ -4,8 +4,6 @@ Left alone, it would serve all fetchers side by side, and old requests before ne
 then fall further behind in each round, until nothing arrives in time.
 """
 
-from __future__ import annotations
-
 from p2pfl_torrent.core.exchange.exchange_events import ExchangeEffect
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
 from p2pfl_torrent.core.peers import PeerId

@@ -1,7 +1,5 @@
 """The route of the mode ``swarm``: each peer fetches all updates, and merges what a seal names."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence, Set
 from dataclasses import replace

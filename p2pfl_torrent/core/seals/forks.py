@@ -1,7 +1,5 @@
 """The rule by which one of two chains of seals wins."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 LastRounds = Mapping[str, int]

@@ -1,7 +1,5 @@
 """The seals that a peer keeps, within a limit for each member."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from p2pfl_torrent.core.peers import PeerId

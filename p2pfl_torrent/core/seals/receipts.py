@@ -1,7 +1,5 @@
 """Reads from the seals which of a peer's changes have counted, so that it can keep the others."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Set
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The signed statement of which files count in a round."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Decides which seal a peer follows, when it signs one itself, and when it has to catch up."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass

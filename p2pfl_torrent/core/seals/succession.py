@@ -1,7 +1,5 @@
 """The order in which members may decide a round."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 

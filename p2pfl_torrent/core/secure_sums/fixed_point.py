@@ -8,8 +8,6 @@ The change of a buffer is rounded towards zero. So its mean lies between the sta
 values, and a variance cannot become negative.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 The functions here do the heavy work. They change no shared state, so they can run in a thread.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Derives keys, seeds and masks from secrets, with HKDF-SHA256, X25519 and AES-256-CTR."""
 
-from __future__ import annotations
-
 import numpy as np
 import numpy.typing as npt
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey

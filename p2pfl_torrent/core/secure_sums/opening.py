@@ -1,7 +1,5 @@
 """A lead's part: it lists the owners of its chunks, and collects signatures and then shares."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from functools import partial

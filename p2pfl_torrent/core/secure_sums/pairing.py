@@ -3,8 +3,6 @@
 If a partner dies, the others then have enough shares to cancel its pair masks.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 from p2pfl_torrent.core.errors import RemoteProtocolError

@@ -1,7 +1,5 @@
 """Shamir's secret sharing (1979). Member i holds the value of the polynomial at i + 1."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping
 from functools import lru_cache

@@ -3,12 +3,10 @@
 Real and simulated peers run this code. They differ in their ``SumRuntime``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.peers import PeerId
@@ -20,7 +18,6 @@ DEAL_SHARE = 0.25  # of the exchange time-out: how long an owner waits for a liv
 READY_SHARE = 0.1  # how long it then waits until the others hold each other's deals
 OPEN_SHARE = 0.1  # how long a lead waits for signatures and shares
 
-_T = TypeVar("_T")
 MaskedFiles = list[list[File]]
 """The parts of each chunk's file."""
 
@@ -34,7 +31,7 @@ class SumRuntime(Protocol):
         """Let the machine work until a condition holds, or for this long at most."""
         ...
 
-    async def compute(self, function: Callable[[], _T]) -> _T:
+    async def compute[T](self, function: Callable[[], T]) -> T:
         """Run a function that takes long, without blocking the machine."""
         ...
 

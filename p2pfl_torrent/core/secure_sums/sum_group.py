@@ -1,7 +1,5 @@
 """The members that sum together, and how many of them may be missing or dishonest."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Annotated

@@ -5,8 +5,6 @@ request from ``next_request``, and passes the response to ``receive``. If it get
 again, it pauses before it repeats it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
 

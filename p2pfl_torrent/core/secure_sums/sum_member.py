@@ -12,8 +12,6 @@ The pair masks between honest owners on the list are thus never revealed, nor is
 owner that is not on it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """The requests and responses of secure sums, and their encoding (docs/specs/secure-sums.md)."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

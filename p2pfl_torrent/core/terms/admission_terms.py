@@ -1,7 +1,5 @@
 """The terms that say which peers may take part (docs/specs/admission.md)."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 import msgspec

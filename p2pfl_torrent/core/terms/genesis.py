@@ -7,11 +7,9 @@ The number of rounds and the time-outs are the *schedule*. All members may chang
 The genesis then keeps the first schedule, so that the swarm keeps its id.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 import msgspec
 
@@ -36,8 +34,6 @@ TIMING_DEFAULTS: dict[Timing, float] = {
 }
 """The terms that leave working members out only if the user has set them."""
 
-_T = TypeVar("_T")
-_S = TypeVar("_S", bound=msgspec.Struct)
 
 Count = Annotated[int, msgspec.Meta(ge=1, le=1 << 31)]
 Seconds = Annotated[float, msgspec.Meta(gt=0, le=7 * 86400)]
@@ -344,7 +340,7 @@ def _canonical(value: Terms | Genesis) -> bytes:
         raise LocalProtocolError(f"{type(value).__name__} out of bounds ({error})") from error
 
 
-def _with_defaults(value: _S) -> _S:
+def _with_defaults[S: msgspec.Struct](value: S) -> S:
     """Replace values that equal a default by the default itself.
 
     ``omit_defaults`` compares strings and floats by identity.
@@ -366,7 +362,7 @@ def _defaults(kind: type[msgspec.Struct]) -> dict[str, Any]:
     return {field.name: field.default for field in msgspec.structs.fields(kind)}
 
 
-def _decode(data: bytes, kind: type[_T]) -> _T:
+def _decode[T](data: bytes, kind: type[T]) -> T:
     if len(data) > MAX_GENESIS_BYTES:
         raise RemoteProtocolError(f"{kind.__name__} of {len(data)} bytes is too long")
     try:

@@ -1,7 +1,5 @@
 """The entries of ``Terms.compared`` that state what a model's inputs and outputs mean."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 Compared = tuple[tuple[str, str], ...]

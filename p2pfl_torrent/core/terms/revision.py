@@ -1,7 +1,5 @@
 """The wire revision, which all peers and bootstrap nodes of a swarm must share."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

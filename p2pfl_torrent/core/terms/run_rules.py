@@ -5,8 +5,6 @@ rules without knowing why a run has them. ``config.swarm_terms.rules_of`` reads 
 terms show, and ``store.upgrade`` those that only a state directory shows.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 import msgspec

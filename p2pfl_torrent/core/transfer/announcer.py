@@ -8,8 +8,6 @@ New chunks are announced in batches, since each message costs CPU time at both e
 can still request many other chunks from this peer gets fewer announcements.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Container, Iterable, Sequence
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ It is announced, requested and stored like the manifest of an update, and its ch
 in the same way. docs/specs/reduce.md defines the encoding.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping
 from typing import Annotated, NamedTuple

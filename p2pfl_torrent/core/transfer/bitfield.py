@@ -3,8 +3,6 @@
 The most significant bit of the first byte stands for chunk 0.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from p2pfl_torrent.core.errors import RemoteProtocolError

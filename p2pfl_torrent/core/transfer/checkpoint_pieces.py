@@ -5,8 +5,6 @@ least often. So the only peer with a whole file sends each piece once before it 
 receivers get the rest from each other, as in BitTorrent's super-seeding.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

@@ -13,8 +13,6 @@ when it reaches the top. Events that raise scores start a new epoch, and each he
 its next use. So the choice is exact, and no event scans all chunks.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field

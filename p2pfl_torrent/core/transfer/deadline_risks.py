@@ -1,7 +1,5 @@
 """Judges which updates may miss the deadline, from the rates at which their owners send."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from functools import partial as bind
 

@@ -1,7 +1,5 @@
 """The endgame: requests blocks from a second holder, because the first is slow or late."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 

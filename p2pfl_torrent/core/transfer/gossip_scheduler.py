@@ -5,8 +5,6 @@ of a gossip delivery. So updates are gossiped only while some neighbour is silen
 the longer an exchange lasts.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

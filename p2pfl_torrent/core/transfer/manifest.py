@@ -6,8 +6,6 @@ model and sample count; the table is needed to download chunks. docs/specs/manif
 encoding.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -15,7 +13,7 @@ from enum import IntEnum
 from functools import cached_property
 from itertools import cycle
 from types import MappingProxyType
-from typing import Annotated, NamedTuple, Protocol, TypeVar, overload
+from typing import Annotated, NamedTuple, Protocol, overload
 
 import msgspec
 from blake3 import blake3
@@ -468,19 +466,18 @@ def make_manifest(
     return table.manifest(signed, wire)
 
 
-_T = TypeVar("_T")
 _wire_decoder = msgspec.msgpack.Decoder(prepared(EncodedManifest))
 _header_decoder = msgspec.msgpack.Decoder(prepared(ManifestHeader))
 _table_decoder = msgspec.msgpack.Decoder(prepared(tuple[ChunkEntry, ...]))
 _layer_table_decoder = msgspec.msgpack.Decoder(prepared(_LayerTable))
 
 
-def decode_canonical(
-    decoder: msgspec.msgpack.Decoder[_T],
+def decode_canonical[T](
+    decoder: msgspec.msgpack.Decoder[T],
     data: bytes,
     what: str,
-    encode: Callable[[_T], bytes] = msgspec.msgpack.encode,
-) -> _T:
+    encode: Callable[[T], bytes] = msgspec.msgpack.encode,
+) -> T:
     """Decode a value; raises RemoteProtocolError unless the data is its canonical encoding."""
     value = decode_remote(decoder.decode, data, what)
     if encode(value) != data:

@@ -5,8 +5,6 @@ is limited per peer, and a manifest that does not arrive soon is requested from 
 (a hedged request). A dishonest peer cannot delay manifests that others announce too.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterable

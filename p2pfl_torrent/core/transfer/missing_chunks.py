@@ -1,7 +1,5 @@
 """Tracks which chunks and blocks are missing of the updates that are being downloaded."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Mapping

@@ -17,8 +17,6 @@ What decides, and where it is kept:
    requested only from holders that have nothing else to offer. So are superseded updates.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Container, Iterable, Mapping, Sequence

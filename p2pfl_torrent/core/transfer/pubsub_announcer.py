@@ -9,8 +9,6 @@ for the last. So a subscriber that lacks chunks, and downloads nothing, gets the
 stream.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Set
 

@@ -7,8 +7,6 @@ Only the peer at fault is penalised: for an altered block the peer that sent it,
 the update; for a signed statement the peer that signed it, not one that forwarded it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The open requests to one holder: its measured rate, and how much to request ahead."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass

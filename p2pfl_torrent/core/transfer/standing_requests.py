@@ -9,8 +9,6 @@ A fetcher asks only for as many bytes as the holder sends in a short time. A lar
 requested block by block, and so is whatever a delivery fails to bring.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from p2pfl_torrent.core.errors import RemoteProtocolError

@@ -5,8 +5,6 @@ arrive by the deadline. So each prefers its own stripe, and gets the rest from t
 neighbours.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from p2pfl_torrent.core.peers import PeerId

@@ -12,8 +12,6 @@ A deferred request is rejected with REJECT_TRY_OTHERS. If the fetcher repeats it
 served, because a peer that has the chunk need not upload it to others.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass, field

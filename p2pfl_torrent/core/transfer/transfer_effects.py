@@ -1,7 +1,5 @@
 """What the objects of this package want their caller to do, as no module in the core does I/O."""
 
-from __future__ import annotations
-
 import msgspec
 
 from p2pfl_torrent.core.model.update_id import UpdateId

@@ -5,8 +5,6 @@ chunks would consist mostly of ids. Both ends number the ids in the order in whi
 so no message has to assign an alias.
 """
 
-from __future__ import annotations
-
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.transfer.manifest import HASH_BYTES
 

@@ -5,8 +5,6 @@ deadline passes. An owner that signs two manifests for one round equivocates. It
 round are then excluded.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass

@@ -16,8 +16,6 @@ cannot deliver an update by the deadline, the queue is *narrow*: it sends one ch
 Of many chunks side by side, none would arrive in time.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections import OrderedDict

@@ -1,7 +1,5 @@
 """Answers the requests of fetchers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 import msgspec

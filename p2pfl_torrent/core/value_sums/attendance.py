@@ -1,7 +1,5 @@
 """Decides who leads a sum, whom a member asks next, and when the lead stops waiting."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Set
 

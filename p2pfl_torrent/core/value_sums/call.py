@@ -1,7 +1,5 @@
 """One call of ``sum`` at one member: it offers its values, and leads if it is the first to wait."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Sequence, Set
 from functools import partial
 

@@ -4,8 +4,6 @@ An integer is a column of six digits of 32 bits, the lowest first; the lower thr
 Digits are held in int64, so that many integers can be added before the carries are resolved.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -11,8 +11,6 @@ So a lead may try list after list, as members die and return, and still learns o
 rounds cannot take a restarted member back, because they reveal the pair masks of missing owners.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 from collections.abc import Callable, Mapping, Sequence

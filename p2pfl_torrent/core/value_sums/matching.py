@@ -1,7 +1,5 @@
 """Decides which offers belong to one sum, and which finished sum belongs to a call."""
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 from collections.abc import Mapping

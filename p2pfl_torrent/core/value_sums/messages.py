@@ -1,7 +1,5 @@
 """The requests and responses of sums of values, and their encoding (docs/specs/sums.md)."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Annotated

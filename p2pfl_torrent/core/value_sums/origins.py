@@ -1,7 +1,5 @@
 """Describes where a call of ``sum`` comes from, so that two calls can be told apart."""
 
-from __future__ import annotations
-
 from enum import IntEnum
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """Names the place of a sum in the user's program, alike at all members and after a restart."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from enum import IntEnum

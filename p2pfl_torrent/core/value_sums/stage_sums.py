@@ -1,7 +1,5 @@
 """Keeps the finished sums of a stage until calls claim them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from p2pfl_torrent.core.value_sums import messages as m

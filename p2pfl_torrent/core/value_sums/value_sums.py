@@ -1,7 +1,5 @@
 """All sums of values that one peer makes, and the results that it keeps for other members."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from contextlib import suppress

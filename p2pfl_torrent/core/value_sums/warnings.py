@@ -1,7 +1,5 @@
 """The errors and warnings of a sum whose result is not what the program expects."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from p2pfl_torrent.core.errors import SumError, shorten

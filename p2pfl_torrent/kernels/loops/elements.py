@@ -1,26 +1,24 @@
 """The types of the loops' arguments, and the conversions of single values that loops inline."""
 
-from __future__ import annotations
-
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 from numba import njit, types
 from numba.extending import overload
 
 # The compiler reads these names in the annotations.
-Float: TypeAlias = Any  # float32
-Floats: TypeAlias = Any
-Doubles: TypeAlias = Any
-Bytes: TypeAlias = Any
-Halves: TypeAlias = Any  # the bits of bfloat16 or float16 values
-Words: TypeAlias = Any  # uint64, or eight bytes at a time
-Ints: TypeAlias = Any  # int32
-Longs: TypeAlias = Any  # int64
-Vectors: TypeAlias = Any  # the addresses of several Floats
+type Float = Any  # float32
+type Floats = Any
+type Doubles = Any
+type Bytes = Any
+type Halves = Any  # the bits of bfloat16 or float16 values
+type Words = Any  # uint64, or eight bytes at a time
+type Ints = Any  # int32
+type Longs = Any  # int64
+type Vectors = Any  # the addresses of several Floats
 # A loop with one of these is compiled for each dtype. Bits are uint16 for BF16, and int16 for F16.
-Values: TypeAlias = Any  # F32, BF16 or F16
-ValueVectors: TypeAlias = Any  # the addresses of several Values
+type Values = Any  # F32, BF16 or F16
+type ValueVectors = Any  # the addresses of several Values
 ZERO, LARGEST = np.float32(0), np.finfo(np.float32).max
 SIGN = 0x8000  # of a value of 16 bits
 _FLOAT16_INFINITY = 0x7C00

@@ -1,7 +1,5 @@
 """Loops that round, widen and check arrays of bfloat16 or float16."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from p2pfl_torrent.kernels.loops.elements import (

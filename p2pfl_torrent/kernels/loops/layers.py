@@ -1,7 +1,5 @@
 """Loops that encode and decode the layers of the codec ``progressive``."""
 
-from __future__ import annotations
-
 import numpy as np
 
 from p2pfl_torrent.kernels.loops.elements import (

@@ -1,7 +1,5 @@
 """Loops that find the changes of weights, average them, and take a server's step."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np
@@ -48,7 +46,7 @@ def _find_change(values: Values, base: Values, out: Floats, size: int) -> bool:
         before = as_float(base[k])
         change = as_float(values[k]) - before
         out[k] = change = change if abs(before) <= LARGEST else ZERO
-        is_finite &= abs(change) <= LARGEST
+        is_finite &= bool(abs(change) <= LARGEST)
     return is_finite
 
 

@@ -1,7 +1,5 @@
 """Loops that add up in NumPy's order, since every peer must get the same bits."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

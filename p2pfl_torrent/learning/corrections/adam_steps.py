@@ -1,7 +1,5 @@
 """Measures Adam's gradients for ``federate.adam_correction``, and notices when that is unsafe."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

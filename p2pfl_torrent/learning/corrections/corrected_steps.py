@@ -1,7 +1,5 @@
 """Corrects the steps of the user's optimizers. No step waits for the device."""
 
-from __future__ import annotations
-
 import inspect
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """One site's corrections for unlike data: of drift, of BatchNorm's statistics, and for Adam."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import numpy as np

@@ -1,7 +1,5 @@
 """SCAFFOLD's local part: corrects the gradients, and computes the peer's control variate."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 

@@ -7,8 +7,6 @@ their usual names. One of them is npm::
     p2pfl-torrent demo --recipe mnist --data package    # or: export P2PFL_TORRENT_DATA=package
 """
 
-from __future__ import annotations
-
 import difflib
 import gzip
 import inspect
@@ -26,6 +24,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pfl_torrent.core.errors import ConfigError
+from p2pfl_torrent.system.signatures import signature_of
 
 DATA_VARIABLE = "P2PFL_TORRENT_DATA"
 """Environment variable with the directory of the data files, used if no root is given."""
@@ -265,7 +264,7 @@ def _load_torchvision(name: str, root: Path, download: bool) -> tuple[Any, Any]:
         hint = close[0] if close else "CIFAR10"
         raise ConfigError(f"torchvision has no data set {name!r}: try torchvision:{hint}.")
     factory: Any = found
-    arguments = inspect.signature(factory).parameters
+    arguments = signature_of(factory).parameters
     if not {"train", "download"} <= arguments.keys():
         raise ConfigError(_unsupported_form_message(name))
     try:

@@ -1,7 +1,5 @@
 """Small networks for the demo, the benchmarks and the tests, built from a seed."""
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict
 from collections.abc import Callable

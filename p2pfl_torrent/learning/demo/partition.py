@@ -4,8 +4,6 @@ Every function returns one sorted int64 array of indices per part. Each sample i
 part. The same arguments and an equally seeded generator give the same partition.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 

@@ -1,7 +1,5 @@
 """Tuned training settings, one recipe per data set."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Literal

@@ -1,7 +1,5 @@
 """A small training with which ``doctor`` tries a device."""
 
-from __future__ import annotations
-
 import numpy as np
 import torch
 from torch import nn

@@ -1,7 +1,5 @@
 """Stochastic gradient descent, as ``torch.optim.SGD`` computes it."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from typing import Any

@@ -1,7 +1,5 @@
 """Deterministic local training by mini-batch SGD, and evaluation."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Reads the tensors of a pretrained model from its safetensors files."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Finds out how PEFT saves a model's adapter, so that ``export`` can do it without the model."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterator, Mapping

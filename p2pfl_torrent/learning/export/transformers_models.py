@@ -1,7 +1,5 @@
 """Finds the models of the library transformers in a model, and works out what they would load."""
 
-from __future__ import annotations
-
 import re
 import sys
 import warnings

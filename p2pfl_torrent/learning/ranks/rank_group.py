@@ -1,7 +1,5 @@
 """Sends messages and tensors from rank 0 to the other ranks of a torch.distributed job."""
 
-from __future__ import annotations
-
 import ipaddress
 import json
 import os

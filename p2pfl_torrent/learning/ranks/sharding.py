@@ -1,11 +1,8 @@
 """Moves the tensors of a model that is spread over several ranks to rank 0, and back."""
 
-from __future__ import annotations
-
-import inspect
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import compress
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import nn
@@ -21,8 +18,6 @@ from p2pfl_torrent.learning.wrappers import (
     unwrap_model,
     without_opacus,
 )
-
-T = TypeVar("T")
 
 DRIFT = 1e-5  # relative; replicas differ by less if a GPU has added in another order
 
@@ -67,7 +62,7 @@ class SpreadModel:
         trained = trainable_names(model)
         self.outline = str([(n, t.dtype, t.shape, n in trained) for n, t in tensors.items()])
 
-    def run(self, function: Callable[[nn.Module], T]) -> T:
+    def run[T](self, function: Callable[[nn.Module], T]) -> T:
         """Call a function that runs the model, and leave the model with its shards.
 
         After a pass without gradients, FSDP2 keeps whole parameters, which no optimizer may get.
@@ -157,11 +152,10 @@ def _own_shard(values: torch.Tensor, target: Any) -> torch.Tensor:
 
     By default torch takes them from the first rank of the tensor's mesh, which need not be rank 0.
     """
-    from torch.distributed.tensor import distribute_tensor  # since torch 2.5
+    from torch.distributed.tensor import distribute_tensor  # slow to import
 
-    is_local = "src_data_rank" in inspect.signature(distribute_tensor).parameters  # since 2.7
-    options = {"src_data_rank": None} if is_local else {}
-    return distribute_tensor(values, target.device_mesh, target.placements, **options).to_local()
+    whole = distribute_tensor(values, target.device_mesh, target.placements, src_data_rank=None)
+    return whole.to_local()
 
 
 def _has_copies(name: str, tensor: Any) -> bool:

@@ -4,14 +4,11 @@ A usual rule, ``ufw limit``, refuses the sixth connection from one address in 30
 refusal twice. Such a refusal looks like that of a port whose process is restarting.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 import trio
 
@@ -31,8 +28,6 @@ LONGEST_REBOOT = 120.0  # seconds for which silence after refusals is not taken 
 
 EARLY_DIAL_INTERVAL = 2 * WINDOW  # seconds; a block can expire between two dials that skip a pause
 MAX_ENDPOINTS = 1024  # other peers supply addresses; the least recently dialled is forgotten
-
-_Stream = TypeVar("_Stream")
 
 
 @dataclass(slots=True)
@@ -112,9 +107,9 @@ class DialBackoff:
         self._histories: dict[Endpoint, _History] = {}
         self._turns: dict[str, tuple[float, float]] = {}  # the first failure, and the last attempt
 
-    async def connect(
-        self, open_socket: Callable[[str, int], Awaitable[_Stream]], ip: str, port: int
-    ) -> _Stream:
+    async def connect[Stream](
+        self, open_socket: Callable[[str, int], Awaitable[Stream]], ip: str, port: int
+    ) -> Stream:
         """Open a connection. During a pause, raise the last ``OSError`` again and send nothing."""
         if is_loopback(tcp_address((ip, port))):
             return await open_socket(ip, port)

@@ -1,7 +1,5 @@
 """Connects to peers that have several addresses, some of which may not work."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field

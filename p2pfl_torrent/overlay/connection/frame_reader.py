@@ -1,7 +1,5 @@
 """Splits the decrypted bytes of a connection into frames with yamux's header."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 
 from p2pfl_torrent.overlay.connection.noise import Sink

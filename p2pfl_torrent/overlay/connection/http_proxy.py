@@ -1,7 +1,5 @@
 """Opens tunnels through the proxy in ``HTTPS_PROXY``, by HTTP's method CONNECT."""
 
-from __future__ import annotations
-
 import errno
 import re
 from base64 import b64encode

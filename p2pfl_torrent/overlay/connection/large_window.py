@@ -1,7 +1,5 @@
 """The receive window of a stream that carries much data, which grows to fit a long path."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from p2pfl_torrent.overlay.connection.receive_budget import MAX_WINDOW_GROWTH, ReceiveBudget

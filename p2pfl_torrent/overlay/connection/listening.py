@@ -1,7 +1,5 @@
 """Binds the addresses on which a host listens."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Resolves host names in addresses like other programs on this machine."""
 
-from __future__ import annotations
-
 import socket
 from functools import partial
 

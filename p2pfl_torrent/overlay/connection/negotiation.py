@@ -7,7 +7,7 @@ py-libp2p reads messages of any length and number. If a protocol name is not UTF
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 import trio
 from libp2p.abc import IMultiselectCommunicator
@@ -38,7 +38,6 @@ if TYPE_CHECKING:
     from libp2p.abc import IMuxedConn, ISecureConn
     from libp2p.peer.id import ID
 
-T = TypeVar("T")
 
 FURTHER_ID = TProtocol("/p2pfl-torrent/further-connection/1.0.0")
 """Takes the place of the multiplexer on a further connection, see ``overlay.parallel``."""

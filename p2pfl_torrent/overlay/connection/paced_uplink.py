@@ -3,8 +3,6 @@
 This is no setting of a peer. To try a program on slow links, use the testnet.
 """
 
-from __future__ import annotations
-
 import math
 import os
 

@@ -4,8 +4,6 @@ A handshake passes there, since its messages are small, and the connection then 
 that dials can mend that alone: the segment size that it announces holds in both directions.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

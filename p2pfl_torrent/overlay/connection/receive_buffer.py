@@ -3,8 +3,6 @@
 The connection's task adds data without waiting, and one other task reads it.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 

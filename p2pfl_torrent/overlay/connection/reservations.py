@@ -6,8 +6,6 @@ turn. Until then each stream holds no more than its window, and no peer is disco
 its messages wait.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass

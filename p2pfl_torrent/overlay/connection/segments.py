@@ -3,8 +3,6 @@
 docs/specs/parallel-connections.md has their format.
 """
 
-from __future__ import annotations
-
 import heapq
 import struct
 from collections.abc import Callable

@@ -9,8 +9,6 @@
   Otherwise one task of the connection does.
 """
 
-from __future__ import annotations
-
 import struct
 import time
 from collections import deque

@@ -4,8 +4,6 @@ Our Noise session reads and writes a file descriptor. Given one socket of a pair
 over whatever is copied to and from the other one: a circuit through a relay, or a WebSocket.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress

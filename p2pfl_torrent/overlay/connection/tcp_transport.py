@@ -1,7 +1,5 @@
 """TCP connections for py-libp2p, with its faults in listening and reading corrected."""
 
-from __future__ import annotations
-
 import socket as stdlib_socket
 from collections.abc import Awaitable, Callable, Container
 from dataclasses import replace

@@ -4,11 +4,9 @@ TLS only lets a connection pass firewalls that allow nothing else. Noise runs in
 authenticates and encrypts from end to end. So certificates are self-signed, and are not verified.
 """
 
-from __future__ import annotations
-
 import os
 import ssl
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from functools import cache
 
 from cryptography import x509
@@ -51,7 +49,7 @@ def server_context() -> ssl.SSLContext:
 
 def _self_signed(key: ec.EllipticCurvePrivateKey) -> x509.Certificate:
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "p2pfl-torrent")])
-    now = datetime.now(timezone.utc)
+    now = datetime.now(UTC)
     return (
         x509.CertificateBuilder()
         .subject_name(name)

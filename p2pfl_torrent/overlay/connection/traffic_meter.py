@@ -1,7 +1,5 @@
 """Counts the bytes of a host's sockets, and of the streams of each protocol."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass
 

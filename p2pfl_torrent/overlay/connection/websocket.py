@@ -1,7 +1,5 @@
 """A byte stream in the binary messages of a WebSocket (RFC 6455), as libp2p uses it."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from http import HTTPStatus
 

@@ -5,8 +5,6 @@ addresses that end in ``/tls/ws`` or ``/ws``, never as a fallback: what may pass
 decision of its owner.
 """
 
-from __future__ import annotations
-
 import socket
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable

@@ -1,7 +1,5 @@
 """One stream of a yamux connection: its windows, its state, and sending in frames."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Iterator
 from typing import Protocol

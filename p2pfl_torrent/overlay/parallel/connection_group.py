@@ -8,8 +8,6 @@ The socket of a WebSocket has room long after its path is full, since a proxy or
 buffers what it sends. Such connections take segments by their unacknowledged bytes instead.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A further connection to a peer, which carries only segments and their acknowledgements."""
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable

@@ -4,8 +4,6 @@ A hop keeps further connections even without a gain, see ``trial_rule``. On a fu
 overflow its queue, and each lost packet would hold up a whole circuit.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 

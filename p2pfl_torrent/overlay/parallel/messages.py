@@ -1,7 +1,5 @@
 """The messages by which two peers agree on further connections, and open them."""
 
-from __future__ import annotations
-
 import struct
 from dataclasses import dataclass
 

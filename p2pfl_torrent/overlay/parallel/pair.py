@@ -1,7 +1,5 @@
 """Opens and closes the further connections of one main connection, as both sides wish."""
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Gives members and relays on long paths further connections, within the limits of one host."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from ipaddress import ip_address

@@ -10,8 +10,6 @@ gain until the other has further connections too. A hop therefore needs a gain o
 link. On other links, ``HopLimit`` keeps useless connections from costing much time.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Iterable

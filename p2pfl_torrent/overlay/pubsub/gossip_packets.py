@@ -5,8 +5,6 @@ Each limit prevents a specific attack. If an IWANT names a message 20,000 times,
 valid protobuf raises an exception that py-libp2p does not catch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable
 
 from google.protobuf.message import DecodeError

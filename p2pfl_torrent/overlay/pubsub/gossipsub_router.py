@@ -6,8 +6,6 @@ to peers in back-off, keeps the times of all messages forever, and queues each m
 neighbours that are not subscribed.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Iterable

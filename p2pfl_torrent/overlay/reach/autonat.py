@@ -3,8 +3,6 @@
 See docs/specs/reachability.md.
 """
 
-from __future__ import annotations
-
 import secrets
 from contextlib import suppress
 from typing import Any
@@ -77,7 +75,7 @@ async def _dial_back(peer: str, endpoint: Endpoint, nonce: int, traffic: Traffic
     try:
         with trio.fail_after(CONNECT_TIMEOUT):
             socket = await trio.open_tcp_stream(*endpoint)
-    except (OSError, trio.TooSlowError):
+    except OSError, trio.TooSlowError:
         return pb.DIAL_ERROR
     status = pb.DIAL_ERROR
     async with socket, open_host(Identity.ephemeral(), [], traffic=traffic) as dialler:

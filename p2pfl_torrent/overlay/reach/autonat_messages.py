@@ -4,8 +4,6 @@ Enums are declared as integers, and the alternatives of ``Message`` as plain fie
 same on the wire.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory

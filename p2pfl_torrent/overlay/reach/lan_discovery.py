@@ -1,7 +1,5 @@
 """Finds peers on the local network by multicast DNS, with the records of libp2p's specification."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Sequence

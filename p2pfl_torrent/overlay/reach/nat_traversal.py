@@ -8,8 +8,6 @@
     HolePuncher          replaces those by direct ones where it can
 """
 
-from __future__ import annotations
-
 from collections import ChainMap
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager

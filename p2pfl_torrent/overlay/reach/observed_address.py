@@ -1,7 +1,5 @@
 """Asks another peer by identify from which address it sees this one."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from libp2p.identity.identify.identify import ID as IDENTIFY

@@ -1,19 +1,15 @@
 """Asks the router to forward a port to this peer, by UPnP (Internet Gateway Device protocol)."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from contextlib import suppress
 from ipaddress import IPv4Address, IPv4Network
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
 from p2pfl_torrent.core.errors import P2PFLError, quoted
 from p2pfl_torrent.overlay.connection_path import Endpoint
-
-T = TypeVar("T")
 
 LEASE_SECONDS = 3600  # after which the router closes the port of a peer that was killed
 DISCOVERY_MILLISECONDS = 1000  # for each of the four kinds of devices that are searched
@@ -62,7 +58,7 @@ class PortMapping:
             with suppress(PortMappingError):  # then its lease ends it
                 await self._in_thread(self._unmap)
 
-    async def _in_thread(self, function: Callable[[], T]) -> T:
+    async def _in_thread[T](self, function: Callable[[], T]) -> T:
         try:
             return await trio.to_thread.run_sync(
                 function,

@@ -1,7 +1,5 @@
 """A fresh TCP port from which a peer dials, and on which it listens, for a few seconds."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Callable, Sequence
 from contextlib import suppress

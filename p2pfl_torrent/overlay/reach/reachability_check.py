@@ -1,7 +1,5 @@
 """Finds out whether other peers can dial this one, with the help of the nodes that it knows."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from ipaddress import ip_address

@@ -1,7 +1,5 @@
 """Keeps reservations at relays, so that other peers can reach this one through them."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Mapping, Sequence

@@ -4,8 +4,6 @@ The two peers run their own Noise session through the circuit, so the relay can 
 change what it carries. See docs/specs/reachability.md.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """`agree`, and the `Agreement` that it returns."""
 
-from __future__ import annotations
-
 import copy
 import os
 import threading
@@ -10,7 +8,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from multiprocessing.context import get_spawning_popen
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -53,7 +51,6 @@ from p2pfl_torrent.peer.progress_output import open_status_line
 from p2pfl_torrent.peer.ranks.site_ranks import SiteRanks
 
 RANK_VARIABLES = ("RANK", "LOCAL_RANK", "SLURM_PROCID")
-_T = TypeVar("_T")
 _Agreed = tuple[Result, str, dict[str, bool], Booleans]  # with its directory and ``_tensors_in``
 
 
@@ -230,9 +227,9 @@ def _agree(plan: PeerPlan, own: SiteInput) -> tuple[Result, str]:
     return result, folder
 
 
-def _run_in_thread(function: Callable[[], Awaitable[_T]], meanwhile: Callable[[], None]) -> _T:
+def _run_in_thread[T](function: Callable[[], Awaitable[T]], meanwhile: Callable[[], None]) -> T:
     """Run trio in a thread, so that neither Ctrl-C nor the caller's event loop disturbs it."""
-    outcomes: list[Outcome[_T]] = []
+    outcomes: list[Outcome[T]] = []
     is_wanted = True
     running = threading.Lock()  # unlike an Event, a lock survives Ctrl-C
     running.acquire()
@@ -242,7 +239,7 @@ def _run_in_thread(function: Callable[[], Awaitable[_T]], meanwhile: Callable[[]
             await trio.sleep(SIGNAL_LATENCY)
         scope.cancel()
 
-    async def main() -> _T:
+    async def main() -> T:
         with trio.CancelScope() as scope:
             trio.lowlevel.spawn_system_task(cancel_if_unwanted, scope)
             return await function()

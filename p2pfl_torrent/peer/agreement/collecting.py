@@ -1,11 +1,8 @@
 """One attempt to agree: what a lead requests, and what each site responds."""
 
-from __future__ import annotations
-
 import hashlib
 import secrets
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeVar
 
 import numpy as np
 import trio
@@ -32,7 +29,6 @@ SALT_BYTES = 32
 MAX_REQUESTS = 8  # at a time, since each response may be long
 
 Send = Callable[[PeerId, messages.Request], Awaitable[messages.Response | None]]
-_R = TypeVar("_R")
 
 
 class Contribution:
@@ -165,8 +161,8 @@ class Attempt:
         await self._ask_all(Unmask(keys), Pads, lambda s, pads: total.add_pads(place(s), pads))
         return await trio.to_thread.run_sync(total.unmasked)
 
-    async def _ask_all(
-        self, request: messages.Request, kind: type[_R], take: Callable[[PeerId, _R], None]
+    async def _ask_all[R](
+        self, request: messages.Request, kind: type[R], take: Callable[[PeerId, R], None]
     ) -> bool:
         """Pass each response of this kind to ``take``; return whether all sites have sent one."""
         missing = set(self._sites)

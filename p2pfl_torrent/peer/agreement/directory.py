@@ -4,8 +4,6 @@ A bootstrap node keeps one swarm for each name. The sites therefore register und
 the run's, and the run can begin while some of them still wait, or after one was killed.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -134,7 +132,7 @@ class Directory:
                 return Finding(others=others, shows_agreed_run=has_agreed)
             if isinstance(answer, Mismatch):
                 return await self._look_at_run(peer, decode_terms(answer.terms))
-        except (EdgeClosedError, RemoteProtocolError):
+        except EdgeClosedError, RemoteProtocolError:
             pass  # the next look reports it, if it lasts
         if isinstance(answer, Refused):
             return Finding(problem=f"{peer} refused: {answer.reason}")

@@ -1,7 +1,5 @@
 """Keeps a site in contact with the others until it has the result (docs/specs/agreement.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 

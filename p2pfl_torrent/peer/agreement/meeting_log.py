@@ -1,7 +1,5 @@
 """Writes the run directory during ``agree``, so that ``watch`` shows which sites are missing."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager
 from dataclasses import replace

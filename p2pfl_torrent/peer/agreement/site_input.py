@@ -1,7 +1,5 @@
 """Checks and converts the names, sums and table that a site passes to ``agree``."""
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import math
@@ -218,7 +216,7 @@ def _read_table(table: Any) -> tuple[list[Any], dict[Column, Any]]:
         shapes = {getattr(column, "shape", None) or (len(column),) for column in cells.values()}
         if len(shapes) <= 1 and all(len(shape) == 1 for shape in shapes):
             return names, cells
-    except (LookupError, RuntimeError, TypeError, ValueError):
+    except LookupError, RuntimeError, TypeError, ValueError:
         pass  # such as a ragged list, or a single row
     raise SumError(
         "table must be a data frame, a dictionary of equally long columns, or a dense array with "

@@ -1,13 +1,10 @@
 """Gets a site its result, from its disk or from the others, and compares its input with that."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import numpy as np
-from exceptiongroup import BaseExceptionGroup
 
 from p2pfl_torrent.config import PeerConfig, SiteNames
 from p2pfl_torrent.core.agreement.combining import form_difference, listed, spelled

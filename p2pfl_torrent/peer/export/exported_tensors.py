@@ -1,7 +1,5 @@
 """Chooses the tensors of an exported file, and their names."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace

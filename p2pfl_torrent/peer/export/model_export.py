@@ -1,7 +1,5 @@
 """Writes the model in a state directory as a safetensors file for other programs."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Writes the record of a run beside an exported model, and verifies the two."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Refuses a ``model.safetensors`` that transformers would load as another model than the site's."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence, Set
 from pathlib import Path
@@ -101,7 +99,7 @@ def _read_config(folder: Path) -> dict[str, Any] | None:
     """Return the folder's ``config.json`` if it is one of transformers."""
     try:
         config = json.loads(read_file(folder / "config.json"))
-    except (OSError, ValueError, RecursionError):
+    except OSError, ValueError, RecursionError:
         return None
     return config if isinstance(config, dict) and "model_type" in config else None
 

@@ -1,7 +1,5 @@
 """Passes the result of ``agree`` on to the run, whose peers require it and serve it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from msgspec.structs import replace

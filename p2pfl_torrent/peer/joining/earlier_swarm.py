@@ -4,8 +4,6 @@ Only a member that has met the peer before counts. A bootstrap node remembers sw
 ended, and sites that were all killed would find each other again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
@@ -118,7 +116,7 @@ class EarlierSwarm:
         answer: MemberResponse | None = None
         try:
             answer = await ask_peer(self._local.host, peer, addrs, request, JOIN_TIMEOUT)
-        except (NotAdmittedError, RemoteProtocolError):
+        except NotAdmittedError, RemoteProtocolError:
             pass
         except EdgeClosedError:
             return

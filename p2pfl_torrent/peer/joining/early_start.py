@@ -1,7 +1,5 @@
 """Lets a site wait that has started before the sites that it needs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import trio

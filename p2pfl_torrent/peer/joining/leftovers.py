@@ -3,8 +3,6 @@
 Nothing here locks, changes or uses the key of a directory: its own site may be starting too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field

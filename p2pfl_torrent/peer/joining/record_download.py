@@ -1,7 +1,5 @@
 """Downloads the records of earlier runs from other members, and serves them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 

@@ -4,8 +4,6 @@ A site takes a leftover only by evidence that it is the same site in the same jo
 docs/reference/restarts.md has the rules.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
@@ -196,7 +194,7 @@ class _Choice:
         if None not in (earlier.samples, program.samples) and earlier.samples != program.samples:
             return f"that site had {earlier.samples:,} samples, and this has {program.samples:,}"
         nodes = parse_nodes(self._origin.nodes)
-        if nodes and nodes.keys().isdisjoint([*leftover.members, *parse_nodes(earlier.nodes)]):
+        if nodes and {*leftover.members, *parse_nodes(earlier.nodes)}.isdisjoint(nodes):
             return "this start has the address of a peer that was not in that swarm"
         if self._closeness(leftover) is Closeness.SAME:
             return ""

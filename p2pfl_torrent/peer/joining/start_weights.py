@@ -1,7 +1,5 @@
 """Decides whose weights a swarm begins with: ``federate.start_weights``, or a previous run."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path

@@ -4,8 +4,6 @@ Peers that list each other in ``network.bootstrap`` may start at the same time, 
 must find each other although none of them is in a swarm yet.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import secrets

@@ -1,7 +1,5 @@
 """Derives a swarm's terms, on which all members must agree, from a configuration and a model."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 import msgspec

@@ -1,7 +1,5 @@
 """Connects a member to its swarm, and brings it to the round that it trains first."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from p2pfl_torrent.core.errors import JoinError

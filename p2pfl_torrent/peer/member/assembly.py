@@ -1,7 +1,5 @@
 """Creates the parts of a `SwarmMember`, and connects them."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from functools import partial
 

@@ -4,8 +4,6 @@ A callback may get a peer that has already joined, and the swarm's first site ma
 So each member's record has a hash, too.
 """
 
-from __future__ import annotations
-
 import hashlib
 
 import trio

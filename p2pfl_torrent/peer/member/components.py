@@ -1,7 +1,5 @@
 """Creates a member's state machines, and their connection to the swarm, from the configuration."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Ends a member's part in its swarm: it hands over the last model, and announces why it leaves."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Estimates the disk space that a run needs, and compares it with what the site has."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import suppress
 from pathlib import Path

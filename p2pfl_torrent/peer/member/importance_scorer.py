@@ -1,7 +1,5 @@
 """Ranks the chunks of this peer's update by the configured importance method."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress

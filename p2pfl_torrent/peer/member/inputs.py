@@ -1,12 +1,9 @@
 """Checks and converts what a training loop passes to its peer."""
 
-from __future__ import annotations
-
-import inspect
 import math
 from collections.abc import Callable, Mapping
 from functools import wraps
-from typing import ParamSpec, cast
+from typing import cast
 
 from p2pfl_torrent.config import ConfigSource, ConfigSources, PeerConfig, combine_sources
 from p2pfl_torrent.config.plain_names import PLAIN_NAMES
@@ -16,15 +13,14 @@ from p2pfl_torrent.core.parsing.user_input import is_sequence
 from p2pfl_torrent.peer.node.stored_settings import with_stored_settings
 from p2pfl_torrent.peer.outputs.error_output import print_errors_briefly
 from p2pfl_torrent.peer.outputs.event_logging import log
+from p2pfl_torrent.system.signatures import signature_of
 
-_P = ParamSpec("_P")
 
-
-def explains_settings(init: Callable[_P, None]) -> Callable[_P, None]:
+def explains_settings[**P](init: Callable[P, None]) -> Callable[P, None]:
     """Let a peer's constructor say where settings go, if it gets one as an argument."""
 
     @wraps(init)
-    def checked(*args: _P.args, **kwargs: _P.kwargs) -> None:
+    def checked(*args: P.args, **kwargs: P.kwargs) -> None:
         for name in filter(kwargs.__contains__, PLAIN_NAMES):
             peer = type(args[0]).__name__
             raise TypeError(
@@ -55,8 +51,8 @@ def check_evaluate(evaluate: object) -> None:
             f"evaluate is {quoted(evaluate)}: pass the function itself, without calling it."
         )
     try:
-        signature = inspect.signature(evaluate, follow_wrapped=False)  # a decorator may add some
-    except (TypeError, ValueError):
+        signature = signature_of(evaluate, follow_wrapped=False)  # a decorator may add some
+    except TypeError, ValueError:
         return  # functions that are written in C may have none
     try:
         signature.bind(None)

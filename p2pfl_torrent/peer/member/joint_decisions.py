@@ -1,7 +1,5 @@
 """Reports the means of shared metrics, keeps the best round, and ends the run early."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace

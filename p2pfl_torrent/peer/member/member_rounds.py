@@ -1,7 +1,5 @@
 """Runs a member's rounds in trio: their stages, their storage, and the weights between them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 

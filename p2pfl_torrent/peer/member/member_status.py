@@ -1,7 +1,5 @@
 """Tells the user what happens in a member's swarm: events, the table of sites, and statistics."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import astuple

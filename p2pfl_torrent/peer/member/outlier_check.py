@@ -1,7 +1,5 @@
 """Warns of a round in which one site's change is far out of line, and saves the model before it."""
 
-from __future__ import annotations
-
 import numpy as np
 import trio
 
@@ -51,7 +49,9 @@ class OutlierCheck:
     def record_update(self, round: int, trained: Arrays) -> None:
         """Record what this site has trained in a round."""
         if self._is_on:
-            self._own[round] = list(map(np.subtract, self._sample(trained), self._given))
+            self._own[round] = list(
+                map(np.subtract, self._sample(trained), self._given, strict=True)
+            )
 
     async def review(self, result: ExchangeResult) -> None:
         """Record the result of an exchange, and warn of the first outlier."""

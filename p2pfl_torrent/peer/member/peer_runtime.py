@@ -1,7 +1,5 @@
 """Carries out the decisions of a peer's ``Lifecycle``, with trio, the disk and the network."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping, Sequence, Set
 from contextlib import suppress
 from functools import partial

@@ -1,14 +1,11 @@
 """The state directory and the worker threads, as the stages of a round use them."""
 
-from __future__ import annotations
-
 import os
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 import trio
 
@@ -32,9 +29,6 @@ from p2pfl_torrent.store.kept_arrays import StoredArrays, copy_arrays
 from p2pfl_torrent.store.stored_seals import encode_finished, save_own_seal
 from p2pfl_torrent.store.upgrade.remainder import delete_remainder
 from p2pfl_torrent.system.processes import worker_threads
-
-_T = TypeVar("_T")
-_Item = TypeVar("_Item")
 
 # Bytes of an update between two pauses for other tasks: some milliseconds. On a peer that is busy
 # receiving, each pause is long, and all members wait for this update.
@@ -66,15 +60,17 @@ class PeerStorage:
         self._disk_writer = exchange.disk_writer
         self._bases = bases
 
-    async def compute(self, function: Callable[[], _T], *, shield: bool = False) -> _T:
+    async def compute[T](self, function: Callable[[], T], *, shield: bool = False) -> T:
         with trio.CancelScope(shield=shield):
             return await trio.to_thread.run_sync(call_with_subnormals, function)
         raise AssertionError("nothing cancels the scope")
 
-    async def write(self, function: Callable[[], _T]) -> _T:
+    async def write[T](self, function: Callable[[], T]) -> T:
         return await self._disk_writer.run_in_thread(call_with_subnormals, function)
 
-    def map_chunks(self, function: Callable[[_Item], _T], chunks: Sequence[_Item]) -> Iterator[_T]:
+    def map_chunks[Item, T](
+        self, function: Callable[[Item], T], chunks: Sequence[Item]
+    ) -> Iterator[T]:
         largest = self._plan.layout.largest_chunk_bytes
         threads = min(worker_threads(), len(chunks), MAX_PARALLEL_BYTES // max(1, largest))
         if threads < 2 or largest < MIN_PARALLEL_BYTES:
@@ -119,10 +115,10 @@ class PeerStorage:
             message = f"{path} was damaged, and has been downloaded again. Check the disk."
             self._emit(WarningIssued("damaged checkpoint", message))
 
-    async def write_checkpoint(
-        self, round: int, fill: Callable[[SliceWriter], _T]
-    ) -> tuple[_T, bytes]:
-        def write() -> tuple[_T, bytes]:
+    async def write_checkpoint[T](
+        self, round: int, fill: Callable[[SliceWriter], T]
+    ) -> tuple[T, bytes]:
+        def write() -> tuple[T, bytes]:
             with self._checkpoints.open_writer(round) as draft:
                 result = fill(draft.write_slice), draft.model_hash()
             self._checkpoints.prune(self._plan.kept_checkpoints)
@@ -226,9 +222,9 @@ class PeerStorage:
         self._store.delete_files(updates)
 
 
-def map_in_threads(
-    function: Callable[[_Item], _T], items: Sequence[_Item], threads: int
-) -> Iterator[_T]:
+def map_in_threads[Item, T](
+    function: Callable[[Item], T], items: Sequence[Item], threads: int
+) -> Iterator[T]:
     """Yield a function's results in order. At most ``threads`` further ones are begun meanwhile."""
     with ThreadPoolExecutor(threads, "p2pfl-torrent coding") as pool:
         begun = deque(pool.submit(function, item) for item in items[:threads])

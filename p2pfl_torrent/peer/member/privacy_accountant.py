@@ -1,7 +1,5 @@
 """Keeps the account of this peer's privacy loss, and holds it within the budget."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import msgspec

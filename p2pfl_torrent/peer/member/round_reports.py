@@ -1,7 +1,5 @@
 """Completes the report of each round, warns of what it shows, and passes it to the user."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import trio

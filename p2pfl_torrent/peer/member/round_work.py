@@ -1,7 +1,5 @@
 """Follows the steps that a program reports, and applies ``federate.min_work`` to them."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

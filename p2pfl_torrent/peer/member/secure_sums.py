@@ -1,7 +1,5 @@
 """Connects the secure sums of a swarm to this peer's host and state directory."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import replace
 from functools import partial
@@ -119,7 +117,7 @@ class SecureSums:
             stream = await open_stream(self._local.host, peer, addrs, PROTOCOL_ID)
         try:
             response = await request_sums(stream, request, self._max_bytes)
-        except (EdgeClosedError, RemoteProtocolError):
+        except EdgeClosedError, RemoteProtocolError:
             await stream.reset()
             raise
         self._streams[peer] = stream

@@ -1,7 +1,5 @@
 """Connects the record, the sums of values and the absences to the host and the state directory."""
 
-from __future__ import annotations
-
 import secrets
 from contextlib import ExitStack, closing, suppress
 

@@ -1,7 +1,5 @@
 """Opens what a peer has stored of a swarm, and restores its updates after a restart."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 
 import trio

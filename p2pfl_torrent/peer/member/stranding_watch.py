@@ -1,7 +1,5 @@
 """Ends the calls of a program whose peer is left with too few members to go on."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """Ends a peer's joining if it must move to another swarm, or cannot join any."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import trio

@@ -1,7 +1,5 @@
 """This peer in one swarm, as its program uses it: it joins, exchanges, sums and leaves."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 

@@ -3,8 +3,6 @@
 The program does not have their values, so leaving them out would lose that training.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path

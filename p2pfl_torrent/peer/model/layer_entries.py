@@ -3,8 +3,6 @@
 An entry counts only where two sites both have it, so a site may wrap or replace a layer.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Callable, Collection, Mapping

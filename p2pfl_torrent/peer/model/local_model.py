@@ -1,7 +1,5 @@
 """Reads the weights to share from the user's torch model, and writes aggregates into it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Checks a peer's model and arguments once, when the peer is created."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path

@@ -1,22 +1,18 @@
 """Runs trio for a blocking peer, in a thread that the program's own threads can call and stop."""
 
-from __future__ import annotations
-
 import gc
 import os
 import threading
 import weakref
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, contextmanager, suppress
-from typing import TypeVar, cast
+from typing import cast
 
 import trio
 from outcome import Error, Outcome, Value
 
 from p2pfl_torrent.core.errors import ConfigError, PeerStoppedError
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
-
-T = TypeVar("T")
 
 Run = Callable[[Callable[[], Awaitable[None]]], AbstractAsyncContextManager[object]]
 """``PeerRunner.run``."""
@@ -91,7 +87,7 @@ class NetworkThread:
         self._has_left.set()
         await self._is_scored.wait()
 
-    async def _run_in_nursery(
+    async def _run_in_nursery[T](
         self, function: Callable[..., Awaitable[T]], args: tuple[object, ...]
     ) -> Outcome[T] | None:
         """Run a user's call and return its outcome; None if the peer ended first.
@@ -148,25 +144,25 @@ class NetworkThread:
         while not self._has_joined.wait(SIGNAL_LATENCY):
             meanwhile()
 
-    def call(self, function: Callable[..., Awaitable[T]], *args: object) -> T:
+    def call[T](self, function: Callable[..., Awaitable[T]], *args: object) -> T:
         """Run an async function in this thread and wait for its result."""
         _refuse_trio_task()
         try:
             result = trio.from_thread.run(
                 self._run_in_nursery, function, args, trio_token=self.running_token()
             )
-        except (trio.RunFinishedError, trio.Cancelled):
+        except trio.RunFinishedError, trio.Cancelled:
             result = None
         if result is None:
             raise self.stopped_error()
         return cast("T", result.unwrap())
 
-    def call_sync(self, function: Callable[[], T]) -> T:
+    def call_sync[T](self, function: Callable[[], T]) -> T:
         """Run a plain function in this thread and wait for its result."""
         _refuse_trio_task()
         try:
             return trio.from_thread.run_sync(function, trio_token=self.running_token())
-        except (trio.RunFinishedError, trio.Cancelled):
+        except trio.RunFinishedError, trio.Cancelled:
             raise PeerStoppedError("This peer has stopped.") from None
 
     def call_soon(self, function: Callable[..., object], *args: object) -> None:

@@ -1,7 +1,5 @@
 """Checks that the user's optimizers let an average take effect as the configuration says."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterator
 

@@ -3,8 +3,6 @@
 Each check needs evidence from the `ProgramWatch`, since it may stop a run that has taken days.
 """
 
-from __future__ import annotations
-
 import math
 import weakref
 from collections import Counter

@@ -1,7 +1,5 @@
 """Notices that the user's program works, with torch or without."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Keeps bytes for an integration in the state directory, such as the context of a Flower app."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

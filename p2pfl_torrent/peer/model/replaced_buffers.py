@@ -1,7 +1,5 @@
 """Finds a site's own constants, such as a mean and a scale, that joining has replaced."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Turns the argument ``same``, and a model's own labels, into entries of the swarm's terms."""
 
-from __future__ import annotations
-
 import enum
 import hashlib
 import json
@@ -67,7 +65,7 @@ def meanings(same: object, labels: Mapping[str, Any]) -> Compared:
         try:
             if value is not None:
                 entries[DECLARED + name] = _abridged(_as_text(value))
-        except (TypeError, RecursionError):
+        except TypeError, RecursionError:
             raise ConfigError(
                 f"same[{name!r}] is {quoted(value)}, which cannot be compared between sites: pass "
                 "texts, numbers, lists, dictionaries or arrays, such as tokenizer.get_vocab(). "

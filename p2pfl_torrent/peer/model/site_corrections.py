@@ -1,7 +1,5 @@
 """Makes the corrections for unlike data that a configuration asks for, or warns that it cannot."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from operator import attrgetter
 

@@ -1,7 +1,5 @@
 """Warns if BatchNorm's statistics are plainly averaged, and this site's are far from the mean."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from functools import partial

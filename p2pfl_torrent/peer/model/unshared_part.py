@@ -1,7 +1,5 @@
 """Compares and records the parts of the user's model that are not exchanged."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

@@ -3,8 +3,6 @@
 Both ends do this by themselves, so that each has a reservation when the other asks for a circuit.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass
 

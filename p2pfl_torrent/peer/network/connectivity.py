@@ -1,7 +1,5 @@
 """Announces a member's new addresses, moves its edges off relays, and closes unused connections."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 
 import trio

@@ -1,7 +1,5 @@
 """The gossip topics of one peer in one swarm: subscribes to them and publishes on them."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 from collections.abc import Collection

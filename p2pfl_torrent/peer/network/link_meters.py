@@ -1,7 +1,5 @@
 """Measures a peer's links before its first round, for the share of its work and for its depth."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress

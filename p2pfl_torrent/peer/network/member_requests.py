@@ -1,7 +1,5 @@
 """Sends and answers the requests of one protocol between the members of a swarm."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Tracks the live members of a swarm, and chooses this peer's neighbours among them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import trio

@@ -4,8 +4,6 @@ Each of the two names the other in its record. So both are known to be running, 
 same evidence, and no single member can stop the others (docs/specs/reachability.md).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 import trio

@@ -1,7 +1,5 @@
 """Connects again to the members that do not answer, within seconds of their link's return."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial

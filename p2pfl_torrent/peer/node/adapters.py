@@ -1,7 +1,5 @@
 """Adapts the overlay's host and streams to the interfaces in `drivers.interfaces`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from p2pfl_torrent.core.peers import PeerId, is_hidden

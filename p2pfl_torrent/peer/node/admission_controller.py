@@ -4,8 +4,6 @@ A peer that is not admitted can use the admission protocol only. In an open swar
 streams are opened.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection
 from contextlib import suppress
@@ -151,7 +149,7 @@ class AdmissionController:
         if self._path.exists():
             try:
                 self.machine.receive_revocations(read_file(self._path))
-            except (OSError, RemoteProtocolError):
+            except OSError, RemoteProtocolError:
                 pass  # damaged, or of other authorities: the next member sends them again
         self.machine.present_credential(self.local, load_credential(config, self.local))
         refusal = self.machine.refusal_reason(self.local)
@@ -343,14 +341,14 @@ class AdmissionController:
         before = self.machine.credential(self.local)
         try:
             self.machine.present_credential(self.local, load_credential(self._config, self.local))
-        except (ConfigError, CredentialError):
+        except ConfigError, CredentialError:
             return False  # keep the old one; when it ends, the user gets an error
         return self.machine.credential(self.local) != before
 
     async def _present_again(self, peer: PeerId) -> None:
         try:
             await self._exchange_credentials(peer)
-        except (EdgeClosedError, RemoteProtocolError):
+        except EdgeClosedError, RemoteProtocolError:
             pass  # it receives the new one with the next connection, or in the member's record
 
     def _unadmitted_too_long(self, now: float) -> list[PeerId]:
@@ -403,7 +401,7 @@ class AdmissionController:
         """Send revocations to a peer. If that fails, disconnect: it gets them on reconnecting."""
         try:
             await send_admission_request(self._host, peer, revocations)
-        except (EdgeClosedError, RemoteProtocolError):
+        except EdgeClosedError, RemoteProtocolError:
             await self._host.disconnect(peer)
 
 
@@ -462,7 +460,7 @@ async def ask_refusal_reason(host: Host, peer: PeerId, swarm: str) -> str | None
         return None
     try:
         answer = await send_admission_request(host, peer, Present(swarm, b""))
-    except (EdgeClosedError, RemoteProtocolError):
+    except EdgeClosedError, RemoteProtocolError:
         return None
     return answer.reason if isinstance(answer, NotAdmitted) else None
 

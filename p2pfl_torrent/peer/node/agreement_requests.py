@@ -1,7 +1,5 @@
 """Sends and answers the requests of an agreement, each on a stream of its own."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from weakref import WeakValueDictionary

@@ -1,7 +1,5 @@
 """Delivers a peer's events to subscribers in any thread, without ever waiting for them."""
 
-from __future__ import annotations
-
 import math
 import re
 import threading
@@ -82,7 +80,7 @@ class Subscription(Iterator[PeerEvent]):
         """Release the lock if an interrupt came between taking it and the block (Python 3.14)."""
         try:
             yield
-        except (KeyboardInterrupt, SystemExit):
+        except KeyboardInterrupt, SystemExit:
             with suppress(RuntimeError):  # this thread does not hold it
                 self._lock.release()
             raise

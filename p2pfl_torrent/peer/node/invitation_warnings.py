@@ -1,7 +1,5 @@
 """Warns before invitations end, since a site stops when its invitation does."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from p2pfl_torrent.core.membership.credentials import (

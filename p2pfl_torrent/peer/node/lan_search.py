@@ -1,7 +1,5 @@
 """Uses the peers on the local network like bootstrap nodes, for ``network.lan``."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Opens what a peer needs before it can join a swarm: its key, state directory and host."""
 
-from __future__ import annotations
-
 import os
 import random
 from collections.abc import AsyncIterator, Callable, Iterator

@@ -1,7 +1,5 @@
 """Keeps a peer's ports: those that the system has chosen, and one that the router forwards."""
 
-from __future__ import annotations
-
 import logging
 import warnings
 from collections.abc import AsyncIterator, Callable, Sequence

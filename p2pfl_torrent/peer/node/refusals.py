@@ -1,7 +1,5 @@
 """Reports to a peer's user which peers could not join through it, and which are still missing."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import replace
 

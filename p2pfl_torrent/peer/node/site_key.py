@@ -1,7 +1,5 @@
 """Loads a peer's key, without creating one where the configuration expects an existing key."""
 
-from __future__ import annotations
-
 import stat
 from collections.abc import Callable
 from pathlib import Path

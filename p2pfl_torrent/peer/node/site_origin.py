@@ -1,7 +1,5 @@
 """Collects the evidence that tells this start's site and job from those of a leftover."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

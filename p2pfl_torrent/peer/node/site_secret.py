@@ -1,7 +1,5 @@
 """Finds a peer's secret, and derives its credential from that (docs/specs/admission.md)."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Sequence
 from enum import Enum, auto

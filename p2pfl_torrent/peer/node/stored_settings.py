@@ -4,8 +4,6 @@ They replace today's defaults. For example, a run that admits everybody goes on,
 are closed by default.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Finds a peer's swarm through bootstrap nodes, and connects the members protocol to the host."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Mapping, Sequence, Set
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ handler of SIGTERM makes it do. Whether an error is caught is known only when th
 the directory of a peer that has failed waits for that.
 """
 
-from __future__ import annotations
-
 import atexit
 import itertools
 import threading

@@ -1,7 +1,5 @@
 """Tells the user at once which members have left a run, and why."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

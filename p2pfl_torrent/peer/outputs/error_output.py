@@ -1,7 +1,5 @@
 """Prints what went wrong as the program's last line, for ``show_progress``."""
 
-from __future__ import annotations
-
 import atexit
 import os
 import sys

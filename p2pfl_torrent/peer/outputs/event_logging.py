@@ -1,7 +1,5 @@
 """Writes a peer's events to Python's logging."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping
 from dataclasses import fields

@@ -4,8 +4,6 @@ Each time such a peer connects, breaks the protocol and is dropped, the logs gro
 bytes, and it can return at once under a new identity.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 
 from p2pfl_torrent.core.peers import PeerId

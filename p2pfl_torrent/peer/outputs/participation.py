@@ -1,7 +1,5 @@
 """Says in how many rounds each member has counted, and how well."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 

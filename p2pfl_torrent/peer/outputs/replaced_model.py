@@ -1,7 +1,5 @@
 """Adds a sentence to the program's last line if the swarm's final weights were replaced."""
 
-from __future__ import annotations
-
 import atexit
 import os
 from collections.abc import Callable

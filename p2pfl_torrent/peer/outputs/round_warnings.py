@@ -1,7 +1,5 @@
 """Explains to the user why a round's result is worse than expected, and what to do."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import replace
 

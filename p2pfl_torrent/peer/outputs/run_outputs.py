@@ -1,7 +1,5 @@
 """Writes a peer's run directory, and exports its metrics to Prometheus and TensorBoard."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import ExitStack, asynccontextmanager

@@ -1,7 +1,5 @@
 """Collects the facts for the table of all sites, and reports the table's changes."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections import deque

@@ -1,7 +1,5 @@
 """Finds the sites for which ``federate.min_work`` would help, and the one where it costs most."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator
 from statistics import median_low

@@ -1,7 +1,5 @@
 """Collects `PeerStatistics` from the running components of a peer."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from heapq import nlargest
 from operator import attrgetter

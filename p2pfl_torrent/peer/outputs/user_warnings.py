@@ -1,7 +1,5 @@
 """Issues Python warnings in the user's thread, attributed to a line of the user's program."""
 
-from __future__ import annotations
-
 import inspect
 import threading
 import warnings

@@ -1,13 +1,11 @@
 """`DistributedPeer`: all ranks of a torch.distributed job as one peer."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any
 
 from p2pfl_torrent.config import ConfigSources, PeerConfig
 from p2pfl_torrent.config.open_keys import with_rounds
@@ -31,8 +29,6 @@ from p2pfl_torrent.peer.restart_link import RestartLink
 from p2pfl_torrent.peer.schedule_link import ScheduleLink
 from p2pfl_torrent.peer.sum_arguments import SumArguments
 from p2pfl_torrent.peer.sum_result import SumResult
-
-T = TypeVar("T")
 
 CHECKS = 20  # in a round, so a site trains on for a twentieth of its steps at most
 
@@ -191,7 +187,7 @@ class DistributedPeer:
             self._is_running = False
             self._peer.__exit__(type(error) if error else BaseException, error, None)
 
-    def _call(self, name: str, function: Callable[[], T], kind: Any) -> T:
+    def _call[T](self, name: str, function: Callable[[], T], kind: Any) -> T:
         """As ``SiteRanks.call``. The other ranks also get the peer's statistics."""
 
         def run() -> tuple[T, PeerStatistics | None]:

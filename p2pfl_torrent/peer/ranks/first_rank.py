@@ -1,7 +1,5 @@
 """The peer at rank 0 of a site, which reads and writes the model together with the other ranks."""
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Iterable, Sequence
 from functools import partial

@@ -1,10 +1,8 @@
 """Lets rank 0 of a site run the peer, while the other ranks carry out its requests and steps."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import msgspec
 
@@ -23,8 +21,6 @@ from p2pfl_torrent.core.membership.credentials import CredentialError
 from p2pfl_torrent.learning.corrections.corrected_steps import Adjustments, CorrectedSteps
 from p2pfl_torrent.learning.ranks.rank_group import RankError, RankGroup
 from p2pfl_torrent.learning.state import Module
-
-T = TypeVar("T")
 
 Task = Callable[[Sequence[str]], Any]
 """Work in which all ranks take part; the argument names tensors."""
@@ -72,7 +68,7 @@ class SiteRanks:
         for name in names:
             self._tasks.pop(name, None)
 
-    def call(self, name: str, function: Callable[[], T], kind: Any) -> T:
+    def call[T](self, name: str, function: Callable[[], T], kind: Any) -> T:
         """Run a function at rank 0, and return its result or raise its error at every rank.
 
         Args:
@@ -109,7 +105,7 @@ class SiteRanks:
             self._group.close()
             raise
 
-    def _lead(self, function: Callable[[], T]) -> T:
+    def _lead[T](self, function: Callable[[], T]) -> T:
         try:
             result = function()
         except Exception as error:

@@ -1,7 +1,5 @@
 """Issues and revokes invitations with a key. Its holder need not be a peer of the swarm."""
 
-from __future__ import annotations
-
 import codecs
 import time
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Tests whether a peer can be reached, without joining its swarm."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import trio

@@ -5,8 +5,6 @@ repeats them only if each peer has the same key in every run. These peers may ho
 their keys are derived from a secret of the user, and not from the seed.
 """
 
-from __future__ import annotations
-
 import hmac
 import os
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Finds out without a model whether a site could join: its key, its admission and its settings."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import trio

@@ -1,7 +1,5 @@
 """Finds the weights from which an update was trained, and replaces a damaged checkpoint."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Postpones the deadline of a download that makes progress, and reports that progress."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager

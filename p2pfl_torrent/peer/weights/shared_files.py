@@ -4,8 +4,6 @@ A file that is being downloaded stays open, so it can be read after its round ha
 file is *pinned*. It needs no cleaning up after a crash.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress

@@ -5,8 +5,6 @@ to download, and otherwise the missing pieces of the checkpoint. Weights are use
 is right.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from bisect import bisect_right
@@ -17,7 +15,6 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import accumulate
 from pathlib import Path
-from typing import TypeVar
 
 import trio
 
@@ -51,7 +48,6 @@ RETRY_DELAY = 5.0  # seconds before a download is tried again
 CHAIN_PATIENCE = 30.0  # seconds for which a chain of patches may stall; longer for a large model
 MIN_CHAIN_RATE = 16 << 10  # bytes per second that are enough for a chain, whatever the model's size
 
-_T = TypeVar("_T")
 
 Weights = dict[str, Array]
 
@@ -117,14 +113,14 @@ class StateFetcher:
         """
         return await self._ask(members, lambda stream: request_state(stream, self._swarm), timeout)
 
-    async def _ask(
+    async def _ask[T](
         self,
         members: Sequence[PeerId],
-        request: Callable[[ByteStream], Awaitable[_T | None]],
+        request: Callable[[ByteStream], Awaitable[T | None]],
         timeout: float,
         protocol: str = state_protocol.PROTOCOL_ID,
-    ) -> dict[PeerId, _T]:
-        answers: dict[PeerId, _T] = {}
+    ) -> dict[PeerId, T]:
+        answers: dict[PeerId, T] = {}
 
         async def ask(peer: PeerId) -> None:
             with trio.move_on_after(timeout):
@@ -134,7 +130,7 @@ class StateFetcher:
                         answer = await request(stream)
                     finally:
                         await stream.reset()
-                except (EdgeClosedError, RemoteProtocolError):
+                except EdgeClosedError, RemoteProtocolError:
                     return  # left out, like members that do not answer
                 if answer is not None:
                     answers[peer] = answer

@@ -1,7 +1,5 @@
 """Connects the downloading and serving of weights to one peer's store, members and rounds."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Compares the final scores of variants by site, and checks that they had the same test data."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The numbers of a comparison: as a table of results, and as CSV files."""
 
-from __future__ import annotations
-
 import csv
 import io
 import math

@@ -1,7 +1,5 @@
 """Finds the rounds, seconds and bytes that runs need to reach a target score."""
 
-from __future__ import annotations
-
 import math
 import re
 from dataclasses import dataclass

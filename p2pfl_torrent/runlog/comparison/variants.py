@@ -1,7 +1,5 @@
 """Compares runs: groups those that differ only in their seed, and summarises each round."""
 
-from __future__ import annotations
-
 import math
 import posixpath
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Describes the events of one peer, in one line each."""
 
-from __future__ import annotations
-
 from p2pfl_torrent.core import user_events as events
 from p2pfl_torrent.core.round_report import NameOf, describe_result
 from p2pfl_torrent.wording import (

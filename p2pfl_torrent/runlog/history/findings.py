@@ -1,7 +1,5 @@
 """Describes a run in sentences: its outcome, its rounds, and everything else that is notable."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """What a fleet's launcher records: its peers, its events and the faults that it injects."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 

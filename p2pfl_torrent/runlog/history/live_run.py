@@ -1,7 +1,5 @@
 """A run while it goes on: the lines that describe its events, and where its chunks are."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable
 from textwrap import shorten

@@ -1,7 +1,5 @@
 """The part of a run that a site keeps in its own program: its last round, and what it waits for."""
 
-from __future__ import annotations
-
 import textwrap
 from collections import deque
 from collections.abc import Callable

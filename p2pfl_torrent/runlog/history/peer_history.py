@@ -1,7 +1,5 @@
 """One peer of a run: what it does now, and its rounds so far."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field, replace
 from functools import cache

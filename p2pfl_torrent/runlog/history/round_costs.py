@@ -1,7 +1,5 @@
 """The time and bytes that rounds take, and ``server.json``, which has them for a central server."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from itertools import accumulate

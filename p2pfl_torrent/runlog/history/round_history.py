@@ -1,7 +1,5 @@
 """One round at all peers: its account, its models and its scores."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterable, Mapping

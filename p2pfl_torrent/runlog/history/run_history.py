@@ -1,7 +1,5 @@
 """A whole run: its peers, its rounds and its faults."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import replace

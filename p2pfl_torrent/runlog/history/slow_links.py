@@ -5,8 +5,6 @@ received most of the missing data. Otherwise it is a peer whose transfers took f
 between the others. Its link is blamed only if it was full.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The figures that several displays show, as the cells of tables: sites, rounds and attendance."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A peer's traffic, processor time and memory over time, from its samples."""
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The course of one peer's rounds: when it trained and waited, and which chunks it received."""
 
-from __future__ import annotations
-
 from array import array
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence

@@ -1,10 +1,8 @@
 """The page of one run: its findings, plots and tables."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from itertools import pairwise
 from statistics import median_low
 
@@ -33,7 +31,7 @@ PURPOSES = {
 def html_page(run: RunHistory, plots: Sequence[Plot], origin: RunOrigin | None = None) -> str:
     """Return the page's HTML."""
     found = Findings(run)
-    began = datetime.fromtimestamp(run.began, timezone.utc).strftime("%Y-%m-%d %H:%M UTC")
+    began = datetime.fromtimestamp(run.began, UTC).strftime("%Y-%m-%d %H:%M UTC")
     facts = [*origin.facts(), ("trace", origin.trace)] if origin else []
     events = [(f"{each.t - run.began:.1f}", each.text) for each in run.fleet_events if each.text]
     return render_page(
@@ -75,7 +73,7 @@ def _sites(run: RunHistory) -> list[Table]:
     def time_of(t: float) -> str:
         if run.simulated_time:
             return f"{_since_start(run, t)} of simulated time"
-        return datetime.fromtimestamp(t, timezone.utc).astimezone().strftime("%H:%M %Z")
+        return datetime.fromtimestamp(t, UTC).astimezone().strftime("%H:%M %Z")
 
     _, table = tables.site_cells(sites, MAX_SITES, run.name_of)
     notes = [table.caption, "Counted: the rounds that have merged an update of it, also a late one"]

@@ -1,7 +1,5 @@
 """Draws graphs and curves in a terminal with braille characters."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Collection, Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """Shows a running swarm: as a live view in a terminal, otherwise as plain lines."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

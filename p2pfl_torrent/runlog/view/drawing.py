@@ -4,8 +4,6 @@ Rich's own tables and texts would take several times as long, as they measure an
 in each frame.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Arranges the panels of the live view in the terminal."""
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Sequence
 from itertools import zip_longest

@@ -1,7 +1,5 @@
 """The first lines of the view: the swarm's round, and an explanation of what it is doing."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter, defaultdict
 

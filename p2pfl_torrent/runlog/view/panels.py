@@ -1,7 +1,5 @@
 """The smaller panels of the live view: the sites, the chunks, the learning curve and the graph."""
 
-from __future__ import annotations
-
 import math
 from itertools import accumulate, pairwise
 from statistics import fmean

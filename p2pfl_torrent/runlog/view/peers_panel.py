@@ -1,7 +1,5 @@
 """Lists the peers with their phase, progress, speed and scores; groups them if there are many."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 

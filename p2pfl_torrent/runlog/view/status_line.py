@@ -1,7 +1,5 @@
 """Shows what a site waits for, in one line below those that its program prints."""
 
-from __future__ import annotations
-
 import sys
 from collections import deque
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tables for a terminal, such as that of the rounds at the end of a run."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from copy import copy
 from dataclasses import replace

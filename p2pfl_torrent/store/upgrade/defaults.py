@@ -3,8 +3,6 @@
 The mode, the overlay and the codec need nothing here: ``auto`` adopts those of any swarm.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

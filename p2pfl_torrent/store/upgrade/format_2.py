@@ -5,8 +5,6 @@ exchanges. The upgrade keeps the model of the last whole round, and deletes all 
 derive the same new genesis from the old one, so they remain one swarm.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Lets a run that began without ``unshared.json`` keep its description of the model."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

@@ -4,8 +4,6 @@ It has what the last updates have not delivered. A peer adds it to its model onc
 its next update, and deletes it when that update is stored.
 """
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -5,8 +5,6 @@ before it learns of the stored signatures. Unless it gets the same bytes, two av
 confirmed. So a round that was open at the upgrade ends as it began.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Literal

@@ -1,7 +1,5 @@
 """Tells for each module which clock and which randomness its code gets in a virtual fleet."""
 
-from __future__ import annotations
-
 import enum
 import os
 import sys

@@ -1,7 +1,5 @@
 """Charges a node virtual time for coding, by the number of values and not by the bytes sent."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Any

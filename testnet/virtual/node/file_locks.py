@@ -5,8 +5,6 @@ virtual time. So if the attempt fails, there are two cases. The holder is a copy
 time to go on, and the wait is virtual. Or it is outside the fleet, and the wait is real.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable

@@ -4,8 +4,6 @@ This replaces names in those modules, and only in the processes of a virtual fle
 peer runs without a check or an indirection for it.
 """
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os

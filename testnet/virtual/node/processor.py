@@ -1,7 +1,5 @@
 """Charges a node virtual time for what it computes. The costs are stated, so that a run repeats."""
 
-from __future__ import annotations
-
 import time
 
 from testnet.virtual.messages import RoundWork

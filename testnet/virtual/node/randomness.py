@@ -1,7 +1,5 @@
 """Seeds the system's randomness for the peer and for generators. Other ids and secrets are real."""
 
-from __future__ import annotations
-
 import functools
 import os
 import random

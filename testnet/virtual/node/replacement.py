@@ -1,7 +1,5 @@
 """Replaces a built-in function by one that a program can pass around in the same ways."""
 
-from __future__ import annotations
-
 import functools
 import pkgutil
 from collections.abc import Callable

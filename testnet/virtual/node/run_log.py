@@ -1,7 +1,5 @@
 """Writes the run directory of a virtual peer, without a thread that wakes four times a second."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path

@@ -4,8 +4,6 @@ Only one of these threads runs at any moment, so their order does not depend on 
 that the user's program starts take no part: they run freely, on the real clock.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import math

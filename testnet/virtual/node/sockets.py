@@ -1,7 +1,5 @@
 """The sockets that a peer gets from trio on virtual time, in a fleet's node and in the tests."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Turns a fork of the server into a node of a virtual fleet."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -3,8 +3,6 @@
 Install this before the package is imported, since some of its modules keep these functions.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable
 from functools import partial

@@ -4,8 +4,6 @@ trio has no public way to do that. So this module, and no other, uses two of its
 those that it provides for Hypothesis.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from importlib import import_module

@@ -1,7 +1,5 @@
 """The parts of ``threading`` that the peer uses, for threads that take turns on virtual time."""
 
-from __future__ import annotations
-
 import math
 import threading
 import traceback

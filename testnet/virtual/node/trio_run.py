@@ -1,7 +1,5 @@
 """Runs trio in a thread that takes turns: its clock, its worker threads, and calls from outside."""
 
-from __future__ import annotations
-
 import contextvars
 import heapq
 import itertools

@@ -1,7 +1,5 @@
 """The deadline that an exchange needs."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pfl_torrent.core.adaptation.exchange_time import exchange_seconds, least_timeout

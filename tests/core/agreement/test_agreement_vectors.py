@@ -1,7 +1,5 @@
 """The bytes of docs/specs/agreement.md. A change that breaks them needs a new protocol id."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Reports name the members that a round lacked."""
 
-from __future__ import annotations
-
 from p2pfl_torrent.core.exchange.attendance import Absentees, Attendance
 from p2pfl_torrent.core.peers import PeerId
 from tests.core.swarm_world import World, terms

@@ -1,7 +1,5 @@
 """Random sums accept a true weighted mean, and notice a slightly wrong one."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

@@ -1,7 +1,5 @@
 """Closing a missed round, because no member has the weights of a later one."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pfl_torrent.core.errors import LocalProtocolError

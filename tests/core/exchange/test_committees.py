@@ -1,7 +1,5 @@
 """The members that are responsible for each chunk in the mode ``reduce``."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

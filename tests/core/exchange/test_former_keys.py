@@ -1,7 +1,5 @@
 """A claim to a former key costs only the member that makes it."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

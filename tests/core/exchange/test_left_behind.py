@@ -4,8 +4,6 @@ Here h is suspended and declared dead. It continues in round 2, when the others 
 6.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from p2pfl_torrent.core.exchange import exchange_events as ev

@@ -1,7 +1,5 @@
 """From which round on the others wait for a peer that was declared dead and has caught up."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pfl_torrent.core.exchange import exchange_events as ev

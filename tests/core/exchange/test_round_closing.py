@@ -1,7 +1,5 @@
 """When a round closes, and which updates are merged in it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from math import ceil

@@ -1,7 +1,5 @@
 """Routes: whose chunks a peer takes, and with what weight."""
 
-from __future__ import annotations
-
 from math import fsum
 
 import msgspec

@@ -1,7 +1,5 @@
 """In the mode ``swarm``, all peers merge what one seal names, whatever their links deliver."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

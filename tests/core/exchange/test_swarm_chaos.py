@@ -1,7 +1,5 @@
 """Swarms in which links break, gossip is lost and peers die."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

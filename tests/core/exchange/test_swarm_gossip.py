@@ -1,7 +1,5 @@
 """Updates are gossiped only if the streams may not have reached all neighbours."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 from p2pfl_torrent.core.exchange import exchange_events as ev

@@ -1,7 +1,5 @@
 """A hostile neighbour is disconnected, and cannot exhaust memory or delay rounds."""
 
-from __future__ import annotations
-
 import random
 import tracemalloc
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """How an exchange machine answers single messages, valid and invalid ones."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pfl_torrent.core.errors import LocalProtocolError

@@ -1,7 +1,5 @@
 """Whole rounds of several exchange machines on a simulated network."""
 
-from __future__ import annotations
-
 from statistics import mean
 
 import pytest

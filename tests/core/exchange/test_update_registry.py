@@ -1,7 +1,5 @@
 """Updates are merged once, and equivocating owners are excluded."""
 
-from __future__ import annotations
-
 from math import ceil
 
 import pytest

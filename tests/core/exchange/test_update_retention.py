@@ -1,7 +1,5 @@
 """Which files a closed round makes useless."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

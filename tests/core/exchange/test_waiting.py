@@ -1,7 +1,5 @@
 """For whom a peer waits, given what it knows of the members."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Whom a peer waits for before it trains, and when it goes on."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

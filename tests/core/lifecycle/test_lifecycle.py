@@ -1,7 +1,5 @@
 """How a peer joins, and how it fetches the current weights from others, on a clock that jumps."""
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Whose model a peer takes, and whose merge it follows."""
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import cache, partial
 from itertools import permutations, product

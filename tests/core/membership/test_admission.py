@@ -1,7 +1,5 @@
 """``Admission``: which peers may take part at what time, and which effects that has."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from hypothesis import given, settings

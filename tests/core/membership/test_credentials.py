@@ -1,7 +1,5 @@
 """Which credentials admit a peer, and what the errors for the others say."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Two processes with one key both notice it, and a restarted process is no duplicate."""
 
-from __future__ import annotations
-
 from p2pfl_torrent.core.membership.membership_effects import DuplicateIdentity
 from p2pfl_torrent.core.membership.membership_machine import Membership
 from p2pfl_torrent.core.membership.own_record import MAX_FOREIGN_RECORDS

@@ -1,7 +1,5 @@
 """The failure detector: silence, probes, and timeouts that adapt to slow links."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pfl_torrent.core.membership.failure_detector import (

@@ -1,7 +1,5 @@
 """``FailureVotes``: all members choose the same confirmers."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Groups and their delegates: how many connections they need, and what a death changes."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pfl_torrent.core.membership.groups import Groups, count_groups

@@ -1,7 +1,5 @@
 """The local health multiplier: how a peer notices that it is overloaded."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """``MemberTable``: merging gives the same result in any order, and its size is limited."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

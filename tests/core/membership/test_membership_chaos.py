@@ -1,7 +1,5 @@
 """After any sequence of faults, all live peers agree on the same members."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from hypothesis import settings

@@ -1,7 +1,5 @@
 """A single ``Membership`` new_machine: status changes, refutations and invalid statements."""
 
-from __future__ import annotations
-
 import random
 from itertools import pairwise
 from string import ascii_lowercase

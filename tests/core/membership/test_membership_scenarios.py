@@ -1,7 +1,5 @@
 """Swarms of membership machines: joining, failures, pauses, partitions and returns."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Overlays are connected, equal at all peers, and change little when one member joins or leaves."""
 
-from __future__ import annotations
-
 import statistics
 
 import networkx as nx

@@ -1,7 +1,5 @@
 """The overlays that docs/specs/membership.md describes; other implementations draw the same."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

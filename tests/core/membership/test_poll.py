@@ -1,7 +1,5 @@
 """Counting votes: ties and majorities."""
 
-from __future__ import annotations
-
 from itertools import permutations
 
 from p2pfl_torrent.core.membership.poll import Poll

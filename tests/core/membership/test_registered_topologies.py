@@ -1,7 +1,5 @@
 """Registered topologies: what their functions get, what peers make of the graphs, and mistakes."""
 
-from __future__ import annotations
-
 import networkx as nx
 import pytest
 

@@ -1,7 +1,5 @@
 """``StatementRelay``: gossiped statements go on once, together, and only if they are current."""
 
-from __future__ import annotations
-
 from p2pfl_torrent.core.membership.member_table import MemberTable
 from p2pfl_torrent.core.membership.statement_relay import StatementRelay
 from p2pfl_torrent.core.membership.statements import decode_batch, encode_batch

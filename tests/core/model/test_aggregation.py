@@ -1,7 +1,5 @@
 """FedAvg with missing chunks: exact sums, the same bits for any order of arrival, bad updates."""
 
-from __future__ import annotations
-
 import math
 import tracemalloc
 from collections.abc import Mapping, Sequence

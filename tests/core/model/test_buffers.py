@@ -1,7 +1,5 @@
 """Buffers in aggregation: statistics much larger than the weights, and masks of infinity."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 import numpy as np

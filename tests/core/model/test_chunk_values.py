@@ -1,7 +1,5 @@
 """Values that are decoded instead of mapped, and equal bits for any arrival order."""
 
-from __future__ import annotations
-
 import tracemalloc
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Layouts that contain every row once, and chunk files that safetensors can read."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import Any
 

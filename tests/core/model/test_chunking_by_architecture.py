@@ -1,7 +1,5 @@
 """Chunks by architecture: related tensors share a chunk, whose size is in the family's range."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from random import Random
 from typing import get_args

@@ -1,7 +1,5 @@
 """Norm clipping: unusually large changes of a chunk are shrunk, and others keep their bits."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

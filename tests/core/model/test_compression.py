@@ -1,7 +1,5 @@
 """All codecs: decoded values, their errors, and refused files from other peers."""
 
-from __future__ import annotations
-
 import tracemalloc
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Local progress added to an aggregate that arrived one round late."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import given

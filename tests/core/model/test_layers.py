@@ -109,7 +109,7 @@ def test_most_of_each_slice_arrives_whatever_the_scales_of_the_others(seed):
 
     found = decoded(CODEC.encode(changes, 7), changes)
 
-    assert max(map(left, changes, found)) < 0.3
+    assert max(map(left, changes, found, strict=True)) < 0.3
 
 
 @pytest.mark.parametrize("size", [1, 1000])
@@ -140,7 +140,7 @@ def test_a_stretched_slice_is_no_further_from_its_change_than_zero(seed, codec):
 
     found = decoded(codec.encode_average(changes, 1 + seed % 7), changes, codec)
 
-    assert max(map(left, changes, found)) <= 1
+    assert max(map(left, changes, found, strict=True)) <= 1
 
 
 @every_codec
@@ -160,7 +160,7 @@ def test_the_smallest_and_largest_changes_are_coded(size):
 
     found = decoded(CODEC.encode(changes, 7), changes)
 
-    assert max(map(left, changes, found)) <= 1
+    assert max(map(left, changes, found, strict=True)) <= 1
 
 
 @pytest.mark.parametrize("period", [3, 7, 13, 37, 1000, 100_000])

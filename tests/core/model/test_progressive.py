@@ -80,7 +80,7 @@ def test_any_model_keeps_its_dtypes_and_shapes(spec, depth):
 
         back = decode_chunk_file(layout, chunk.index, file, start)
         assert [(a.dtype, a.shape) for a in back] == [(a.dtype, a.shape) for a in slices]
-        assert depth != EXACT or all(map(same_bits, back, slices))
+        assert depth != EXACT or all(map(same_bits, back, slices, strict=True))
 
 
 def test_buffers_integers_and_unchanged_parameters_stay_exact():

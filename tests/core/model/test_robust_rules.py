@@ -1,7 +1,5 @@
 """Robust rules compared with plain numpy, with missing chunks and dishonest owners."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """A stored update that holds a change counts as the start plus that change, with any codec."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Server optimizers compared with the papers' formulas, with missing chunks."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Literal

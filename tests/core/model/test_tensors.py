@@ -1,7 +1,5 @@
 """Invalid specs, hashes that depend on every bit, and rounding to bfloat16."""
 
-from __future__ import annotations
-
 import math
 import struct
 from fractions import Fraction

@@ -1,7 +1,5 @@
 """Converting numbers of other libraries' types."""
 
-from __future__ import annotations
-
 import math
 from decimal import Decimal
 from fractions import Fraction

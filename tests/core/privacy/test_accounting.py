@@ -1,7 +1,5 @@
 """The account of the privacy loss, against figures of the library dp-accounting."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Changes of weights as 32-bit words, and the masks and shares that hide them."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 

@@ -1,7 +1,5 @@
 """Clipping and noise of an update."""
 
-from __future__ import annotations
-
 import math
 from random import Random
 

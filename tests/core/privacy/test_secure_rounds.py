@@ -1,7 +1,5 @@
 """Secure sums are exact, or there are none: with deaths, restarts, and members that cheat."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from itertools import product

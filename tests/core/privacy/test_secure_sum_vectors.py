@@ -1,7 +1,5 @@
 """A round of five members, one of them missing from the sum, gives the bytes of the vectors."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """What members reveal: no single update, as long as no more conspire than promised."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import numpy as np

@@ -1,7 +1,5 @@
 """A small signed run with real keys: three sites, of which the last misses round 2."""
 
-from __future__ import annotations
-
 import msgspec
 import numpy as np
 from blake3 import blake3
@@ -44,7 +42,7 @@ def signed(entry, *signers):
 
     keys = [IDENTITIES[each] if isinstance(each, int) else each for each in signers]
     names = ["abcd"[each] if isinstance(each, int) else "" for each in signers]
-    return SignedEntry(entry, tuple(map(signature, keys, names)))
+    return SignedEntry(entry, tuple(map(signature, keys, names, strict=True)))
 
 
 def record_of(*entries):

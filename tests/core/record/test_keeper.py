@@ -1,7 +1,5 @@
 """When a member stops merging with a neighbour whose record keeps growing."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import msgspec

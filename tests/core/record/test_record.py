@@ -1,7 +1,5 @@
 """Merging records, and the limits on what other members may add."""
 
-from __future__ import annotations
-
 import json
 import random
 import tracemalloc

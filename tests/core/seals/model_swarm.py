@@ -3,8 +3,6 @@
 Files arrive with their announcement, and a state is a hash, so a run takes milliseconds.
 """
 
-from __future__ import annotations
-
 import hashlib
 import random
 from collections import Counter, defaultdict, deque

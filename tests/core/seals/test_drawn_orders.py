@@ -1,7 +1,5 @@
 """What holds for any order of messages, crashes and partitions, among two to five members."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """The bytes of docs/specs/seals.md, the succession, and the limits on what a peer keeps."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from pathlib import Path

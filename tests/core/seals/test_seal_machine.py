@@ -1,7 +1,5 @@
 """Single steps of the ``SealMachine``; ``test_drawn_orders.py`` runs whole swarms of them."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pfl_torrent.core.seals.seal_machine import Ask, RoundFacts, SealMachine, Sign

@@ -1,7 +1,5 @@
 """The genesis: equal settings give one swarm id, and differences are listed by key."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """When a holder announces new chunks and manifests to its fetchers."""
 
-from __future__ import annotations
-
 import math
 from itertools import pairwise, permutations
 

@@ -1,7 +1,5 @@
 """The manifest of averages, and the vectors of docs/specs/reduce.md."""
 
-from __future__ import annotations
-
 import hashlib
 
 import msgspec

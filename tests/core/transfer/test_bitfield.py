@@ -1,7 +1,5 @@
 """Bitfields behave like sets of numbers."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Which chunk of a holder is begun next."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Manifests are decoded only from their canonical encoding, and only if their owner signed them."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable
 from dataclasses import replace

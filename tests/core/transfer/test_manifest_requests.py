@@ -1,7 +1,5 @@
 """Missing manifests are requested from the right peers, and no more often than necessary."""
 
-from __future__ import annotations
-
 import math
 
 from p2pfl_torrent.core.membership.member_table import MAX_MEMBERS

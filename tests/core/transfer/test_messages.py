@@ -1,7 +1,5 @@
 """Every message can be encoded and decoded, and invalid data is refused."""
 
-from __future__ import annotations
-
 import os
 import typing
 
@@ -93,7 +91,7 @@ def test_a_changed_byte_gives_another_valid_message_or_is_refused(
     changed[offset] ^= data.draw(st.integers(1, 255))
     try:
         other = parse(bytes(changed))
-    except (RemoteProtocolError, EOFError):
+    except RemoteProtocolError, EOFError:
         return
     assert parse(frame(other)) == other
 

@@ -1,7 +1,5 @@
 """Which block is requested next, and from which holder."""
 
-from __future__ import annotations
-
 import math
 import random
 

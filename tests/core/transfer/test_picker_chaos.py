@@ -1,7 +1,5 @@
 """Whatever holders do, no block is lost or requested needlessly."""
 
-from __future__ import annotations
-
 import math
 import random
 

@@ -1,7 +1,5 @@
 """Violations add up, bans grow and end, points expire, and the table is limited."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pfl_torrent.core.exchange import exchange_events as ev

@@ -1,7 +1,5 @@
 """One holder's link is used fully, whatever its rate and latency."""
 
-from __future__ import annotations
-
 from heapq import heappop, heappush
 
 import pytest

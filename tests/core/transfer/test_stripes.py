@@ -1,7 +1,5 @@
 """The neighbours of a slow owner request different chunks, the important ones first."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pfl_torrent.core.membership.overlay_topology import connected_neighbours, neighbours

@@ -1,7 +1,5 @@
 """With a slow uplink, requests are deferred for chunks that other peers can send."""
 
-from __future__ import annotations
-
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.super_seeding import (
     MAX_DEFERRALS,

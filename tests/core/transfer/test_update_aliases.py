@@ -1,7 +1,5 @@
 """Both ends of a stream agree on the aliases, whatever is sent."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """The upload queue is limited and fair, and no fetcher waits forever."""
 
-from __future__ import annotations
-
 import math
 import random
 

@@ -1,7 +1,5 @@
 """The upload queue is limited and fair, and a slow fetcher does not hold up the others."""
 
-from __future__ import annotations
-
 import random
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """Owners of one masked sum, with real keys and fixed secrets."""
 
-from __future__ import annotations
-
 import random
 
 import numpy as np

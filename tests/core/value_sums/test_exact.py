@@ -1,7 +1,5 @@
 """Sums of fixed-point integers are exact."""
 
-from __future__ import annotations
-
 from fractions import Fraction
 
 import numpy as np

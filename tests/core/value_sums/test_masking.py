@@ -1,7 +1,5 @@
 """What a lead can and cannot learn of masked values."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -270,7 +270,9 @@ def train(model, optimizer, steps):
 def test_the_first_step_gives_a_layer_the_sites_statistics_and_keeps_its_function(wrap):
     model = wrap(norm())
     Site(model, optimizer := optim.SGD(model.parameters(), lr=0), corrects_drift=False)
-    assert all(map(torch.equal, model.state_dict().values(), norm().state_dict().values()))
+    assert all(
+        map(torch.equal, model.state_dict().values(), norm().state_dict().values(), strict=True)
+    )
     train(model.eval(), optimizer, 1)
 
     assert next(model.buffers()).tolist() == [2, 2, 2]
@@ -348,7 +350,7 @@ def test_the_update_has_the_weights_converted_back_and_the_sites_statistics():
     [sent] = site.sent_model()
     torch.testing.assert_close(sent.weight, layer.weight / 3)
     torch.testing.assert_close(sent.bias, layer.bias - 2 * sent.weight, atol=1e-4, rtol=0)
-    assert all(map(torch.equal, sent.buffers(), layer.buffers()))
+    assert all(map(torch.equal, sent.buffers(), layer.buffers(), strict=True))
 
 
 def test_a_constant_channel_is_sent_with_a_variance_that_covers_its_distance():
@@ -424,4 +426,6 @@ def test_frozen_layers_and_those_without_weights_or_statistics_are_sent_as_they_
 
     assert torch.equal(model[0].weight, norm()[0].weight)
     sent = site.sent_model()
-    assert all(map(torch.equal, sent.state_dict().values(), model.state_dict().values()))
+    assert all(
+        map(torch.equal, sent.state_dict().values(), model.state_dict().values(), strict=True)
+    )

@@ -1,7 +1,5 @@
 """SCAFFOLD's local part compared with the paper's algorithm, written separately in numpy."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Data sets: fixed splits, a bounded IDX reader, and messages about missing files."""
 
-from __future__ import annotations
-
 import gzip
 import struct
 import sys

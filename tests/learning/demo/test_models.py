@@ -1,7 +1,5 @@
 """Models have the documented shapes, and start weights that depend on the seed only."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """Partitions contain each sample once, and depend on the generator only."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """The recipes: peers together come close to central training, and peers alone do not."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from dataclasses import replace

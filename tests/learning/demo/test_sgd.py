@@ -1,7 +1,5 @@
 """The recipes' optimizer takes the same steps as torch's."""
 
-from __future__ import annotations
-
 import copy
 
 import pytest

@@ -1,7 +1,5 @@
 """torchvision's own code, on files in its own layout with made-up pixels."""
 
-from __future__ import annotations
-
 import hashlib
 import struct
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Training is deterministic and keeps global state; evaluation counts correctly."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Two hosts agree on a cipher that is fast on both machines."""
 
-from __future__ import annotations
-
 import os
 import time
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """However often callers dial, a firewall's block expires, and a restarted site is found."""
 
-from __future__ import annotations
-
 import errno
 import math
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Which of several addresses is used. The attempts are simulated on a virtual clock."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from trio.testing import MockClock

@@ -1,7 +1,5 @@
 """Dials are shared by all callers and go on after a caller gives up."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

@@ -1,7 +1,5 @@
 """Addresses with /tls/ws go through the proxy in HTTPS_PROXY, and no others."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """The Noise session and yamux work with py-libp2p's own, in both roles."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Windows grow on long paths to members, within one budget of the host."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

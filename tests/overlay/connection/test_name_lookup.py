@@ -1,7 +1,5 @@
 """Host names in addresses are resolved like in other programs on the machine."""
 
-from __future__ import annotations
-
 import socket
 from typing import Any
 

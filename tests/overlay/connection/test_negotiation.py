@@ -1,7 +1,5 @@
 """Proposing protocols takes one round trip if the first one is accepted."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from libp2p.custom_types import TProtocol

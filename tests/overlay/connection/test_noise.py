@@ -1,7 +1,5 @@
 """The Noise session delivers exactly what was sent, or closes the connection."""
 
-from __future__ import annotations
-
 import os
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """The receive buffer loses no data, returns its credit once, and counts its memory."""
 
-from __future__ import annotations
-
 import itertools
 import os
 

@@ -1,7 +1,5 @@
 """The order in which frames are sent, and their size on a slow link."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import cast

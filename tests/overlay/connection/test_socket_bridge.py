@@ -1,7 +1,5 @@
 """Connections run over byte streams that are not sockets."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """A host counts each byte of its sockets once, whichever way a connection takes."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -1,7 +1,5 @@
 """One port serves libp2p, WebSockets and WebSockets in TLS, within the host's limits."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """The multiplexer: how it reads frames, limits the other side, and sends on streams."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass, field
 from itertools import pairwise

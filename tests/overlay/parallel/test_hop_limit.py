@@ -1,7 +1,5 @@
 """The further connections of a hop hold back only while a slow link is full."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

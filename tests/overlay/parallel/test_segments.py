@@ -1,7 +1,5 @@
 """Segments are put in order within the stream's window, whatever the sender does."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """When further connections are tried, kept, closed and replaced."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pfl_torrent.overlay.parallel.parallel_connections import usual_connections

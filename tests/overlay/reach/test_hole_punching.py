@@ -1,7 +1,5 @@
 """Which of another member's addresses hole punching uses. Nothing is dialled here."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from ipaddress import ip_interface
 

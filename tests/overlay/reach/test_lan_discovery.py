@@ -1,7 +1,5 @@
 """Announcements on the local network. ``tests/sites`` sends them, in network namespaces."""
 
-from __future__ import annotations
-
 from ipaddress import ip_interface
 
 import pytest

@@ -1,7 +1,5 @@
 """Peers that cannot be dialled reach each other through relays, and then directly."""
 
-from __future__ import annotations
-
 import os
 from ipaddress import ip_interface
 

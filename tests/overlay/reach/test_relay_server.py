@@ -1,7 +1,5 @@
 """Whom a relay serves, and how much."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from libp2p.relay.circuit_v2.pb import circuit_pb2 as pb

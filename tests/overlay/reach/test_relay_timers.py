@@ -3,8 +3,6 @@
 The tests between sites widen them, so that a busy machine does not end a circuit too soon.
 """
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Runs sites that agree and then train, each on a machine of its own on virtual time."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import aclosing, asynccontextmanager
 from pathlib import Path

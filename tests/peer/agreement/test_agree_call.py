@@ -1,7 +1,5 @@
 """``agree`` as programs call it, on real threads and sockets."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Sites agree, and hand the result over to their run."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The pooled statistics of tables, and the warnings of mistakes, without a network."""
 
-from __future__ import annotations
-
 from functools import cache
 from itertools import permutations
 

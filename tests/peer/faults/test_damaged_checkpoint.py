@@ -1,7 +1,5 @@
 """A peer restarts with a damaged checkpoint."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from pathlib import Path
 

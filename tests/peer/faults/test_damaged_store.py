@@ -1,7 +1,5 @@
 """A peer restarts with a damaged state directory: it reports this and downloads what is missing."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable
 from contextlib import closing

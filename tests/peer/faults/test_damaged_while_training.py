@@ -1,7 +1,5 @@
 """A file is damaged while its peer trains: it reaches no model, and the user is warned."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

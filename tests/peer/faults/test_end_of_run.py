@@ -1,7 +1,5 @@
 """After the last round, all members end with the same model."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any

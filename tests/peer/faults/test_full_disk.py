@@ -1,7 +1,5 @@
 """A peer whose disk becomes full during a round waits, and continues when there is space."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

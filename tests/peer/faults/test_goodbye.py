@@ -1,7 +1,5 @@
 """A peer that leaves early announces it, so that others do not consider it dead."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import pytest

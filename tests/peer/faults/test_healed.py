@@ -1,7 +1,5 @@
 """Peers that start a round with different models, as after a partition, end it with one."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

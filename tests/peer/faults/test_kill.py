@@ -1,7 +1,5 @@
 """Kills processes with SIGKILL: a bootstrap node, members, a founder, and a star's hub."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A member is stopped for several rounds, in which the others need not wait for a deadline."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 

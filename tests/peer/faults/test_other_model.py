@@ -1,7 +1,5 @@
 """A site whose model differs from the others' is warned, takes theirs, and stops if that recurs."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any
 

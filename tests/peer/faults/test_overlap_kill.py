@@ -1,7 +1,5 @@
 """Kills a process while it exchanges one round and trains the next."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

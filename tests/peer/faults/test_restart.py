@@ -1,7 +1,5 @@
 """A killed peer restarts with its state directory."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """A peer downloads the others' state, and is killed before it finishes its next round."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """In which round the others wait again for a peer that missed one."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """All members stop, and restart later in any order. Each lists the others' addresses."""
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

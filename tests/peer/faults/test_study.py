@@ -1,7 +1,5 @@
 """Five sites with secure sums get the figures of their pooled data, also if one is killed."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 
 import pytest

@@ -1,7 +1,5 @@
 """All but two members are killed at the same time, with the founder and the bootstrap node."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

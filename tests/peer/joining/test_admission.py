@@ -1,7 +1,5 @@
 """Closed swarms of real peers: what peers without a valid credential can see and do."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """A bootstrap node: its addresses, and peers that break its protocols."""
 
-from __future__ import annotations
-
 import base64
 import logging
 import socket

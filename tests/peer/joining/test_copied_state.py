@@ -1,7 +1,5 @@
 """Two machines set up from one disk image have the same identity."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

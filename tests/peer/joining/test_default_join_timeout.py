@@ -1,7 +1,5 @@
 """A newcomer that sets no `join_timeout` accepts the value that a stored run may have kept."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from queue import Queue

@@ -1,7 +1,5 @@
 """Peers with ``network.lan`` form one swarm. A table stands in for multicast DNS."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence

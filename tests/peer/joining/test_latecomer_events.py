@@ -1,7 +1,5 @@
 """The events of a peer that joins a run in progress."""
 
-from __future__ import annotations
-
 from contextlib import aclosing
 
 import pytest

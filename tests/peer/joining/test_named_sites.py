@@ -1,7 +1,5 @@
 """Named sites: their mistakes end in one sentence on both sides, and their next run goes on."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The next run begins with the latest model, and its record includes the runs before it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

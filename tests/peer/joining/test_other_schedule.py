@@ -1,7 +1,5 @@
 """A newcomer compares its schedule with the members', however late they register."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import cast

@@ -1,7 +1,5 @@
 """Sites agree on what their values mean: ``same``, a model's labels, and constant buffers."""
 
-from __future__ import annotations
-
 import re
 from types import SimpleNamespace
 
@@ -9,7 +7,6 @@ import numpy as np
 import pandas as pd
 import pytest
 import torch
-from exceptiongroup import BaseExceptionGroup
 from torch import nn
 
 from p2pfl_torrent import (

@@ -1,7 +1,5 @@
 """With several bootstrap nodes, of which some are down or slow, there is still only one swarm."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field

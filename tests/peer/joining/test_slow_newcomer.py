@@ -1,7 +1,5 @@
 """A real peer joins with a download that lasts longer than the members keep its checkpoint."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

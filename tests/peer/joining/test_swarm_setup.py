@@ -1,7 +1,5 @@
 """Swarms started by released versions keep their terms for the same configuration and model."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """An exchange needs little more memory than the peer's own update."""
 
-from __future__ import annotations
-
 import pytest
 
 from benchmarks.speed.memory import exchange

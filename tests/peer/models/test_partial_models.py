@@ -1,7 +1,5 @@
 """Peers that exchange only a part of their models: adapters, or everything but their heads."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Published architectures in their real size, exchanged between three real peers."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Peers whose models contain the same modules in another order exchange updates."""
 
-from __future__ import annotations
-
 import unicodedata
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Unusual modules can be exchanged, or ``Peer(...)`` refuses them with one sentence."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

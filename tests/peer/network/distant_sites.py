@@ -1,7 +1,5 @@
 """Real peers on machines that are far apart, with faults of single connections."""
 
-from __future__ import annotations
-
 import errno
 import math
 from collections import defaultdict

@@ -3,8 +3,6 @@
 The same three peers are attacked throughout. They and the attacker run in processes of their own.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Attacks by strangers on a peer of a running swarm: the peer and the swarm must keep working."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 

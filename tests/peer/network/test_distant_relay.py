@@ -1,7 +1,5 @@
 """Sites that nobody can dial use further connections to their distant relay."""
 
-from __future__ import annotations
-
 import math
 from contextlib import asynccontextmanager
 

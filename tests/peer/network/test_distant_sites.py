@@ -1,7 +1,5 @@
 """Distant peers use further connections where that pays, and survive the faults of single ones."""
 
-from __future__ import annotations
-
 import errno
 import math
 

@@ -1,7 +1,5 @@
 """A firewall that limits or forgets connections locks no distant site out."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

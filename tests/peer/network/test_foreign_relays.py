@@ -1,7 +1,5 @@
 """A relay in ``network.relay_nodes`` that cannot carry chunks is named, with the reason."""
 
-from __future__ import annotations
-
 import json
 from functools import partial
 

@@ -1,7 +1,5 @@
 """A site whose connections a firewall has forgotten opens new ones, and is not declared dead."""
 
-from __future__ import annotations
-
 import errno
 import math
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Only a member gets further connections, only its own, and only as many as are allowed."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack, asynccontextmanager
 from types import SimpleNamespace
 

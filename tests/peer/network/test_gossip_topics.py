@@ -1,7 +1,5 @@
 """The gossip topics to which a peer subscribes, and what it publishes on them."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path

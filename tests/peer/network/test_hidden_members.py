@@ -1,7 +1,5 @@
 """Members that accept no connections train through relays."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path

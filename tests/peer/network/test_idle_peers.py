@@ -1,7 +1,5 @@
 """Peers that only train do next to nothing, and still notice a failure at once."""
 
-from __future__ import annotations
-
 from contextlib import asynccontextmanager
 
 import pytest

@@ -1,7 +1,5 @@
 """Custom graphs up to the documented limits. The genesis contains the hash of a large one."""
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Members whose connections have silently stopped working find each other again in seconds."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

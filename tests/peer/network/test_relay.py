@@ -1,7 +1,5 @@
 """A relay changes one byte of the data that it passes on: it is detected, banned and replaced."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A peer opens a new stream to a neighbour while its old one is still being closed."""
 
-from __future__ import annotations
-
 import trio
 
 from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver

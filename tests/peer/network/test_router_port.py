@@ -1,7 +1,5 @@
 """The router's port is renewed and closed. ``tests/sites`` has a router that speaks UPnP."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

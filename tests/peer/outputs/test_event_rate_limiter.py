@@ -1,7 +1,5 @@
 """Peers that are not members cannot fill the disk with log entries."""
 
-from __future__ import annotations
-
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.user_events import EdgeChanged, PeerDropped, RoundStarted
 from p2pfl_torrent.peer.outputs.event_rate_limiter import EVENT_BURST, EventRateLimiter

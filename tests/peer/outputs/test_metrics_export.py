@@ -1,7 +1,5 @@
 """Exports a peer's metrics to Prometheus and TensorBoard."""
 
-from __future__ import annotations
-
 import socket
 import urllib.request
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The events of a peer without other members."""
 
-from __future__ import annotations
-
 from torch import nn
 
 from p2pfl_torrent import AsyncPeer, PeerConfig

@@ -1,7 +1,5 @@
 """The phase in statistics and metrics is what the user's program does."""
 
-from __future__ import annotations
-
 from torch import nn
 
 from p2pfl_torrent import AsyncPeer, PeerConfig

@@ -1,7 +1,5 @@
 """Both peer classes write a run directory."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A peer's statistics divide all its traffic by purpose."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 
 import pytest

@@ -1,7 +1,5 @@
 """Real peers aggregate with each rule: all get the same result, and the correct one."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

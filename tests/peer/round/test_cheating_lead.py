@@ -1,7 +1,5 @@
 """Real peers in the mode ``reduce``, of which one signs wrong averages."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from msgspec.structs import replace

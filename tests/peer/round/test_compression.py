@@ -1,7 +1,5 @@
 """Real peers exchange compressed chunks."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

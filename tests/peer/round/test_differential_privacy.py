@@ -1,7 +1,5 @@
 """Real peers with ``privacy.clip_norm`` and ``privacy.noise_multiplier``."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Gradient history survives a restart."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

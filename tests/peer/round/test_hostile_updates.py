@@ -1,7 +1,5 @@
 """Updates that no honest peer makes are refused, reported with their owner, and left out."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Any

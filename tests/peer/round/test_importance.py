@@ -1,7 +1,5 @@
 """Importance methods: which one is chosen, what it needs, and the ranks in published updates."""
 
-from __future__ import annotations
-
 import random
 from contextlib import aclosing
 from functools import partial

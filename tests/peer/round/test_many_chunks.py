@@ -1,7 +1,5 @@
 """A model of many gigabytes has more chunks and manifests than any fixed limit allows for."""
 
-from __future__ import annotations
-
 import tracemalloc
 from contextlib import aclosing
 

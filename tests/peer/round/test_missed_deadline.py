@@ -1,7 +1,5 @@
 """A peer misses its round's deadline, but no other member went on to the next round."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pfl_torrent.core.user_events import RoundClosed, RoundFinished

@@ -1,7 +1,5 @@
 """Real peers in the modes ``neighbour``, ``fragment`` and ``reduce``."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 import torch

@@ -1,7 +1,5 @@
 """A member that begins a round from other weights than the rest cannot change their model."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 

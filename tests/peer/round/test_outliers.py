@@ -1,7 +1,5 @@
 """All sites are warned if one site's change is far out of line, and can go back."""
 
-from __future__ import annotations
-
 import pytest
 import torch
 from safetensors.torch import load_file

@@ -1,7 +1,5 @@
 """Real peers train each round while the previous one is exchanged."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Real peers on a registered topology, and how fast the mode ``neighbour`` mixes their models."""
 
-from __future__ import annotations
-
 import random
 
 import networkx as nx

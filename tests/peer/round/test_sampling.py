@@ -1,7 +1,5 @@
 """Real peers with ``federate.sample``."""
 
-from __future__ import annotations
-
 from contextlib import aclosing
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """SCAFFOLD with real peers: the paper's results, and control variates that survive a restart."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

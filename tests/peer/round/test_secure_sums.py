@@ -1,7 +1,5 @@
 """Real peers with ``federate.secure_sums``."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The state of a server optimizer survives a missed round and a restart."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import numpy as np

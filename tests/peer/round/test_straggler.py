@@ -1,7 +1,5 @@
 """A peer misses deadlines: rounds close without it, and it counts again when it is back."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -5,8 +5,6 @@
 It prints the offset of each piece that it has stored. Before a kill, half of a write succeeds.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import signal

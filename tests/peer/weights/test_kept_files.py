@@ -1,7 +1,5 @@
 """The files that a member keeps for others are bounded, and go when nobody needs them."""
 
-from __future__ import annotations
-
 import random
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """A process is killed again and again while it downloads a checkpoint and applies patches."""
 
-from __future__ import annotations
-
 import random
 import shutil
 import signal

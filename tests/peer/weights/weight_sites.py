@@ -1,7 +1,5 @@
 """Sites that fetch and serve weights with real files, over streams in memory with slow uplinks."""
 
-from __future__ import annotations
-
 import math
 import random
 from contextlib import asynccontextmanager, suppress

@@ -5,8 +5,6 @@ that is too short, with the advised one, and as ``plan`` or ``topology --rate`` 
 The truth comes from the peers' events, without the code of the report.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

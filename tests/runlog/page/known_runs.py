@@ -1,7 +1,5 @@
 """The runs of ``test_real_runs.py``. Most differ from ``calm`` in one respect."""
 
-from __future__ import annotations
-
 from tests.runlog.page.run_plans import MEGABYTE, RunPlan, SitePlan
 
 USUAL = SitePlan()

@@ -1,7 +1,5 @@
 """Plans of small runs whose truth is known, and a process that runs them on virtual time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field

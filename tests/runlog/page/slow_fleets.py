@@ -1,7 +1,5 @@
 """Draws fleets with one slow link, on which explanations are checked."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, replace
 

@@ -1,7 +1,5 @@
 """A sweep's runs: training alone does not read like a failure, and all tables have one mean."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pfl_torrent import Joined, RoundFinished, RoundStarted

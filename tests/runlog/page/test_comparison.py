@@ -1,7 +1,5 @@
 """`report` of several runs: how they are grouped, and the numbers in its files."""
 
-from __future__ import annotations
-
 import csv
 import math
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A graph is laid out by its shape, whatever the order of its nodes."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import random

@@ -1,7 +1,5 @@
 """The report's page is valid HTML that needs no other files."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The sentences of a report, for runs that ended, were killed or have damaged logs."""
 
-from __future__ import annotations
-
 import re
 import time
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Terminal, page and comparison agree on what has arrived, and on the mean score."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -4,8 +4,6 @@ The truth comes from the plans in ``known_runs.py``, and plots are read as they 
 that need a testnet or a dishonest peer are tested with written logs, in ``test_load_run.py``.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import shutil
@@ -373,7 +371,7 @@ def test_the_fate_of_a_site(page_of, name, beginnings, is_marked):
     page = page_of(name)
     sentences = [each for each in page.sentences[1:] if "s2" in each]
     assert len(sentences) == len(beginnings)
-    assert all(map(str.startswith, sentences, beginnings))
+    assert all(map(str.startswith, sentences, beginnings, strict=True))
     assert page.sentences[0].endswith("2 of 3 counted in rounds 2-3 (without s2).")
     rows = attendance_table(rounds_by_member(page.run)).rows
     assert [row[:2] for row in rows] == [("s0", "1-3"), ("s1", "1-3"), ("s2", "1")]

@@ -1,7 +1,5 @@
 """The model of a run that the live view and the report share."""
 
-from __future__ import annotations
-
 from p2pfl_torrent.core.round_account import Outcome
 from p2pfl_torrent.core.user_events import Joined, RoundFinished
 from p2pfl_torrent.runlog.history.fleet import FleetEvent, FleetPeer

@@ -1,7 +1,5 @@
 """The report has every score and shared metric, calls sites by name, and says what `auto` chose."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 

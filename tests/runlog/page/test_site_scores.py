@@ -1,7 +1,5 @@
 """The table of alone, federated and pooled: who loses, and which scores can be compared."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """What papers report: the costs of a target, the worst and the best peer, and what arrived."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import replace
 

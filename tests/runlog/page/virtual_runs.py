@@ -2,8 +2,6 @@
 
 # ruff: noqa: E402 - the virtual world must be installed before the package is imported
 
-from __future__ import annotations
-
 import contextvars
 import os
 import shutil

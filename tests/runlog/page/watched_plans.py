@@ -1,7 +1,5 @@
 """Plans of runs in which each site looks at its table of sites, and what those runs note down."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, field
 from typing import Any

@@ -1,7 +1,5 @@
 """Runs the plans of ``watched_plans.py`` with real peers on virtual time."""
 
-from __future__ import annotations
-
 # This import installs the virtual world, so it must precede those of the package.
 from tests.runlog.page.virtual_runs import MEMORY, PORT, TaskRecorder, serve  # isort: skip
 

@@ -1,7 +1,5 @@
 """Writes run directories of invented runs, with the library's own log writer."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 import random

@@ -1,7 +1,5 @@
 """Example swarms for the live view, and its output as text."""
 
-from __future__ import annotations
-
 import io
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """The display prints plain lines without a terminal, and a live view in one."""
 
-from __future__ import annotations
-
 import io
 
 import pytest

@@ -1,7 +1,5 @@
 """The events of many peers are merged, so that nothing is shown twice."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Descriptions of events, and formatted numbers."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pfl_torrent import MemberChanged

@@ -1,7 +1,5 @@
 """The view of a fleet fits the terminal, shows devices and faults, and groups many peers."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

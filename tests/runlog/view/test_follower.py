@@ -1,7 +1,5 @@
 """The view follows a folder of logs, and notices when they stand still."""
 
-from __future__ import annotations
-
 import io
 import os
 

@@ -1,7 +1,5 @@
 """The complete live view in terminals of different sizes."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from itertools import pairwise
 

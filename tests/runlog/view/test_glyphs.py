@@ -1,7 +1,5 @@
 """Bars, shades and sparklines."""
 
-from __future__ import annotations
-
 import pytest
 
 from p2pfl_torrent.core.peer_statistics import UpdateProgress

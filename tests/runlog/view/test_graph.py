@@ -1,7 +1,5 @@
 """Graphs drawn in a terminal."""
 
-from __future__ import annotations
-
 import itertools
 import math
 

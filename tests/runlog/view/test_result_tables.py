@@ -1,7 +1,5 @@
 """The tables at the end of a run."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from p2pfl_torrent.cli.demo_result import BaselineAccuracies, accuracy_table

@@ -1,7 +1,5 @@
 """Upgrades a recorded state directory of the mode ``reduce`` in format 2."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """Changes of containers' links exclude each other."""
 
-from __future__ import annotations
-
 import fcntl
 from collections.abc import Callable
 from pathlib import Path

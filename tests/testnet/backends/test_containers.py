@@ -1,7 +1,5 @@
 """The properties of containers, without an engine."""
 
-from __future__ import annotations
-
 import subprocess
 from dataclasses import replace
 from ipaddress import IPv4Address, IPv4Network

@@ -1,7 +1,5 @@
 """The Docker back end with real containers."""
 
-from __future__ import annotations
-
 import json
 import re
 from argparse import Namespace

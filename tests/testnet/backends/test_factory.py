@@ -1,7 +1,5 @@
 """Creating the back end of a plan, and the message if a package is missing."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

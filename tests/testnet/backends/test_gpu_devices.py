@@ -1,7 +1,5 @@
 """A container is given the device nodes of its GPU, so that an update does not take them away."""
 
-from __future__ import annotations
-
 import pytest
 
 from testnet.backends import gpu_devices

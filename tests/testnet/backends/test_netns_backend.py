@@ -1,7 +1,5 @@
 """The back end with network namespaces: links, partitions, privileges and cleaning up."""
 
-from __future__ import annotations
-
 import os
 import signal
 import statistics

@@ -1,7 +1,5 @@
 """A run whose builder was killed at any moment can still be removed, by its tags."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The back end with plain processes."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """The Ray back end with a real cluster on this machine."""
 
-from __future__ import annotations
-
 import os
 import select
 import signal

@@ -1,7 +1,5 @@
 """``down``: what it removes, and what it leaves alone."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """``python -m testnet``: help, exit codes and errors."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

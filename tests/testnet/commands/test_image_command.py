@@ -1,7 +1,5 @@
 """``python -m testnet image``, without building anything."""
 
-from __future__ import annotations
-
 import io
 import tarfile
 from argparse import Namespace

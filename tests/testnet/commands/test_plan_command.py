@@ -1,7 +1,5 @@
 """``python -m testnet plan``: what it prints and writes."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """``up`` from the command line: errors, and fleets in the background."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Checking faults before a fleet starts."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """``fault``: a restarted peer gets its limits again, or the command fails."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

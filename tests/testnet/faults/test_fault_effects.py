@@ -1,7 +1,5 @@
 """The combined effect of overlapping faults on a peer."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Applying faults: the calls to the back end, and the log."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tables of faults as timed actions."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Comparing measured links with the plan."""
 
-from __future__ import annotations
-
 import dataclasses
 import io
 import json

@@ -1,7 +1,5 @@
 """The decisions of the delay queue. Tests with namespaces pass real packets through it."""
 
-from __future__ import annotations
-
 import random
 import socket
 import struct

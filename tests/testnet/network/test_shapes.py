@@ -1,7 +1,5 @@
 """The commands for tc and ip: rates, netem (which not every kernel has) and partitions."""
 
-from __future__ import annotations
-
 import pytest
 
 from testnet.network import partitions, veth

@@ -1,7 +1,5 @@
 """Limits by control groups: real ones, and an imitation of version 2."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

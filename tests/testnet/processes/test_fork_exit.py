@@ -1,7 +1,5 @@
 """A copy of a program leaves the files that Python would leave, also if it is a fork."""
 
-from __future__ import annotations
-
 import gzip
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Peers that are forks of one process: tags, exit codes, control groups and namespaces."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

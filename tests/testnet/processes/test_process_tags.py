@@ -1,7 +1,5 @@
 """Processes are found by their tags, and no other process is signalled."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import signal

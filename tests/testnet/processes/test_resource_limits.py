@@ -1,7 +1,5 @@
 """Applying limits to peers that have started, and comparing them with the system's."""
 
-from __future__ import annotations
-
 import io
 from dataclasses import replace
 from pathlib import Path

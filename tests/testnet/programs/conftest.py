@@ -1,7 +1,5 @@
 """A user's directory with a fleet of two plain processes and an empty program."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The experiments in examples/experiment, with the commands of the manual."""
 
-from __future__ import annotations
-
 import csv
 import shutil
 from pathlib import Path

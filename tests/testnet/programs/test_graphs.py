@@ -1,7 +1,5 @@
 """A seed and a peer's number fix its neighbours, and changes to a custom graph are named."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

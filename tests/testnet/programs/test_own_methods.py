@@ -1,7 +1,5 @@
 """A testnet takes the names of methods that the program registers, and refuses misspelt ones."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

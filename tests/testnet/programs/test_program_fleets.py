@@ -1,7 +1,5 @@
 """Fleets that run a user's program, from the command line to the exported model."""
 
-from __future__ import annotations
-
 import csv
 import json
 import re

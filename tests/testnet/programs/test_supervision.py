@@ -1,7 +1,5 @@
 """When the launcher stops waiting for the copies of a program."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Which settings, files and data each copy of a program gets."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -1,7 +1,5 @@
 """A user's directory with a virtual fleet of two devices."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The rounds of a central server, beside what the rates of the links allow."""
 
-from __future__ import annotations
-
 import pytest
 
 from testnet.plans.plan import LinkShape

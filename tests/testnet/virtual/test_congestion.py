@@ -1,7 +1,5 @@
 """The simulated cubic, beside RFC 9438 and the kernel's TCP."""
 
-from __future__ import annotations
-
 import math
 from statistics import mean
 

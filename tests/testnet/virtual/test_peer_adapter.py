@@ -1,7 +1,5 @@
 """Keeps the adapter complete when the peer gets further threads, or trio is used elsewhere."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

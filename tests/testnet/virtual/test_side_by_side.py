@@ -1,7 +1,5 @@
 """`sweep --jobs`, and the refusal of fleets that do not fit into the memory."""
 
-from __future__ import annotations
-
 import json
 import os
 from importlib.util import find_spec

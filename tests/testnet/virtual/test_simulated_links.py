@@ -1,7 +1,5 @@
 """TCP between the hosts of a virtual fleet, without any process."""
 
-from __future__ import annotations
-
 import errno
 import math
 

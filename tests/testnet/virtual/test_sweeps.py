@@ -1,7 +1,5 @@
 """What a virtual sweep plans, which finished runs it keeps, and whether its figures are true."""
 
-from __future__ import annotations
-
 import csv
 import json
 import shutil

@@ -1,7 +1,5 @@
 """The clocks, randomness and file locks that a program and its libraries get on virtual time."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Programs in the style of public training scripts leave the same files on virtual time."""
 
-from __future__ import annotations
-
 import gzip
 import shutil
 from importlib.util import find_spec

@@ -1,7 +1,5 @@
 """Virtual fleets with real processes, from the command line to the report."""
 
-from __future__ import annotations
-
 import json
 import re
 import signal

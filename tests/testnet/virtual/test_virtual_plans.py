@@ -1,7 +1,5 @@
 """What `plan` says about a virtual fleet, and what is refused before it starts."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

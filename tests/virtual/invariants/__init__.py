@@ -4,8 +4,6 @@ Each invariant takes the ``Run``, and describes what is wrong with it. All are c
 case. Each returns at once unless the run's facts meet its condition; none asks for a kind of case.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from tests.virtual.invariants import deadlines, endings, health, shares

@@ -1,7 +1,5 @@
 """What a deadline promises."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Sites end their run in order, and with one model."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """A swarm in which nothing fails neither idles nor warns."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The facts of a run. They come from the programs, the network and the injected faults."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Each training counts as much as it should, as the marks in the final model show."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from p2pfl_torrent.core import user_events as events

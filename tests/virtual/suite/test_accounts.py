@@ -1,7 +1,5 @@
 """No display contradicts what has happened; ``displays.py`` lists what is compared."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Two sites that cannot reach each other say so, and use a relay if they have one."""
 
-from __future__ import annotations
-
 import re
 from itertools import pairwise
 from statistics import median

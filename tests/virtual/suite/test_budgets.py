@@ -5,8 +5,6 @@ change exceeds one, the printed phases show where. A limit may rise if the commi
 gain for it. If a change saves much, lower the limit.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from statistics import fmean
 from typing import NamedTuple

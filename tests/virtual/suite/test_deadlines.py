@@ -1,7 +1,5 @@
 """A deadline on a ring, tree or mesh keeps its promises; ``invariants/deadlines.py`` lists them."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """A site on a slow link leaves with the common model, or is told why not and how to get it."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """A swarm in which nothing fails neither idles nor warns; ``invariants/health.py`` checks it."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

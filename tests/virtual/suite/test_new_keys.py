@@ -1,7 +1,5 @@
 """A site that has published its update, and restarts without its key, counts once in that round."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 

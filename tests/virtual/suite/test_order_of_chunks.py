@@ -1,7 +1,5 @@
 """If a deadline cuts the update of a slow site, its important chunks have arrived."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """In the modes without a common model, a slow trainer learns, and no fast site loses its model."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

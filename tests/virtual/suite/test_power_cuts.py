@@ -1,7 +1,5 @@
 """Sites go on from what a power cut leaves on their disks, about as soon as after a kill."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Real peers on virtual time survive faults; tests/virtual/README.md describes the tool."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

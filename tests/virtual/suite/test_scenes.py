@@ -1,7 +1,5 @@
 """Ordinary swarms with a deadline keep their training; ``figures.py`` explains the figures."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from typing import NamedTuple

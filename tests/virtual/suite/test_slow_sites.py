@@ -1,7 +1,5 @@
 """What only a slow site knows reaches the model."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """A site whose uplink cannot carry an update by the deadline delivers a part of each new one."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """What the async tests of peers rely on when they run on virtual time."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

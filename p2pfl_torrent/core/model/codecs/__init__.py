@@ -5,8 +5,6 @@ A codec sees only floats, and knows nothing of routes or manifests. To add one, 
 ``chunk.compression``.
 """
 
-from __future__ import annotations
-
 from p2pfl_torrent.core.model.codecs.codec import Codec
 from p2pfl_torrent.core.model.codecs.floats import Bf16, Fp16, Plain
 from p2pfl_torrent.core.model.codecs.int8 import Int8

@@ -1,7 +1,5 @@
 """Codecs that store each value as a float."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import ClassVar
 

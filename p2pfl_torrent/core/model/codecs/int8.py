@@ -1,7 +1,5 @@
 """The codec ``int8``: steps from -127 to 127, with a scale for each row."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import cast

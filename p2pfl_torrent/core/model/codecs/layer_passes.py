@@ -3,8 +3,6 @@
 A *padded* vector has ``PADDING`` zeros after its values, so that the rows of every layer fit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import accumulate, pairwise
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """What a codec must provide whose files can be cut after any layer."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Sequence
 from itertools import pairwise

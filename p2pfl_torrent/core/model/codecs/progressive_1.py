@@ -4,8 +4,6 @@ Such a layer with b bits has 2^b rows, and names one value in every column. The 
 docs/specs/progressive.md.
 """
 
-from __future__ import annotations
-
 from itertools import accumulate
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The codec ``topk``: the largest changes, with their positions (Aji & Heafield 2017)."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import cast

@@ -8,8 +8,6 @@ Values are read as rows of ``COLUMNS``, and each factor is the product of one fo
 for its column. So few random numbers are needed, and all sums are one matrix product.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Sequence
 

@@ -4,8 +4,6 @@ If updates have layers, a lead first fetches the layers of all of them, and then
 files. ``average_rules`` decides whether it does, and how long it waits for each.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable
 from typing import Any

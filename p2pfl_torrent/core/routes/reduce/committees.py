@@ -5,8 +5,6 @@ Members are ranked for each chunk by weighted rendezvous hashing (Schindelhauer 
 differ for a moment still agree on nearly all committees.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import math

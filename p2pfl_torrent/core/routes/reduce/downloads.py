@@ -1,7 +1,5 @@
 """Turns the files that are wanted for each chunk into downloads of updates and averages."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 

@@ -11,8 +11,6 @@ The average of masked updates cannot be checked, so it is *copied* in place of t
 ``DelegateDuties`` also copies averages, for other groups.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Callable, Iterable, Set

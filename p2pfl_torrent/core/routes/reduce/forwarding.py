@@ -1,7 +1,5 @@
 """Announces files that this peer has fetched to the members that may need them from here."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Iterable, Mapping

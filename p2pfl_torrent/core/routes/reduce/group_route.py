@@ -10,8 +10,6 @@ The way of a chunk:
    there to all members.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence, Set
 from functools import partial

@@ -1,7 +1,5 @@
 """The arithmetic that the machine asks for. It takes time, so a real peer runs it in a thread."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Mapping, Sequence
 from contextlib import suppress

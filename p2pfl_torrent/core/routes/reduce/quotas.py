@@ -1,7 +1,5 @@
 """Limits what one member can make this peer store and compute in a round."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from p2pfl_torrent.core.peers import PeerId

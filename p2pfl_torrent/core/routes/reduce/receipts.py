@@ -3,8 +3,6 @@
 With groups, only the averages of this peer's group name updates that it knows.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Set
 from statistics import median_low

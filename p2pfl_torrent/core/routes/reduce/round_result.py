@@ -1,7 +1,5 @@
 """Keeps track of the averages that go into this peer's model, and of what they contain."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Mapping

@@ -17,8 +17,6 @@ clock runs.
 So a chunk can get several averages. The round's seal names the one that counts.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 

@@ -1,7 +1,5 @@
 """Counts the signatures on the averages of a round."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterator

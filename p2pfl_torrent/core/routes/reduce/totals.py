@@ -4,8 +4,6 @@ It works like the first level. The delegates' copies take the place of updates, 
 committee is drawn from the delegates of its section.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Mapping, Set
