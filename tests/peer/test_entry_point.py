@@ -95,6 +95,13 @@ def test_a_mistake_ends_the_program_with_one_line(arguments, options, sentence, 
     assert sentence in line
 
 
+def test_the_annotations_of_evaluate_may_name_what_only_type_checkers_import():
+    def evaluate(model: OnlyForTypeCheckers):  # noqa: F821
+        return {}
+
+    Peer(ALONE, nn.Linear(2, 2), evaluate=evaluate)
+
+
 def test_other_errors_keep_their_traceback(capsys):
     join(nn.Linear(2, 2))
     with pytest.raises(ZeroDivisionError) as error:

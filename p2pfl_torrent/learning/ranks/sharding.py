@@ -53,11 +53,6 @@ class SpreadModel:
         self.model = model = without_opacus(model, patterns)
         tensors = named_tensors(model)  # also makes FSDP2 put its shards back into the modules
         has_shards = any(map(is_sharded, tensors.values()))
-        if has_shards and torch.__version__ < "2.5":  # which compares as a version
-            raise ConfigError(
-                f"A peer cannot read the shards of FSDP2 in torch {torch.__version__}: install "
-                "torch 2.5 or later, or use DDP."
-            )
         self.whole = _unwritten_copy(model, {}) if has_shards else model
         trained = trainable_names(model)
         self.outline = str([(n, t.dtype, t.shape, n in trained) for n, t in tensors.items()])
