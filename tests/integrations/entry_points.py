@@ -86,7 +86,8 @@ def at_two_sites(program, **options):
         except P2PFLError as error:
             return error
 
-    return together(run, bittorrent__linger=0, **options)
+    # Without any linger, the first site to finish may leave before the other has its update.
+    return together(run, bittorrent__linger=5, **options)
 
 
 def network():

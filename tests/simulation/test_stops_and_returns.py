@@ -117,8 +117,8 @@ def test_a_member_that_is_cut_off_for_hours_waits_and_then_catches_up() -> None:
     sites.network.run(2 * HOUR)
     assert sites[alone].round == 2
     assert list(sites[alone].disk.finished) == [1]
-    waits = sites.waits(alone)[-20:]
-    assert [(wait.members, wait.wanted) for wait in waits] == [(1, 3)] * 20
+    waits = sites.waits(alone)[-12:]  # a reminder every ten minutes
+    assert [(wait.members, wait.wanted) for wait in waits] == [(1, 3)] * 12
     sites.network.heal()
     round = sites[others[0]].round + 3
     sites.until(lambda: all(sites[name].round > round for name in sites.names), 2 * HOUR)

@@ -43,7 +43,7 @@ class Exchange:
         trained_round: the round whose values the site had changed before it.
         model: the weights that it has returned.
         average: the same without the changes that the site carries over into its next round.
-        neighbours: the site's, before the call.
+        neighbours: the site's in the topology, before the call.
     """
 
     trained_round: int

@@ -175,7 +175,7 @@ class Site:
             round = self.round
             began_at = timeline.now
             self.trained.add(round)
-            neighbours = {each.peer for each in member.statistics().neighbours}
+            neighbours = set(member.connection.exchange.neighbours)
             result = await exchange(arrays, *arguments)
             model = Model.of(result.weights or arrays)
             average = Model.of(result.aggregate) if result.aggregate else model
@@ -209,6 +209,8 @@ class Site:
         self.history.append((timeline.now, what))
         if isinstance(what, events.RoundFinished):
             self._waits.record_change()  # a schedule may begin the next exchange in the same call
+        elif isinstance(what, events.MemberChanged) and what.change == "returned":
+            self._waits.record_change()  # a member that answers again is awaited anew
         elif isinstance(what, events.RoundClosed) and self.case.task == "ledger from zero":
             self.route.note_closed(what.round, self.peer.member, self.id)
         elif isinstance(what, events.Joined) and what.peer != self.id:

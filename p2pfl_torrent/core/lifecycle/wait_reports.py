@@ -102,7 +102,7 @@ class WaitReports:
         """Report what keeps the program from a goal; None if the program does not wait."""
         waits = [] if goal is None else self._state.pace.waits(goal, self._runtime.now())
         has_work = self._report_work(waits if is_long_round else [], goal)
-        has_absent = self._report_absent(waits, goal)
+        has_absent = self._report_absent(waits, goal, is_long_round=is_long_round)
         is_explained = has_work or has_absent or self._state.is_disk_full
         if goal is None or goal not in self._pending or is_explained:
             self._reported_data = None
@@ -169,13 +169,13 @@ class WaitReports:
             self._runtime.emit(event)
         return bool(members)
 
-    def _report_absent(self, waits: Sequence[Wait], goal: Goal | None) -> bool:
+    def _report_absent(self, waits: Sequence[Wait], goal: Goal | None, *, is_long_round: bool) -> bool:
         """Likewise for the members that are away, or whose disks are full."""
         state = self._state
         now = self._runtime.now()
         is_needed = state.has_too_few_members
-        if state.round_terms.has_deadline:
-            return False  # the deadline ends the wait
+        if state.round_terms.has_deadline and not (is_needed and is_long_round):
+            return False  # the deadline ends the wait, unless too few members remain
         reasons = ABSENT if is_needed else {Reason.AWAY}
         waits = [wait for wait in waits if wait.reason in reasons and goal is not Goal.LEAVE]
         # The wait for a member that has left for good is over within seconds.
@@ -187,8 +187,9 @@ class WaitReports:
         causes = {wait.member: self.cause_of(wait.member) for wait in waits}
         before, self._reported_absent = self._reported_absent, (state.round, causes, is_needed)
         if causes and (before != self._reported_absent or now >= self._remind_at):
-            self._remind_at = now + REMINDER
             seconds = round(max(wait.until for wait in waits) - now)
+            # A member that returns for a moment prolongs the wait past the reported time.
+            self._remind_at = now + min(REMINDER, seconds + LONG_ROUND / 2)
             go_on_file = "" if is_needed else self.go_on_file
             end_file = self.go_on_file if state.has_too_few_members else ""
             self._runtime.emit(WaitingForAbsent(self._round, causes, seconds, go_on_file, end_file))

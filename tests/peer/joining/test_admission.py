@@ -211,7 +211,7 @@ async def connected_spy(victim: Member, identity: Identity | None = None) -> Asy
             def note(origin: str, data: bytes, topic: str = topic) -> None:
                 topics_received.append(topic.rpartition("/")[2])
 
-            await gossip.subscribe(topic, note)
+            await gossip.subscribe(topic, note, is_one_hop=topic.endswith("/members"))
         await host.connect(victim.id, victim.peer.addrs, TEST_TIMEOUT)
         yield Spy(host, gossip, identity, topics_received)
 
@@ -243,7 +243,7 @@ async def test_only_invited_peers_receive_data(tmp_path: Path) -> None:
             await until(lambda: invited.host.peer_id in gossip.neighbours("/any"))
             await until(lambda: victim.id in invited.gossip.neighbours("/any"))
             for spy in (stranger, invited):
-                await spy.gossip.publish("/any", b"hear me", to_all=True)
+                await spy.gossip.publish("/any", b"hear me")
             known = next(iter(victim.exchange_driver.machine.registry))
             victim.swarm_member.connection.gossip_manifest(
                 known.manifest.wire

@@ -64,7 +64,8 @@ def _has_plain_deadline(run: Run) -> bool:
 
 def _check_return(run: Run, site: Site, call: Exchange) -> Iterator[str]:
     """After its deadline, a call goes on only while weights move."""
-    due = max(call.began_at, _deadline_of(site, call.report.round))
+    round = call.report.round
+    due = max(call.began_at, _deadline_of(site, round), _end_of_wait_for_enough(site, round))
     allowed = GRACE_WITH_LAYERS if site.peer.member.layout.compression.is_layered else GRACE
     # The decider may be slow, and its successor then waits for it.
     allowed += grace_seconds(run.case.deadline)
@@ -179,6 +180,12 @@ def _deadline_of(site: Site, round: int) -> float:
     announced = site.events(events.DeadlineSet)
     deadlines = (when + each.in_seconds for when, each in announced if each.round == round)
     return max(deadlines, default=math.inf)
+
+
+def _end_of_wait_for_enough(site: Site, round: int) -> float:
+    """Return the printed end of a wait with too few members, which no deadline ends; else 0."""
+    waits = [(when, each) for when, each in site.events(events.WaitingForAbsent) if each.end_file]
+    return max((when + each.in_seconds for when, each in waits if each.round == round), default=0)
 
 
 def _collecting_end(site: Site, round: int) -> float:
