@@ -35,6 +35,9 @@ def test_a_member_stopped_for_several_rounds_catches_up(choose, tmp_path: Path) 
         for member in others:
             member.wait_for("MemberChanged", member=stopped.peer_id, change="returned")
             member.go()
+        if choose is dict:  # or it may find the seal of round 2 in its sockets, and follow that
+            for member in others:
+                stopped.wait_for("ManifestSeen", round=BACK, owner=member.peer_id)
         stopped.go()
         report = stopped.report(2)
         assert (report["closed_by"], report["next_round"]) == ("late", BACK)
