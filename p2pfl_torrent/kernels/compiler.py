@@ -94,6 +94,11 @@ def _exit_with_parent() -> None:
     os._exit(1)
 
 
+def _type_names(loop: Any) -> list[str]:
+    """Return the annotations of a loop's arguments and result, as they are written."""
+    return list(get_annotations(loop, format=Format.STRING).values())
+
+
 def main() -> None:
     """Compile, check and write the loops."""
     lower_priority()  # before the imports, which take seconds
@@ -112,8 +117,3 @@ def main() -> None:
 
 if __name__ == "__main__":
     main()
-
-
-def _type_names(loop: Any) -> list[str]:
-    """Return the annotations of a loop's arguments and result, as they are written."""
-    return list(get_annotations(loop, format=Format.STRING).values())
