@@ -17,6 +17,7 @@ from p2pfl_torrent.core.errors import ConfigError, quoted, shorten
 MAX_FILE_BYTES = 1 << 20  # enough for a custom graph of 1,000 members with 200 neighbours each
 MAX_VALUES = 1 << 19  # the most that such a file can have; also limits what aliases expand to
 MAX_DEPTH = 32  # a configuration has 4; protects recursive functions from a stack overflow
+TOO_DEEP = "lists or sections are nested too deeply"
 
 _PARSER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)  # in C, 10 to 20 times faster, if available
 _STANDARD = "tag:yaml.org,2002:"
@@ -86,7 +87,7 @@ class _DocumentBuilder:
         before = self._count
         self._add(1, event)
         if depth > MAX_DEPTH:
-            raise _error("lists or sections are nested too deeply", event)
+            raise _error(TOO_DEEP, event)
         if isinstance(event, yaml.MappingStartEvent):
             value = self._mapping(event, depth)
         elif isinstance(event, yaml.SequenceStartEvent):
@@ -187,4 +188,6 @@ def _describe(error: yaml.MarkedYAMLError, text: str) -> tuple[int, str]:
         problem = f"a value cannot begin with {line[mark.column]}: put it in quotes"
     elif problem.startswith("mapping values"):
         problem = "there is a second colon, or the line is indented more than the one above"
+    elif "nesting depth" in problem:  # libyaml's own limit
+        problem = TOO_DEEP
     return mark.line + 1, problem

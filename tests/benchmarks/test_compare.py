@@ -96,8 +96,8 @@ def test_the_error_for_an_unknown_system_lists_all() -> None:
 
 
 def test_a_missing_python_is_an_error(tmp_path: Path) -> None:
-    with pytest.raises(PreparationError, match=r"old needs Python 3\.1, which is missing here\."):
-        prepare(Environment("old", ("x==1",), (1,)), tmp_path)
+    with pytest.raises(PreparationError, match=r"old needs Python 3\.0, which is missing here\."):
+        prepare(Environment("old", ("x==1",), (0,)), tmp_path)
 
 
 @pytest.mark.slow

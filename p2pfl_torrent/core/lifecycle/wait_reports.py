@@ -169,7 +169,9 @@ class WaitReports:
             self._runtime.emit(event)
         return bool(members)
 
-    def _report_absent(self, waits: Sequence[Wait], goal: Goal | None, *, is_long_round: bool) -> bool:
+    def _report_absent(
+        self, waits: Sequence[Wait], goal: Goal | None, *, is_long_round: bool
+    ) -> bool:
         """Likewise for the members that are away, or whose disks are full."""
         state = self._state
         now = self._runtime.now()

@@ -78,3 +78,4 @@ def test_a_small_update_costs_about_one_write_on_each_edge_of_its_way(run):
     outcome = run(healthy_case((site,) * 20, settings, model_bytes=36_000))
     assert not outcome.problems
     assert fmean(outcome.figures[f"round {round} mean_writes"] for round in (3, 4, 5)) <= 45
+    assert outcome.figures["joining mean_writes"] <= 420
