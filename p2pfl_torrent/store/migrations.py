@@ -35,6 +35,7 @@ def _keep_tables(db: sqlite3.Connection) -> None:
 MIGRATIONS: Mapping[int, Callable[[sqlite3.Connection], None]] = {
     2: _create_tables,
     3: _keep_tables,  # manifests of averages, and new terms in the genesis
+    4: _keep_tables,  # seals, which a peer that ignored them could contradict
 }
 """The migration to each version from the one before. The first creates all tables."""
 

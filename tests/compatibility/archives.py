@@ -21,6 +21,5 @@ def each_recorded(name: str) -> pytest.MarkDecorator:
 def unpack(archive: Path, folder: Path) -> Path:
     """Unpack an archive into ``folder``, and return the folder."""
     with tarfile.open(archive) as packed:
-        packed.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian 12 has none
         packed.extractall(folder)
     return folder
