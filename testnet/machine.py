@@ -281,9 +281,7 @@ def _engine() -> tuple[str, dict[str, Any]]:
 
 def cores() -> float:
     """Return the number of cores that this process may use."""
-    return float(
-        len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-    )
+    return float(os.process_cpu_count() or 1)
 
 
 def _memory() -> int:

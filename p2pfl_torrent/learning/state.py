@@ -51,20 +51,17 @@ DTYPES: Mapping[torch.dtype, str] = {
 }
 """torch dtype -> safetensors dtype name."""
 
-_FURTHER_DTYPES = {
-    "float8_e4m3fn": "F8_E4M3",
-    "float8_e4m3fnuz": "F8_E4M3FNUZ",
-    "float8_e5m2": "F8_E5M2",
-    "float8_e5m2fnuz": "F8_E5M2FNUZ",
-    "float8_e8m0fnu": "F8_E8M0",  # which older versions of torch lack
-    "uint16": "U16",
-    "uint32": "U32",
-    "uint64": "U64",
-    "complex64": "C64",
-}
 STORED_DTYPES: Mapping[torch.dtype, str] = {
     **DTYPES,
-    **{getattr(torch, key): name for key, name in _FURTHER_DTYPES.items() if hasattr(torch, key)},
+    torch.float8_e4m3fn: "F8_E4M3",
+    torch.float8_e4m3fnuz: "F8_E4M3FNUZ",
+    torch.float8_e5m2: "F8_E5M2",
+    torch.float8_e5m2fnuz: "F8_E5M2FNUZ",
+    torch.float8_e8m0fnu: "F8_E8M0",
+    torch.uint16: "U16",
+    torch.uint32: "U32",
+    torch.uint64: "U64",
+    torch.complex64: "C64",
 }
 """The same for all dtypes that a base's file may have."""
 

@@ -112,7 +112,7 @@ class ProgressOutput:
             status = line.begin_call(activity, self._site)
             thread = threading.Thread(target=run, args=(line, status), name="progress", daemon=True)
             try:
-                with suppress(RuntimeError):  # early Python 3.12 starts no thread at exit
+                with suppress(RuntimeError):  # Python starts no thread while it finalises
                     thread.start()
                 yield
             finally:

@@ -7,7 +7,6 @@ from pathlib import Path
 from p2pfl_torrent.core.errors import DiskFullError, P2PFLError
 
 _NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
-_SQLITE_FULL = "database or disk is full"  # its error code has a name from Python 3.11 on only
 
 
 class StoreError(P2PFLError):
@@ -25,7 +24,7 @@ class DamagedError(StoreError):
 def storage_error(path: Path, error: Exception) -> StoreError:
     """Convert the error of a write to ``path`` into a StoreError that says what to do."""
     is_full = isinstance(error, OSError) and error.errno in _NO_ROOM
-    if is_full or (isinstance(error, sqlite3.Error) and str(error) == _SQLITE_FULL):
+    if is_full or getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_FULL:
         return StoreFullError(f"{path} cannot be written ({error}): make room on its disk.")
     return StoreError(
         f"{path} cannot be written ({error}): check the disk and that this user may write there, "

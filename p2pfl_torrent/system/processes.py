@@ -118,7 +118,7 @@ def lower_priority() -> None:
 
 def usable_cores() -> int:
     """Return the number of CPU cores that this process may use, also in a container or a job."""
-    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
+    cores = os.process_cpu_count()
     return math.ceil(min(cores or 1, cpu_quota(), _limit_in("SLURM_CPUS_ON_NODE")))
 
 

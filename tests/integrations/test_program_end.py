@@ -31,7 +31,7 @@ def run(folder, text):
     [
         ("", "ENDED", WARNING),
         ("site.close(); sys.exit()", "ENDED", WARNING),
-        ("threading.Thread.start = refuse", "ENDED", WARNING),  # as Python 3.12.1 does
+        ("threading.Thread.start = refuse", "ENDED", WARNING),  # as while Python finalises
         ("signal.raise_signal(signal.SIGTERM)", "STOPPED", ""),
         ("raise KeyboardInterrupt", "STOPPED", "KeyboardInterrupt"),
         ("sys.exit('no data')", "STOPPED", "no data"),

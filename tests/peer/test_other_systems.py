@@ -8,9 +8,8 @@ import numpy as np
 import pytest
 import torch
 
-from p2pfl_torrent import ConfigError, JoinError, Peer, PeerConfig
+from p2pfl_torrent import JoinError, Peer, PeerConfig
 from p2pfl_torrent.core.model.codecs.int8 import Int8
-from p2pfl_torrent.learning.ranks import sharding
 from tests.system.stdlib_names import missing_names
 
 ROOT = Path(__file__).parents[2]
@@ -24,6 +23,7 @@ for name in sys.argv[1:]:
     module = sys.modules[module]
     vars(module).pop(attribute, None)
     module.__all__ = [each for each in vars(module).get("__all__", ()) if each != attribute]
+os.process_cpu_count = os.cpu_count  # as where there is no affinity
 """
 TRAINING = """
 import tempfile, pathlib, torch, trio
@@ -68,10 +68,3 @@ def test_a_machine_that_computes_other_bits_does_not_join(monkeypatch, tmp_path)
         with Peer(config, torch.nn.Linear(2, 2)):
             raise AssertionError("must not join")
     assert not (tmp_path / "state").exists()
-
-
-def test_fsdp2_is_refused_with_a_torch_that_is_too_old(monkeypatch) -> None:
-    monkeypatch.setattr(torch, "__version__", type(torch.__version__)("2.4.1"))
-    monkeypatch.setattr(sharding, "is_sharded", lambda tensor: True)
-    with pytest.raises(ConfigError, match=r"install torch 2\.5 or later"):
-        sharding.SpreadModel(torch.nn.Linear(2, 2), group=None)

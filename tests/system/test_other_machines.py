@@ -111,7 +111,7 @@ def test_the_quota_of_a_control_group_is_read(tmp_path, groups, contents, cores)
     [(math.inf, "", "x", 64), (1.5, "", "", 2), (math.inf, "6", "", 6), (math.inf, "0", "1", 4)],
 )
 def test_threads_follow_the_limits_of_a_job(monkeypatch, quota, slurm, omp, threads):
-    monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(64))
+    monkeypatch.setattr(os, "process_cpu_count", lambda: 64)
     monkeypatch.setattr(processes, "cpu_quota", lambda: quota)
     monkeypatch.setenv("SLURM_CPUS_ON_NODE", slurm)
     monkeypatch.setenv("OMP_NUM_THREADS", omp)
@@ -119,8 +119,7 @@ def test_threads_follow_the_limits_of_a_job(monkeypatch, quota, slurm, omp, thre
 
 
 def test_the_copies_of_run_share_only_the_cores_of_their_job(monkeypatch):
-    monkeypatch.setattr(os, "cpu_count", lambda: 64)
-    monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(2))
+    monkeypatch.setattr(os, "process_cpu_count", lambda: 2)
     assert threads_per_copy(2) == 1
 
 

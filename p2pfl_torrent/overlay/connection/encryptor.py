@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
-from typing import TYPE_CHECKING, Literal
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING
 
 from libp2p.io.exceptions import ConnectionClosedError
 
@@ -77,17 +77,6 @@ class SharedBuffers:
             spare.append(buffer)
 
 
-def writing_into(
-    cipher: CryptographyCipher, method: Literal["encrypt", "decrypt"]
-) -> Callable[[bytes, memoryview, None, memoryview], object]:
-    """Return a cipher's ``encrypt_into`` or ``decrypt_into``. Before cryptography 47, it copies."""
-
-    def copy_into(nonce: bytes, data: memoryview, associated: None, out: memoryview) -> None:
-        out[:] = getattr(cipher.cipher, method)(nonce, data, associated)
-
-    return getattr(cipher.cipher, f"{method}_into", copy_into)
-
-
 class Encryptor:
     """Encrypts messages and numbers them.
 
@@ -96,7 +85,7 @@ class Encryptor:
     """
 
     def __init__(self, cipher: CryptographyCipher, next_nonce: int) -> None:
-        self._encrypt_into = writing_into(cipher, "encrypt")
+        self._encrypt_into = cipher.cipher.encrypt_into
         self._nonce = cipher.format_nonce
         self.next_nonce = next_nonce
 

@@ -28,7 +28,6 @@ from p2pfl_torrent.overlay.connection.encryptor import (
     SessionBroken,
     SharedBuffers,
     split_messages,
-    writing_into,
 )
 from p2pfl_torrent.overlay.connection.paced_uplink import UPLINK
 from p2pfl_torrent.overlay.connection.tcp_transport import ExactTcpStream
@@ -226,7 +225,7 @@ class NoiseSession(BaseSession):
 
     def _decrypt_messages(self, sink: Sink) -> None:
         ciphertext, plain, end = self._buffers.receive, self._buffers.plaintext, self._received_end
-        decrypt_into = writing_into(self._decryptor, "decrypt")
+        decrypt_into = self._decryptor.cipher.decrypt_into
         nonce = self._decryptor.format_nonce
         number, start = self._receive_nonce, 0
         # Bytes decrypted into ``room`` are reported together, at the end.

@@ -249,7 +249,6 @@ class NetworkThread:
                 self._token.run_sync_soon(function)
 
     def _wait_for_end(self) -> None:
-        # Not only Thread.join: on Python 3.11, the thread counts as ended if Ctrl-C interrupts it.
         _wait(self._has_ended)
         self._thread.join()
 

@@ -77,7 +77,7 @@ class Subscription(Iterator[PeerEvent]):
 
     @contextmanager
     def _unlocked_on_interrupt(self) -> Iterator[None]:
-        """Release the lock if an interrupt came between taking it and the block (Python 3.14)."""
+        """Release the lock if an interrupt came between taking it and the block."""
         try:
             yield
         except KeyboardInterrupt, SystemExit:

@@ -2,16 +2,14 @@
 
 import os
 import time
-from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
 import trio
-from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM, ChaCha20Poly1305
 
 from p2pfl_torrent.overlay.connection import ciphers
-from p2pfl_torrent.overlay.connection.encryptor import MAX_PLAINTEXT, writing_into
+from p2pfl_torrent.overlay.connection.encryptor import MAX_PLAINTEXT
 from p2pfl_torrent.overlay.connection.noise import NoiseSession
 from p2pfl_torrent.overlay.connection.yamux import YamuxConn
 from tests.overlay.connection.test_noise import arrived, is_closed, pumped
@@ -99,21 +97,3 @@ def test_faster_cipher_is_found_by_measuring(monkeypatch: pytest.MonkeyPatch) ->
         ciphers.aes_is_fast.cache_clear()
         assert ciphers.aes_is_fast() is is_fast
     ciphers.aes_is_fast.cache_clear()
-
-
-@pytest.mark.parametrize("kind", [AESGCM, ChaCha20Poly1305])
-def test_an_old_cryptography_writes_the_same_bytes(kind: type) -> None:
-    real = kind(bytes(32))
-    old = SimpleNamespace(cipher=SimpleNamespace(encrypt=real.encrypt, decrypt=real.decrypt))
-    nonce = bytes(12)
-    sealed = memoryview(bytearray(5 + 16))
-    writing_into(old, "encrypt")(nonce, memoryview(b"hello"), None, sealed)
-    assert sealed == real.encrypt(nonce, b"hello", None)
-    plain = memoryview(bytearray(5))
-    writing_into(old, "decrypt")(nonce, sealed, None, plain)
-    assert plain == b"hello"
-    sealed[0] ^= 1
-    with pytest.raises(InvalidTag):
-        writing_into(old, "decrypt")(nonce, sealed, None, plain)
-    if hasattr(real, "encrypt_into"):
-        assert writing_into(SimpleNamespace(cipher=real), "encrypt") == real.encrypt_into

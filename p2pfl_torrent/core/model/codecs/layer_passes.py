@@ -47,8 +47,7 @@ def measure_sizes(change: Vector, buffer: Vector, other: Vector) -> tuple[float,
     sizes = np.abs(change, out=buffer[: change.size])
     largest = float(sizes.max())
     if largest:
-        with np.errstate(over="ignore"):  # NumPy 1.26 warns wrongly of a subnormal divisor
-            sizes /= np.float32(largest)  # so that no square overflows
+        sizes /= np.float32(largest)  # so that no square overflows
     return largest, _dot(sizes, sizes, other), sum_in_place(sizes)
 
 
