@@ -60,6 +60,7 @@ class ProgressOutput:
         feed = runner.feed
         self._last_line = feed.warnings.about_result
         self._events = feed.subscribe() if is_on else None
+        feed.are_rounds_printed = is_on
         self._reported: set[str] = set()  # advice
         self._site = OwnSite(
             feed.names.shown,

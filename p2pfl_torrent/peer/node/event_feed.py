@@ -96,6 +96,7 @@ class EventFeed:
         warnings: keeps the events `WarningIssued` until the user's thread issues them.
         advice: the phrases that fit the way in which the program drives its peer.
         describe_room: returns what to add to the report of a full disk.
+        are_rounds_printed: as for ``log_event``.
     """
 
     def __init__(self, names: SiteNames | None = None) -> None:
@@ -104,6 +105,7 @@ class EventFeed:
         self.warnings = UserWarnings()
         self.advice = FOR_ROUNDS
         self.describe_room: Callable[[], str] | None = None
+        self.are_rounds_printed = False
         self._subscriptions: list[Subscription] = []
         self._postponed: tuple[RoundStarted, float] | None = None
         self._lock = threading.Lock()
@@ -141,7 +143,7 @@ class EventFeed:
 
     def deliver(self, event: PeerEvent, t: float | None = None) -> None:
         """As ``emit``, but a warning is not issued: the user has already seen it."""
-        log_event(event, self._with_names)
+        log_event(event, self._with_names, are_rounds_printed=self.are_rounds_printed)
         t = time.time() if t is None else t
         for subscription in self._subscriptions:
             subscription.put(event, t)

@@ -1,7 +1,8 @@
 """Writes a peer's events to Python's logging."""
 
 import logging
-from collections.abc import Callable, Mapping
+import sys
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import fields
 
 from p2pfl_torrent.core.user_events import (
@@ -17,7 +18,6 @@ from p2pfl_torrent.core.user_events import (
     PeerEvent,
     ReachabilityChanged,
     RoundFinished,
-    RoundStarted,
     SlowTraining,
     StateProgress,
     UpdateRefused,
@@ -52,7 +52,6 @@ LEVELS: Mapping[type[PeerEvent], int] = {
             MemberChanged,
             ReachabilityChanged,
             StateProgress,
-            RoundStarted,
             ImportanceSwitched,
             RoundFinished,
             SlowTraining,
@@ -62,17 +61,43 @@ LEVELS: Mapping[type[PeerEvent], int] = {
         logging.INFO,
     ),
 }
-"""The levels of events. All others happen many times a round: DEBUG."""
+"""The levels of events. All others have DEBUG, so that a usual round has one line."""
 
 
-def log_event(event: PeerEvent, with_names: Callable[[str], str] = str) -> None:
-    """Log an event, if its level is enabled: in words, or at DEBUG with all its fields."""
+def log_event(
+    event: PeerEvent, with_names: Callable[[str], str] = str, *, are_rounds_printed: bool = False
+) -> None:
+    """Log an event, if its level is enabled: in words, or at DEBUG with all its fields.
+
+    Args:
+        are_rounds_printed: whether the peer prints a line for each round, which a log on the
+            terminal would repeat.
+    """
     level = LEVELS.get(type(event), logging.DEBUG)
     if isinstance(event, WaitingForMembers) and event.advice:
         level = logging.WARNING
+    elif isinstance(event, RoundFinished) and are_rounds_printed and _logs_only_to_terminal():
+        level = logging.DEBUG
     if log.isEnabledFor(level):
         sentence = describe_event(event, with_names) if level > logging.DEBUG else None
         log.log(level, "%s", escape_controls(with_names(sentence or event_line(event))))
+
+
+def _logs_only_to_terminal() -> bool:
+    """Return whether all handlers write to the standard output or the standard error."""
+    streams = (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__)
+    return all(
+        isinstance(handler, logging.StreamHandler) and handler.stream in streams
+        for handler in _handlers()
+        if not isinstance(handler, logging.NullHandler)
+    )
+
+
+def _handlers() -> Iterator[logging.Handler]:
+    logger: logging.Logger | None = log
+    while logger is not None:
+        yield from logger.handlers
+        logger = logger.parent if logger.propagate else None
 
 
 def event_line(event: PeerEvent) -> str:

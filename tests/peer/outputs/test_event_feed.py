@@ -49,7 +49,6 @@ def test_the_log_levels_of_events(caplog: pytest.LogCaptureFixture) -> None:
         ("INFO", "MemberChanged"),
         ("INFO", "ReachabilityChanged"),
         ("INFO", "StateProgress"),
-        ("INFO", "RoundStarted"),
         ("INFO", "ImportanceSwitched"),
         ("WARNING", "BlockRefused"),
         ("WARNING", "UpdateRefused"),
