@@ -9,7 +9,8 @@ from __future__ import annotations
 import textwrap
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
+from unicodedata import east_asian_width
 
 from p2pfl_torrent.runlog.comparison.variants import (
     Variant,
@@ -21,9 +22,6 @@ from p2pfl_torrent.runlog.page.plotting import (
     SERIES,
 )
 from p2pfl_torrent.wording import printable
-
-if TYPE_CHECKING:
-    pass
 
 MARKERS = "os^Dv<>PX*"
 NEED_A_NAME = ("true", "false", "on", "off", "none", "auto", "unset")
@@ -43,7 +41,7 @@ class LineStyles:
     @property
     def columns(self) -> int:
         """The number of entries that fit side by side."""
-        widest = max(len(label) for label, _ in self.legend)
+        widest = max(_width(label) for label, _ in self.legend)
         return max(1, LEGEND_WIDTH // (widest + HANDLE_WIDTH))
 
     @property
@@ -71,8 +69,18 @@ def line_styles(variants: Sequence[Variant]) -> LineStyles:
             for line in own:
                 line.update(style)
             sample = own[0] if len(own) == 1 else {**plain, "color": QUIET, **style}
-            legend.append((textwrap.fill(printable(value), LEGEND_WIDTH), sample))
+            legend.append((_wrapped(printable(value)), sample))
     return LineStyles(lines, legend)
+
+
+def _wrapped(label: str) -> str:
+    """Break a label into lines that fit a legend."""
+    return textwrap.fill(label, LEGEND_WIDTH * len(label) // _width(label))
+
+
+def _width(label: str) -> int:
+    """Return a label's width in Latin characters, of which a Chinese one takes two."""
+    return sum(2 if east_asian_width(each) in ("W", "F") else 1 for each in label)
 
 
 def _style(level: int, index: int, *, has_free_markers: bool) -> Style:

@@ -14,6 +14,7 @@ import jinja2
 
 from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.extras import install_command
+from p2pfl_torrent.runlog.page.fonts import families_for, without_font_warnings
 from p2pfl_torrent.wording import size
 
 if TYPE_CHECKING:
@@ -143,7 +144,7 @@ def _inline_svg(plot: Plot) -> str:
     def adapt(tag: re.Match[str]) -> str:
         # Matplotlib's ids are unique only in one file, and the page has many.
         adapted = re.sub(r'( id="|url\(#|href="#)', rf"\g<1>{plot.name}-", tag[0])
-        adapted = re.sub(r"font: ([\w. ]*px) '[^\"]*?sans-serif", r"font: \1 var(--font)", adapted)
+        adapted = re.sub(r'font-family: [^;"]*', "font-family: var(--font)", adapted)
         return re.sub("|".join(DARK), lambda colour: f"var(--c{colour[0][1:]})", adapted)
 
     text = re.sub(
@@ -163,15 +164,29 @@ def to_png(plot: Plot) -> bytes:
 
 
 def _save(plot: Plot, title: str = "", **options: Any) -> bytes:
+    import matplotlib as mpl
+    from matplotlib.text import Text
+
+    file = io.BytesIO()
+    with without_font_warnings():
+        figure = _draw(plot, title)
+        text = "".join(each.get_text() for each in figure.findobj(Text))
+        families = families_for(frozenset(each for each in text if not each.isascii()))
+        with mpl.rc_context({"font.family": [STYLE["font.family"], *families]}):
+            if families:  # a text takes its fonts when it is created
+                figure = _draw(plot, title)
+            figure.savefig(file, **options)
+    return file.getvalue()
+
+
+def _draw(plot: Plot, title: str) -> Figure:
     from matplotlib.figure import Figure
 
     figure = Figure(figsize=(WIDE if plot.is_wide else NARROW, plot.height))
     plot.draw(figure)
     if title:
         figure.suptitle(title, x=0.01, ha="left", fontsize=11, fontweight="bold")
-    file = io.BytesIO()
-    figure.savefig(file, **options)
-    return file.getvalue()
+    return figure
 
 
 def phase_styles(trains_alone: bool) -> list[tuple[str, str]]:
