@@ -9,9 +9,8 @@ from rich.console import Console
 from rich.table import Table
 
 from p2pfl_torrent.runlog.history.live_run import LiveRun
-from p2pfl_torrent.runlog.history.peer_history import PeerHistory
+from p2pfl_torrent.runlog.history.peer_history import PARTIAL_MODES, PeerHistory
 from p2pfl_torrent.runlog.history.round_history import RoundHistory
-from p2pfl_torrent.runlog.history.run_history import PARTIAL_MODES
 from p2pfl_torrent.runlog.view.terminal_tables import rounds_table
 from p2pfl_torrent.wording import describe_rounds, mean, number
 
@@ -129,7 +128,7 @@ def _round(round: int, peers: Sequence[PeerHistory]) -> dict[str, Any]:
         "completeness": mean(report.arrived for report in reports) or 0.0,
         "bytes_payload": sum(r.bytes_payload for r in reports),
         "bytes_duplicate": sum(r.bytes_duplicate for r in reports),
-        "hashes_equal": len(RoundHistory(round, by_label, {}).models) <= 1,
+        "hashes_equal": len(RoundHistory(round, by_label, {}, {}).models) <= 1,
         "peers": [
             {
                 "peer_id": peer.peer,

@@ -80,6 +80,7 @@ def _compare(arguments: Namespace, directories: Sequence[Path], sweeps: Mapping[
     console = create_console(view)
     results, *others = comparison_tables(comparison, targets)
     _print_table(results, console)
+    print_lines(results.caption, file=view)
     for table in others:
         console.print()
         _print_table(table._replace(heads=[table.title, *table.heads[1:]]), console)

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 AXES = {ROUND: "round", SECONDS: "time", BYTES: "bytes", ALL_BYTES: "bytes"}
 LABELS = {
-    SECONDS: "seconds since round 1 began",
+    SECONDS: "seconds since round 1 (median peer)",
     BYTES: "chunks received by all peers",
     ALL_BYTES: "received by all peers",
 }

@@ -57,7 +57,11 @@ def result_table(comparison: Comparison) -> Table:
         for each in comparison.variants
     ]
     title = "The final models: mean ± standard deviation"
-    return Table(title, ["variant", "runs", *map(printable, names)], rows)
+    caption = (
+        "A run's score is the mean of its peers, and its seconds end when the median peer has its "
+        "final model. Bytes are the sum of all peers."
+    )
+    return Table(title, ["variant", "runs", *map(printable, names)], rows, caption)
 
 
 def paired_table(comparison: Comparison) -> Table:
@@ -98,8 +102,8 @@ def target_table(comparison: Comparison, target: Target) -> Table:
         ]
         rows.append([printable(variant.label), f"{len(reached)} of {len(variant.runs)}", *cells])
     caption = (
-        "Until the end of the first round with that score: mean ± standard deviation of the runs "
-        "that reached it."
+        "Until the median peer has finished the first round with that score: mean ± standard "
+        "deviation of the runs that reached it."
     )
     heads = ["variant", "runs", "rounds", SECONDS, comparison.traffic]
     return Table(f"To {target}", heads, rows, caption)

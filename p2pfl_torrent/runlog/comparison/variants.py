@@ -2,7 +2,7 @@
 
 import math
 import posixpath
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from statistics import fmean, stdev
@@ -22,6 +22,7 @@ from p2pfl_torrent.runlog.history.round_costs import (
     SERVER_FILE,
     RoundCosts,
     ServerCosts,
+    final_seconds,
     round_costs,
 )
 from p2pfl_torrent.runlog.history.round_history import RoundHistory, direction, score
@@ -73,7 +74,8 @@ class RunCurve:
         peer_ids: by the peers' labels.
         varied: its values of the names that its sweep has varied.
         arrived: the mean ``RoundReport.arrived`` of all peers and rounds.
-        final: the scores after peers have taken the others' model at the end; else None.
+        final: the scores of the models with which the peers have ended, and the seconds until the
+            median peer had its model. None if they are those of the last round.
         method: says how its costs were computed, if they are those of a server.
         congestion: as in ``FleetFile``.
     """
@@ -97,7 +99,7 @@ class RunCurve:
 
     @property
     def result(self) -> Mapping[str, float]:
-        """The values of its last round, but with the scores of its final model."""
+        """The values of its last round, but with the scores and the time of its final model."""
         last = self.rounds[max(self.rounds)]
         measures = {name: last[name] for name in last if name in MEASURES}
         return last if self.final is None else {**measures, **self.final}
@@ -304,13 +306,15 @@ def _read_curve(directory: Path, name: str, source: str) -> RunCurve:
         # A site that trains alone may stop when it likes.
         if peer.reports and (fleet.training in (ALONE, POOLED) or peer.model_round >= max(rounds))
     }
+    final = _values(run, run.final_round(), keys)
+    if not server and (seconds := final_seconds(run)) is not None:
+        final[SECONDS] = seconds
     return RunCurve(
         name, fleet.seed, settings, rounds, is_complete, source, fleet.training, fleet.settings,
         sites, {peer.label: peer.peer for peer in peers if peer.peer},
         arrived=mean(share for each in run.rounds() for share in each.merges.arrived),
         origin=read_origin(directory), method=server.method if server else "",
-        congestion=fleet.congestion,
-        final=_values(run, run.final_round(), keys) if any(p.final for p in peers) else None,
+        congestion=fleet.congestion, final=final,
     )  # fmt: skip
 
 
@@ -333,7 +337,7 @@ def _values(
 
 def _site_result(peer: PeerHistory, keys: Mapping[str, tuple[str, str]]) -> SiteResult:
     last = peer.reports[max(peer.reports)]
-    scored = peer.final or peer.scored[last.round]
+    scored = peer.final.report if peer.final else peer.carried.get(last.round, last)
     values = {name: score(scored, *key) for name, key in keys.items() if key[1] != "shared"}
     scores = {name: value for name, value in values.items() if value is not None}
     return SiteResult(scores, last.num_samples, last.test_samples, last.test_checksum)
@@ -361,7 +365,7 @@ def _group(runs: Sequence[RunCurve]) -> list[Variant]:
         else run
         for run in runs
     ]
-    differences = _differences(runs)
+    differences = _differences({run.name: run.settings for run in runs})
     are_seeds = len({(run.seed, run.training) for run in runs}) == len(runs)
     groups: dict[tuple[str, ...], list[RunCurve]] = {}
     for run in runs:
@@ -380,7 +384,7 @@ def _label(members: Sequence[RunCurve], runs: Sequence[RunCurve]) -> str:
     if all(run.source == first.source for run in members):
         siblings = [run for run in runs if run.source == first.source]
         name, runs = first.source if len(siblings) < len(runs) else "", siblings
-    label = ", ".join(filter(None, [name, first.training, _differences(runs)[first.name]]))
+    label = ", ".join(filter(None, [name, first.training, _short_differences(runs)[first.name]]))
     if first.is_complete:
         return label or ALL_SEEDS
     return (
@@ -390,24 +394,35 @@ def _label(members: Sequence[RunCurve], runs: Sequence[RunCurve]) -> str:
     )
 
 
-def _differences(runs: Sequence[RunCurve]) -> dict[str, str]:
-    """Return the settings in which runs differ, as a text for each run's name."""
-    texts: dict[str, list[str]] = {run.name: [] for run in runs}
-    for key in sorted({key for run in runs for key in run.settings}):
-        values = {run.settings.get(key, "unset") for run in runs}
+def _short_differences(runs: Sequence[RunCurve]) -> dict[str, str]:
+    """Return ``_differences`` in the words of ``--vary``, if these tell the same runs apart."""
+    full = _differences({run.name: run.settings for run in runs})
+    typed = _differences({run.name: run.varied for run in runs}, is_sorted=False)
+    pairs = {(full[name], typed[name]) for name in full}
+    is_enough = len(pairs) == len(set(typed.values())) == len(set(full.values()))
+    return typed if is_enough and len({tuple(run.varied) for run in runs}) == 1 else full
+
+
+def _differences(
+    settings: Mapping[str, Mapping[str, str]], *, is_sorted: bool = True
+) -> dict[str, str]:
+    """Return the settings in which runs differ as a text. Both mappings are by the runs' names."""
+    texts: dict[str, list[str]] = {name: [] for name in settings}
+    keys = dict.fromkeys(key for each in settings.values() for key in each)
+    for key in sorted(keys) if is_sorted else keys:
+        values = {name: each.get(key, "unset") for name, each in settings.items()}
         # The counts of devices say enough about a device that only some fleets have.
-        if len(values) > 1 and not _is_of_absent_device(key, runs):
-            folders = [posixpath.dirname(value) for value in values if value.startswith("/")]
+        if len(set(values.values())) > 1 and not _is_of_absent_device(key, settings.values()):
+            folders = [posixpath.dirname(each) for each in values.values() if each.startswith("/")]
             common = f"{posixpath.commonpath(folders)}/" if folders else ""
-            for run in runs:
-                value = run.settings.get(key, "unset").removeprefix(common)
-                texts[run.name].append(f"{key}={value}")
+            for name, value in values.items():
+                texts[name].append(f"{key}={value.removeprefix(common)}")
     return {name: ", ".join(parts) for name, parts in texts.items()}
 
 
-def _is_of_absent_device(key: str, runs: Sequence[RunCurve]) -> bool:
+def _is_of_absent_device(key: str, settings: Iterable[Mapping[str, str]]) -> bool:
     """Return whether a key describes a device, and is the same in all runs with that device."""
     if not key.startswith("profiles."):
         return False
     count = f"devices.{key.split('.')[1]}"
-    return len({run.settings.get(key) for run in runs if count in run.settings}) == 1
+    return len({each.get(key) for each in settings if count in each}) == 1

@@ -169,7 +169,14 @@ class Findings:
         if len(peers) == 1:
             who = f"the link of {run.name_with_device(peers[0].peer)}"
         if cut := {number for link in blamed for number in link.cut_rounds}:
-            yield f"{who} missed the deadline in {_spelt(len(cut), 'round')}"
+            passed = sum(each.has_passed_deadline for each in self._rounds)
+            rounds_passed = f"the deadline passed in {_spelt(passed, 'round')}"
+            if passed == len(cut):
+                yield f"{who} missed the deadline in {_spelt(passed, 'round')}"
+            elif peers:  # the logs of the other rounds do not prove a cause
+                yield f"{rounds_passed}, and {who} missed it in at least {_spelt(len(cut))}"
+            else:
+                yield rounds_passed
         elif lost := lost_seconds(run, self._links):
             rounds = (list(peer.rounds.values()) for peer in run.peers.values() if peer.rounds)
             seconds = max(lost, *(each[-1].ended - each[0].training_started for each in rounds))

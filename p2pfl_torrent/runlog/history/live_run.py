@@ -2,6 +2,7 @@
 
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable
+from statistics import median_high, median_low
 from textwrap import shorten
 
 from p2pfl_torrent import wording
@@ -32,7 +33,6 @@ class LiveRun(RunHistory):
     Attributes:
         latest_lines: the oldest first.
         last_over: the last round that is over, and has its line.
-        score: the name and mean of the first score in the last such round that had one.
     """
 
     def __init__(
@@ -47,7 +47,6 @@ class LiveRun(RunHistory):
         super().__init__(name, topology, total_rounds, peers, is_fleet=is_fleet)
         self.latest_lines: deque[str] = deque(maxlen=MAX_LINES)
         self.last_over = 0
-        self.score: tuple[str, float] | None = None
         self._described: set[object] = set()
         self._joined: set[PeerHistory] = set()
         self._has_begun = False
@@ -60,12 +59,34 @@ class LiveRun(RunHistory):
         self._relay_of: dict[tuple[str, str], str] = {}  # of each peer's edge to each neighbour
 
     @property
-    def current_round(self) -> int:
-        """The lowest round of the running peers that is not over; else the highest of all."""
+    def running_peers(self) -> list[PeerHistory]:
+        """The peers that have begun a round, and have not ended."""
         peers = self.peers.values()
-        running = [peer.round for peer in peers if not peer.has_ended and peer.phase != "joining"]
-        highest = max((peer.round for peer in peers), default=0)
-        return min((round for round in running if round > self.last_over), default=highest)
+        return [p for p in peers if p.shown_round and not p.has_ended and p.phase != "joining"]
+
+    @property
+    def current_round(self) -> int:
+        """The median round of the running peers; if none runs, the highest of all."""
+        if running := self.running_peers:
+            finished = [peer for peer in self.peers.values() if peer.ending == "finished"]
+            return median_high(peer.shown_round for peer in (*running, *finished))
+        return max((peer.shown_round for peer in self.peers.values()), default=0)
+
+    def latest_scored(self, name: str) -> RoundHistory | None:
+        """Return the latest round with this score that is over, or that most peers have finished.
+
+        Returns None until a round is over. The last round has the models that peers took later.
+        """
+        if not self.last_over:
+            return None
+        reached = [peer.model_round for peer in self.peers.values() if not peer.is_unfinished]
+        newest = max(self.last_over, median_low(reached or [0]))
+        final = self.final_round()
+        for number in range(newest, 0, -1):
+            round = final if number == final.number else self.round(number)
+            if round.scores(name, "after"):
+                return round
+        return None
 
     def handle_fleet_event(self, event: FleetEvent) -> list[str]:
         """Process an event of the fleet; return the lines that describe it."""
@@ -227,9 +248,6 @@ class LiveRun(RunHistory):
             lines += self._repeated_warnings()
             if round.reports:
                 lines.append(f"round {round.number} is over: {', '.join(self._result_of(round))}")
-            for name in self.score_names[:1]:
-                if (value := round.mean(name, "after")) is not None:
-                    self.score = name, value
             held = self._held.pop(round.number + 1, [])
             lines += [] if self.round(round.number + 1).reports else held
         return lines if active else [*lines, *self._repeated_warnings()]

@@ -17,6 +17,9 @@ from p2pfl_torrent.runlog.history.transfers import PeerRound, Transfers
 from p2pfl_torrent.wording import mean
 
 MAX_WARNINGS = 100  # of one peer
+PARTIAL_MODES = ("independent", "neighbour", "fragment")
+"""The modes in which each peer has a model of its own."""
+
 LOST_PHASES = ("failed", "killed", "gone", "silent")
 """Phases of peers that ended unexpectedly. A silent one may yet write again."""
 
@@ -42,8 +45,10 @@ class PeerHistory:
             falls when a peer decides to fetch more, and a bar must not.
         is_downloading: whether it has begun to download the others' model in this round.
         reports, rounds: its last report of each round, and the course of that round.
-        scored: for each round in which it was a member, the report with its scores at that time.
-        final: its second report of the last round, if it took the others' model when it left.
+        held, carried: by round, as in ``RoundHistory``. A common model that it has downloaded
+            belongs to the round that has produced it, and not to the round that it has missed.
+        final: its last round with the model, the scores and the time of its second report, if it
+            took the others' model when it left.
         last_report, last_scored: the latest of all its reports, and of those that have scores.
         has_old_scores: whether it was started again since ``last_scored``.
         joining_rounds: the first round that it has finished after each start.
@@ -76,8 +81,9 @@ class PeerHistory:
     is_downloading: bool = False
     reports: dict[int, RoundReport] = field(default_factory=dict)
     rounds: dict[int, PeerRound] = field(default_factory=dict)
-    scored: dict[int, RoundReport] = field(default_factory=dict)
-    final: RoundReport | None = None
+    held: dict[int, PeerRound] = field(default_factory=dict)
+    carried: dict[int, RoundReport] = field(default_factory=dict)
+    final: PeerRound | None = None
     last_report: RoundReport | None = None
     last_scored: RoundReport | None = None
     has_old_scores: bool = False
@@ -106,6 +112,11 @@ class PeerHistory:
     def model_round(self) -> int:
         """The last round that it has finished or skipped; 0 if there is none."""
         return model_round(self.last_report) if self.last_report else 0
+
+    @property
+    def shown_round(self) -> int:
+        """The round that it is in or, if that is later, whose model it has."""
+        return max(self.round, self.model_round)
 
     @property
     def arrived(self) -> float | None:
@@ -290,14 +301,17 @@ class PeerHistory:
             and earlier.seconds == report.seconds
             and earlier.model_hash != report.model_hash
         ):
-            self.final = report
+            self.final = replace(self.rounds[number], report=report, ended=t)
             return
         self.final = None  # the run may have been given more rounds
         self.reports[number] = report
         self.rounds[number] = self.transfers.finish(report, account_of(report), self.joined, t)
-        skipped = range(number if report.closed_by == TAKEN else number + 1, report.next_round)
-        self.scored[number] = report
-        self.scored.update(dict.fromkeys(skipped, self.last_scored or report))
+        if self.joined.mode in PARTIAL_MODES:
+            self.held[number] = self.rounds[number]
+            skipped = range(number if report.closed_by == TAKEN else number + 1, report.next_round)
+            self.carried.update(dict.fromkeys(skipped, self.last_scored or report))
+        else:
+            self.held[model_round(report)] = self.rounds[number]
         if self.is_joining:
             self.is_joining = False
             self.joining_rounds.add(number)

@@ -35,31 +35,42 @@ class ServerCosts:
 
 
 def round_costs(run: RunHistory) -> dict[int, RoundCosts]:
-    """Return the costs until the end of each round. The last has the bytes for leaving too.
-
-    A round ends at the peers' median, so that a single wrong clock or late peer does not move it.
-    """
+    """Return the costs until the end of each round. The last has the bytes for leaving too."""
     peers = run.peers.values()
-    if not (numbers := [each.number for each in run.rounds()]):
+    if not (rounds := run.rounds()):
         return {}
-    began = median(p.rounds[numbers[0]].training_started for p in peers if numbers[0] in p.rounds)
-    if run.simulated_time:  # only the clock of a simulation can tell which peer was first
-        began = min(filter(None, (peer.first_training for peer in run.timed_peers)), default=began)
+    began = _began(run)
     until = {peer: bytes_by_round(peer) for peer in peers}
     last_rounds = {peer: max(peer.rounds, default=0) for peer in peers}
     has_all_bytes = any(each[None][1] for each in until.values())
     has_ended = all(peer.has_ended for peer in peers)
     received = dict.fromkeys(peers, (0, 0))
     costs = {}
-    for number in numbers:
+    for each in rounds:
+        number = each.number
         for peer in peers:
-            is_all = number > last_rounds[peer] or (number == numbers[-1] and has_ended)
+            is_all = number > last_rounds[peer] or (each is rounds[-1] and has_ended)
             received[peer] = until[peer].get(None if is_all else number, received[peer])
-        seconds = median(peer.rounds[number].ended for peer in peers if number in peer.rounds)
+        ended = each.ended or median(run.peers[name].rounds[number].ended for name in each.reports)
         chunks, other = map(sum, zip(*received.values(), strict=True))
         all_bytes = chunks + other if has_all_bytes else None
-        costs[number] = RoundCosts(round(seconds - began, 3), chunks, all_bytes)
+        costs[number] = RoundCosts(round(ended - began, 3), chunks, all_bytes)
     return costs
+
+
+def final_seconds(run: RunHistory) -> float | None:
+    """Return the seconds from the start of round 1 until the median peer had its final model."""
+    ended = run.final_round().ended
+    return None if ended is None else round(ended - _began(run), 3)
+
+
+def _began(run: RunHistory) -> float:
+    """Return when the first finished round began."""
+    first = run.rounds()[0]
+    began = median(run.peers[name].rounds[first.number].training_started for name in first.reports)
+    if not run.simulated_time:  # only the clock of a simulation can tell which peer was first
+        return began
+    return min(filter(None, (peer.first_training for peer in run.timed_peers)), default=began)
 
 
 def bytes_by_round(peer: PeerHistory) -> dict[int | None, tuple[int, int]]:
@@ -84,9 +95,9 @@ def bytes_by_round(peer: PeerHistory) -> dict[int | None, tuple[int, int]]:
 
 
 def phase_seconds(run: RunHistory) -> dict[int, list[float]]:
-    """Return the peers' mean ``PeerRound.phase_seconds`` of each round."""
+    """Return the mean ``PeerRound.phase_seconds`` of each round's punctual peers."""
     found = {}
     for each in run.rounds():
-        phases = (run.peers[label].rounds[each.number].phase_seconds for label in each.reports)
+        phases = (run.peers[label].rounds[each.number].phase_seconds for label in each.punctual)
         found[each.number] = list(map(fmean, zip(*phases, strict=True)))
     return found

@@ -4,10 +4,12 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from functools import cached_property
+from statistics import median
 from typing import NamedTuple
 
 from p2pfl_torrent.core.round_account import MISSED, RoundAccount, combine
-from p2pfl_torrent.core.round_report import RoundReport, account_of
+from p2pfl_torrent.core.round_report import TAKEN, RoundReport, account_of, model_round
+from p2pfl_torrent.runlog.history.transfers import PeerRound
 from p2pfl_torrent.wording import mean
 
 LOW = re.compile(r"\w*(loss|error)|err|r?mse|mae|mape|nll|perplexity|ppl|[wc]er|brier|ece|hd95")
@@ -71,20 +73,55 @@ class Merges(NamedTuple):
 class RoundHistory:
     """The reports of a round so far. It computes each figure once, so a new report needs a new one.
 
+    Args:
+        held: the records in which peers got this round's model. The round's scores after the merge
+            and its end both come from them, so that they describe the same models.
+        carried: without a common model, the latest scored reports of the peers that skip the round.
+            They still hold those models, which a mean must not hide.
+
     Attributes:
         reports: of the peers that have finished it, by label.
-        scored: the reports whose scores count. A slow peer stays a member in the rounds that it
-            misses, and counts with its latest scores if any peer has scored this round.
+        scored: the reports whose scores after the merge count, by label.
     """
 
     def __init__(
-        self, number: int, reports: Mapping[str, RoundReport], scored: Mapping[str, RoundReport]
+        self,
+        number: int,
+        reports: Mapping[str, RoundReport],
+        held: Mapping[str, PeerRound],
+        carried: Mapping[str, RoundReport],
     ) -> None:
         self.number = number
         self.reports = reports
-        current = {label: each for label, each in scored.items() if each.round == number}
-        self.scored = scored if any(map(has_scores, current.values())) else current
+        self._held = held
+        self.scored = {label: done.report for label, done in held.items()}
+        current = (self.scored[label] for label in held.keys() - carried.keys())
+        self._carried = carried if any(map(has_scores, current)) else {}
+        self.scored.update(self._carried)
         self._means: dict[tuple[str, str], float | None] = {}
+
+    @property
+    def ended(self) -> float | None:
+        """When the median peer got this round's model; None if all have skipped it.
+
+        A single wrong clock or late peer does not move the median.
+        """
+        return median(done.ended for done in self._held.values()) if self._held else None
+
+    @property
+    def has_passed_deadline(self) -> bool:
+        """Whether any peer has closed it at the deadline."""
+        return any(report.closed_by == "deadline" for report in self.reports.values())
+
+    @property
+    def punctual(self) -> Mapping[str, RoundReport]:
+        """The reports of the peers that have neither missed it nor skipped on; else all."""
+        found = {
+            label: report
+            for label, report in self.reports.items()
+            if report.closed_by != TAKEN and model_round(report) == report.round
+        }
+        return found or self.reports
 
     @cached_property
     def models(self) -> Counter[str]:
@@ -131,20 +168,26 @@ class RoundHistory:
         return all(report.solo for report in self.reports.values())
 
     def scores(self, name: str, when: str) -> dict[str, float]:
-        """Return each peer's ``score``, by label. Metrics count only in their own round."""
-        reports = self.scored if when in ("before", "after") else self.reports
+        """Return each peer's ``score``, by label; none if only peers that skip it have one."""
+        reports = self._reports_for(when)
         values = {label: score(report, name, when) for label, report in reports.items()}
-        is_measured = any(
-            values[label] is not None for label in reports if reports[label].round == self.number
-        )
-        return {label: v for label, v in values.items() if v is not None and is_measured}
+        known = {label: value for label, value in values.items() if value is not None}
+        is_measured = any(reports[label] is not self._carried.get(label) for label in known)
+        return known if is_measured else {}
 
     def mean(self, name: str, when: str) -> float | None:
         """Return the ``mean_score`` of the peers' ``scores``."""
         if (name, when) not in self._means:
-            reports = {**self.reports, **self.scored}
+            reports = self._reports_for(when)
             self._means[name, when] = mean_score(
                 (value, reports[label].test_samples)
                 for label, value in self.scores(name, when).items()
             )
         return self._means[name, when]
+
+    def _reports_for(self, when: str) -> Mapping[str, RoundReport]:
+        if when == "after":
+            return self.scored
+        if when == "before":
+            return {**self.punctual, **self._carried}
+        return {label: each for label, each in self.reports.items() if each.round == self.number}

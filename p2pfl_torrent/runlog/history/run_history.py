@@ -10,13 +10,11 @@ from p2pfl_torrent.core.peer_statistics import PeerStatistics, SiteRow, SiteTabl
 from p2pfl_torrent.core.round_account import Outcome, RoundAccount
 from p2pfl_torrent.core.round_report import RoundReport, account_of
 from p2pfl_torrent.runlog.history.fleet import ENDED_EVENT, Fault, FleetEvent, FleetPeer
-from p2pfl_torrent.runlog.history.peer_history import PeerHistory
+from p2pfl_torrent.runlog.history.peer_history import PARTIAL_MODES, PeerHistory
 from p2pfl_torrent.runlog.history.round_history import RoundHistory
 
 TRANSFERS = (events.ChunkReceived, events.ManifestSeen)
 SILENCE = 60.0  # seconds; a running peer writes its statistics at least every five
-PARTIAL_MODES = ("independent", "neighbour", "fragment")
-"""The modes in which each peer has a model of its own."""
 
 
 class RunHistory:
@@ -336,8 +334,9 @@ class RunHistory:
         if number not in self._rounds:
             peers = self.peers.values()
             reports = {peer.label: peer.reports[number] for peer in peers if number in peer.reports}
-            scored = {peer.label: peer.scored[number] for peer in peers if number in peer.scored}
-            self._rounds[number] = RoundHistory(number, reports, scored)
+            held = {peer.label: peer.held[number] for peer in peers if number in peer.held}
+            carried = {peer.label: peer.carried[number] for peer in peers if number in peer.carried}
+            self._rounds[number] = RoundHistory(number, reports, held, carried)
         return self._rounds[number]
 
     def rounds(self) -> list[RoundHistory]:
@@ -348,17 +347,22 @@ class RunHistory:
     def final_round(self) -> RoundHistory:
         """Return the latest round of which any peer has the model, as the peers have left it.
 
-        Unlike ``round``, it has the models and scores of peers that took the others' at the end.
+        Unlike ``round``, it has the models, scores and times of peers that took the others' model
+        at the end.
         """
         last = max((peer.model_round for peer in self.peers.values()), default=0)
         holders = [peer for peer in self.peers.values() if peer.model_round == last]
         reports = {peer.label: peer.last_report for peer in holders if peer.last_report}
+        peers = self.peers.values()
+        held = {peer.label: peer.held[last] for peer in peers if last in peer.held}
         taken = {peer.label: peer.final for peer in holders if peer.final}
-        return RoundHistory(last, reports, {**self.round(last).scored, **taken})
+        carried = {p.label: p.carried[last] for p in holders if last in p.carried and not p.final}
+        return RoundHistory(last, reports, held | taken, carried)
 
     def means(self, name: str, when: str) -> dict[int, float]:
         """Return ``RoundHistory.mean`` by round, where it is known."""
-        means = {each.number: each.mean(name, when) for each in self.rounds()}
+        numbers = {number for peer in self.peers.values() for number in (*peer.reports, *peer.held)}
+        means = {number: self.round(number).mean(name, when) for number in sorted(numbers)}
         return {number: value for number, value in means.items() if value is not None}
 
     def main_score(self) -> tuple[str, str]:

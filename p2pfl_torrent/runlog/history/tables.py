@@ -3,6 +3,7 @@
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from statistics import median
 from typing import NamedTuple
 
 from p2pfl_torrent import wording
@@ -15,6 +16,8 @@ from p2pfl_torrent.runlog.history.run_history import RunHistory
 MAX_SCORES = 8  # columns in the table of sites
 MAX_MEMBERS = 12  # most members with a row of their own, if some lack an update
 MAX_HASHES = 2  # that fit into a cell
+NOTABLE_DELAY = 1.0  # seconds
+TO_MERGE = "To merge: the median peer's time from the end of training to the next model."
 
 CAUSES = {
     "silent": "stopped answering", "stopped": "was stopped", "failed": "ended with an error",
@@ -105,8 +108,9 @@ def site_cells(
 def round_cells(run: RunHistory, round: RoundHistory) -> dict[str, str]:
     """Return a round's cells by their heads. Its first score has the head "score".
 
-    "to merge" is the longest time from the end of a peer's training to its merged model. "used"
-    and "unused" are bytes of chunks, at all peers that finished the round.
+    "to merge" is the peers' median time from the end of their training to their next model, and
+    "slowest" is the longest, with its peer. "used" and "unused" are bytes of chunks, at all peers
+    that finished the round.
     """
     reports = round.reports.values()
     account = run.account(round.number)
@@ -119,9 +123,11 @@ def round_cells(run: RunHistory, round: RoundHistory) -> dict[str, str]:
     name, when = run.main_score()
     before = round.mean(name, when)
     after = None if round.is_solo else round.mean(name, "after")
+    slowest = max(round.reports, key=lambda label: round.reports[label].seconds)
     return {
         "round": str(round.number),
-        "to merge": f"{max(report.seconds for report in reports):.1f} s",
+        "to merge": f"{median(report.seconds for report in reports):.1f} s",
+        "slowest": f"{round.reports[slowest].seconds:.1f} s ({wording.printable(slowest)})",
         "counted": counted,
         "complete": wording.percent(wording.mean(round.merges.arrived)),
         "average": average,
@@ -129,7 +135,21 @@ def round_cells(run: RunHistory, round: RoundHistory) -> dict[str, str]:
         "unused": wording.size(sum(report.bytes_duplicate for report in reports)),
         "score": wording.number(before) if after is None else wording.change(before, after),
         "model": _describe_models(round.models),
+        "closed by": _describe_counts(Counter(sorted(report.closed_by for report in reports))),
     }
+
+
+def has_slow_peer(round: RoundHistory) -> bool:
+    """Return whether a peer has needed notably longer to merge than the median peer."""
+    seconds = [report.seconds for report in round.reports.values()]
+    return max(seconds) - median(seconds) >= NOTABLE_DELAY
+
+
+def _describe_counts(peers: Counter[str]) -> str:
+    """Return the word that all peers have; if they differ, each with its number of peers."""
+    if len(peers) == 1:
+        return next(iter(peers))
+    return ", ".join(f"{word} x{count}" for word, count in peers.items())
 
 
 def final_cells(run: RunHistory) -> list[dict[str, str]]:

@@ -90,7 +90,7 @@ def plot_score(run: RunHistory, file: str, name: str) -> Plot | None:
             if means:
                 _draw_means(axes, means, colour, mark, label)
         axes.set_ylabel(name)
-        set_round_axis(axes, [each.number for each in run.rounds()])
+        set_round_axis(axes, sorted({*after, *(each.number for each in run.rounds())}))
         add_legend(axes)
 
     scored = (report for number in after or before for report in run.round(number).scored.values())

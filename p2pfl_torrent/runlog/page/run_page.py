@@ -11,7 +11,7 @@ from p2pfl_torrent.core.peer_statistics import BytesByPurpose
 from p2pfl_torrent.runlog.history import tables
 from p2pfl_torrent.runlog.history.findings import Findings
 from p2pfl_torrent.runlog.history.peer_history import PeerHistory
-from p2pfl_torrent.runlog.history.round_costs import RoundCosts, round_costs
+from p2pfl_torrent.runlog.history.round_costs import RoundCosts, final_seconds, round_costs
 from p2pfl_torrent.runlog.history.round_history import score
 from p2pfl_torrent.runlog.history.run_history import RunHistory
 from p2pfl_torrent.runlog.history.tables import Table
@@ -124,27 +124,35 @@ def _rounds(run: RunHistory) -> Table:
         | {
             "seconds": f"{end.seconds - start.seconds:.1f}",
             "received": wording.size(end.chunk_bytes - start.chunk_bytes),
-            "closed by": ", ".join(sorted({each.closed_by for each in round.reports.values()})),
         }
         for round, (start, end) in zip(rounds[-MAX_ROWS:], costs[-MAX_ROWS:], strict=True)
     ]
-    keys = (
-        "round", "counted", "seconds", "to merge", "complete", "average", "received", "used",
-        "unused", "score", "model", "closed by",
-    )  # fmt: skip
+    for final in tables.final_cells(run):
+        seconds = (final_seconds(run) or 0.0) - costs[-1][1].seconds
+        rows.append(final | {"seconds": f"{max(0.0, seconds):.1f}"})
+    keys = [
+        "round", "counted", "seconds", "to merge", "slowest", "complete", "average", "received",
+        "used", "unused", "score", "model", "closed by",
+    ]  # fmt: skip
+    if not any(map(tables.has_slow_peer, rounds)):
+        keys.remove("slowest")
     caption = (
-        "A round ends at the median of its peers. Complete: the share of the others' updates that "
+        f"A round ends when the median peer has its model. {tables.TO_MERGE} "
+        "Complete: the mean share of the others' updates that "
         "a peer has merged. Received: all chunks that reached any peer, also a late one. "
         "Used and unused: those that the peers which finished the round have merged, and those "
         "that they got twice or no longer needed. A score is the mean before and after the merge. "
         "Model: the average that the peers took. Closed by complete: all awaited updates arrived."
     )
     if any(each.next_round > each.round + 1 for round in rounds for each in round.reports.values()):
-        caption += " A peer that has skipped rounds counts in them with its scores after that."
+        counts = "only in the round whose model it took"
+        if not run.has_common_model:
+            counts = "in them with its latest scores"
+        caption += f" A peer that has skipped rounds counts {counts}."
     if len(rounds) > MAX_ROWS:
         caption += f" These are the last {MAX_ROWS} of {len(rounds)} rounds."
     heads = [run.main_score()[0] if key == "score" else key for key in keys]
-    cells = [[row.get(key, "") for key in keys] for row in (*rows, *tables.final_cells(run))]
+    cells = [[row.get(key, "") for key in keys] for row in rows]
     return Table(f"Rounds{run.where_logged}", heads, cells, caption)
 
 

@@ -105,7 +105,9 @@ def _time_of_day(when: float, now: float) -> str:
 def _round(run: LiveRun) -> str:
     if run.current_round == 0 or run.total_rounds == 0:
         return wording.counted(run.total_rounds, "round") if run.total_rounds else ""
-    return f"round {min(run.current_round, run.total_rounds)} of {run.total_rounds}"
+    current = min(run.current_round, run.total_rounds)
+    behind = sum(peer.shown_round < current for peer in run.running_peers)
+    return f"round {current} of {run.total_rounds}{f' ({behind} behind)' if behind else ''}"
 
 
 def _last_round(run: LiveRun) -> str:
@@ -129,17 +131,25 @@ def _summary(run: LiveRun) -> list[str]:
     ]
     members = max((len(snapshot.members) for snapshot in snapshots), default=0)
     dead = {peer for snapshot in snapshots for peer in snapshot.dead}
-    score = None if run.lacks_logs else run.score
     parts = [
         run.topology,
         run.mode and f"mode {'auto' if run.choice else run.mode}",
         wording.counted(members, "member") if members else "",
         f"{len(dead)} dead" if dead else "",
-        f"{score[0]} {wording.number(score[1])}" if score else "",
+        "" if run.lacks_logs else _score(run),
         # A narrow line loses its first parts.
         " with ".join(name for key, name in PROTECTIONS.items() if run.setting(key)),
     ]
     return [part for part in parts if part]
+
+
+def _score(run: LiveRun) -> str:
+    """Return the first score of the latest models, which is a mean if the peers' scores differ."""
+    for name in run.score_names[:1]:
+        if round := run.latest_scored(name):
+            is_mean = len(set(map(wording.number, round.scores(name, "after").values()))) > 1
+            return f"{'mean ' if is_mean else ''}{name} {wording.number(round.mean(name, 'after'))}"
+    return ""
 
 
 def describe_endings(run: LiveRun) -> list[str]:

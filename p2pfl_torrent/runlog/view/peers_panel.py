@@ -134,11 +134,12 @@ def _cells(run: LiveRun, row: Row, columns: Mapping[str, int], glyphs: GlyphSet)
     depth = mean(o.depth for r in reports for o in r.owners if o.owner == r.peer and o.merged)
     gpu = mean(peer.seat.gpu for peer in peers)
     share = mean(map(_progress, peers))
+    rounds = [peer.shown_round for peer in peers]
     texts = {
         "device": device,
         "peer": name,
         "gpu": "-" if gpu is None else f"{gpu / 10:.0f}%",
-        "rnd": "-".join(str(n) for n in sorted({f(p.round for p in peers) for f in (min, max)})),
+        "rnd": "-".join(map(str, sorted({min(rounds), max(rounds)}))),
         "": "" if share is None else f"{share:.0%}",
         "down": rate(sum(each.rate_down for each in neighbours)),
         "up": rate(sum(each.rate_up for each in neighbours)),

@@ -9,7 +9,7 @@ from rich.table import Table
 from rich.text import Text
 
 from p2pfl_torrent.runlog.history.run_history import RunHistory
-from p2pfl_torrent.runlog.history.tables import final_cells, round_cells
+from p2pfl_torrent.runlog.history.tables import TO_MERGE, final_cells, has_slow_peer, round_cells
 from p2pfl_torrent.runlog.view.drawing import BUSY
 from p2pfl_torrent.wording import printable
 
@@ -26,7 +26,7 @@ class FittedTable(Table):
     def __init__(self, optional: Sequence[str], title: str | None = None) -> None:
         super().__init__(
             title=title, title_justify="left", box=None, padding=(0, 2, 0, 0), pad_edge=False,
-            header_style="dim",
+            header_style="dim", caption_justify="left", caption_style="dim",
         )  # fmt: skip
         self._optional = optional
 
@@ -43,18 +43,23 @@ class FittedTable(Table):
 def rounds_table(run: RunHistory) -> Table:
     """Create a table with one row per round. A narrow terminal gets fewer columns.
 
-    "counted" appears only if a member's update was missing, and "average" only if one was lossy.
+    "counted" appears only if a member's update was missing, "average" only if one was lossy, and
+    "slowest" only if a peer was notably slower than the median.
     """
     rounds = run.rounds()
     name, when = run.main_score()
     is_needed = {
         "counted": any(run.describe_lacking(run.account(each.number)) for each in rounds),
         "average": any(each.merges.kind == "lossy" for each in rounds),
+        "slowest": any(map(has_slow_peer, rounds)),
         "score": bool(run.score_names or run.means(name, when)),
     }
-    keys = ["round", "to merge", "counted", "complete", "average", "used", "unused", "score"]
+    keys = [
+        "round", "to merge", "counted", "slowest", "complete", "average", "used", "unused", "score",
+    ]  # fmt: skip
     keys = [key for key in keys if is_needed.get(key, True)]
-    table = FittedTable(["unused", "used", "complete", "counted"])
+    table = FittedTable(["unused", "used", "complete", "slowest", "counted"])
+    table.caption = TO_MERGE if is_needed["slowest"] else None
     for key in keys:
         head = Text(printable(name)) if key == "score" else key
         table.add_column(head, justify="left" if key == "score" else "right", no_wrap=True)
@@ -63,7 +68,7 @@ def rounds_table(run: RunHistory) -> Table:
         model = row["model"]
         style = "green" if " equal " in model else BUSY if " " in model else ""
         table.add_row(
-            *(row.get(key, "").replace(" of ", "/", key == "counted") for key in keys),
+            *(Text(row.get(key, "").replace(" of ", "/", key == "counted")) for key in keys),
             Text(model, style),
         )
     return table

@@ -220,7 +220,8 @@ def test_a_second_report_of_the_last_round_is_that_of_the_final_model(tmp_path: 
     with RunLogWriter(tmp_path / "peer-1") as log:
         log.write(RoundFinished(report), before.ended + 60)
     after = load_run(tmp_path).peers["peer-1"]
-    assert (after.rounds[1], after.final, after.last_report) == (before, report, report)
+    assert (after.rounds[1], after.final.report, after.last_report) == (before, report, report)
+    assert after.final.ended == pytest.approx(before.ended + 60)
 
 
 def test_the_headline_names_the_worst_of_many_rounds(tmp_path: Path) -> None:

@@ -57,7 +57,11 @@ def test_a_peer_that_skips_rounds_counts_in_the_mean_but_one_that_is_gone_does_n
     assert "-> 0.700" in drawn(rounds_table(load_run(directory)), 120)[2]
 
 
-def test_a_slow_peer_counts_with_its_latest_score_if_its_late_round_has_none():
+@pytest.mark.parametrize(
+    ("mode", "means"),
+    [("neighbour", {1: 0.5, 2: 0.5, 3: 0.5}), ("swarm", {1: 0.5, 2: 0.9, 3: 0.9})],
+)
+def test_a_slow_peer_counts_with_its_latest_score_only_if_it_has_a_model_of_its_own(mode, means):
     unscored = dict.fromkeys(("accuracy_before", "accuracy_after", "loss_before", "loss_after"))
     fast = [report(round, accuracy_after=0.9) for round in (1, 2, 3)]
     late = report(2, closed_by=TAKEN, next_round=5, **unscored)
@@ -66,5 +70,6 @@ def test_a_slow_peer_counts_with_its_latest_score_if_its_late_round_has_none():
         [fast[1], late],
         [fast[2]],
         [report(4, **unscored)],
+        mode=mode,
     )
-    assert run.means("accuracy", "after") == {1: 0.5, 2: 0.5, 3: 0.5}
+    assert run.means("accuracy", "after") == means

@@ -38,7 +38,7 @@ def test_sixteen_equal_rows_become_a_sentence(tmp_path):
 
 def test_terminal_and_page_have_the_same_bytes_under_the_same_names(tmp_path):
     run = load_run(write_run(tmp_path, Written(rounds=1)))
-    cells = {column.header: next(iter(column.cells)) for column in rounds_table(run).columns[:5]}
+    cells = {str(column.header): next(iter(column.cells)) for column in rounds_table(run).columns}
     page = html_page(run, [])
     assert "used</th><th scope=col>unused" in page
     assert f"<td>{cells['used']}</td><td>{cells['unused']}</td>" in page

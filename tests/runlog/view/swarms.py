@@ -73,11 +73,11 @@ def drawn(renderable: RenderableType, width: int) -> list[str]:
     return [line.rstrip() for line in console.export_text().splitlines()]
 
 
-def run_of(*rounds: list[RoundReport]) -> LiveRun:
+def run_of(*rounds: list[RoundReport], mode: str = "") -> LiveRun:
     """A swarm whose peers have finished these rounds, each given as its reports in their order."""
     swarm = LiveRun("s", "", 8, [f"peer-{n + 1}" for n in range(max(map(len, rounds)))])
     for label, peer_id in zip(swarm.peers, IDS, strict=False):
-        swarm.handle_event(label, Joined("f" * 64, peer_id, 0, len(swarm.peers)))
+        swarm.handle_event(label, Joined("f" * 64, peer_id, 0, len(swarm.peers), mode))
     for reports in rounds:
         for label, each in zip(swarm.peers, reports, strict=False):
             swarm.handle_event(label, RoundFinished(each))
