@@ -1,11 +1,13 @@
 #!/usr/bin/env bash
 # Creates a base image for testnet/Dockerfile without an image registry, from packages of this
-# machine's Debian release. Needs root, debootstrap and a running Docker engine.
+# machine's Debian release and conda-forge's build of the Python in .python-version. Needs root,
+# debootstrap, micromamba and a running Docker engine.
 #
 #   scripts/base_image.sh p2pfl-torrent-base
 set -euo pipefail
 
 name=${1:?"name of the image"}
+python=$(<"$(dirname "$0")/../.python-version")
 suite=$(. /etc/os-release && echo "$VERSION_CODENAME")
 
 # Find the mirror that apt uses, in either format of its configuration.
@@ -19,16 +21,20 @@ mirror=$(
 
 root=$(mktemp -d)
 trap 'rm -rf "$root"' EXIT
-debootstrap --variant=minbase --include=ca-certificates,python3,python3-venv \
+debootstrap --variant=minbase --include=ca-certificates \
     "$suite" "$root" ${mirror:+"$mirror"} >"$root.log" || { tail -n 20 "$root.log" >&2; exit 1; }
 rm -f "$root.log"
 
+micromamba create --yes --quiet --override-channels --channel conda-forge \
+    --prefix "$root/opt/python" --relocate-prefix /opt/python "python=$python" >/dev/null
+ln -s /opt/python/bin/python3 "$root/usr/local/bin/python3"
+
 # Remove caches and manuals, and this machine's settings, which debootstrap copies.
 rm -rf "$root"/var/cache/apt/* "$root"/var/lib/apt/lists/* "$root"/var/log/* \
-    "$root"/usr/share/{doc,info,locale,man}/*
+    "$root"/usr/share/{doc,info,locale,man}/* "$root"/opt/python/conda-meta
 for file in etc/apt/sources.list etc/resolv.conf etc/hostname; do
     : >"$root/$file"
 done
 
 tar -C "$root" --numeric-owner -c . | docker import - "$name" >/dev/null
-echo "Created the image $name from Debian $suite."
+echo "Created the image $name from Debian $suite, with Python $python."

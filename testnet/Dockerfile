@@ -5,7 +5,7 @@
 #
 # Uses no features of buildx, which not every client has. Downloads only from package indexes and
 # Debian's archive; with wheels in the wheelhouse, it needs neither.
-ARG BASE_IMAGE=python:3.11-slim
+ARG BASE_IMAGE=python:3.14-slim
 
 FROM ${BASE_IMAGE} AS build
 # This index has torch for CPUs. PyPI's torch for Linux contains CUDA, which is gigabytes.
@@ -13,19 +13,17 @@ FROM ${BASE_IMAGE} AS build
 ARG TORCH_INDEX=https://download.pytorch.org/whl/cpu
 COPY wheelhouse/ /tmp/wheelhouse/
 COPY requirements.txt constraints.txt /tmp/
-# fastecdsa has no wheel for Linux and needs a compiler.
-RUN ls /tmp/wheelhouse/*.whl >/dev/null 2>&1 || { apt-get update \
-    && apt-get install -y --no-install-recommends gcc libc6-dev libgmp-dev; }
+# pip cannot install the requirements of libp2p, so requirements.txt has those that peers need.
 # Compile all modules now, on all cores: otherwise a peer takes three times as long to start.
 RUN python3 -m venv /opt/venv; \
     install="/opt/venv/bin/python -m pip install --no-cache-dir --no-compile"; \
     install="$install --disable-pip-version-check --constraint /tmp/constraints.txt"; \
     if ls /tmp/wheelhouse/*.whl >/dev/null 2>&1; then \
-        $install --no-index --find-links /tmp/wheelhouse --requirement /tmp/requirements.txt; \
+        install="$install --no-index --find-links /tmp/wheelhouse"; \
     else \
-        $install --no-deps --index-url "$TORCH_INDEX" torch \
-        && $install --requirement /tmp/requirements.txt; \
-    fi && { /opt/venv/bin/python -m compileall -q -j 0 /opt/venv/lib >/dev/null || true; }
+        $install --no-deps --index-url "$TORCH_INDEX" torch; \
+    fi && $install --requirement /tmp/requirements.txt && $install --no-deps libp2p \
+    && { /opt/venv/bin/python -m compileall -q -j 0 /opt/venv/lib >/dev/null || true; }
 
 FROM ${BASE_IMAGE}
 # On a GPU, torch builds Triton's driver while it runs, with a C compiler and Python's headers.

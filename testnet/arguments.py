@@ -298,7 +298,7 @@ def _image(commands: Any) -> None:
     add = command.add_argument
     add("action", choices=("build", "context"), metavar="ACTION",
             help="build; or context: print a tar file for `docker build -`")  # fmt: skip
-    add("--base", default="", metavar="IMAGE", help="has Python 3.10 to 3.13 (python:3.11-slim)")
+    add("--base", default="", metavar="IMAGE", help="has Python 3.14 or 3.15 (python:3.14-slim)")
     add(
         "--wheelhouse", type=Path, metavar="DIR", help="install from the wheels in this folder only"
     )

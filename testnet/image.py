@@ -32,6 +32,8 @@ NAME = "p2pfl-torrent"
 SOURCES_LABEL = "org.p2pfl.testnet.sources"
 DISTRIBUTION = "p2pfl-torrent"
 EXTRAS = ("demo",)  # scikit-learn, for the digits
+OVERRIDES = {"fastecdsa": "fastecdsa>=4", "coincurve": "", "lru-dict": "", "miniupnpc": ""}
+"""What replaces these requirements of libp2p, as in scripts/overrides.txt."""
 CUDA_INDEX = "https://pypi.org/simple"  # its torch for Linux has CUDA
 CUDA_ARGUMENTS = {"TORCH_INDEX": CUDA_INDEX, "CUDA": "yes"}  # of the Dockerfiles
 WARNING = "Warning: this image"  # begins a line of the Dockerfile's that must stay visible
@@ -46,7 +48,7 @@ class Recipe:
     """What an image is made of.
 
     Attributes:
-        base: image with Python 3.10 to 3.13; "" for the Dockerfile's default.
+        base: image with Python 3.14 or 3.15; "" for the Dockerfile's default.
         wheelhouse: folder of wheels to install from, instead of a package index.
         cuda: install torch with CUDA, and the C compiler that it needs.
         packages: what to add to the base, which must then be an image of this package.
@@ -218,15 +220,24 @@ def _package_texts(packages: Sequence[str]) -> Mapping[str, bytes]:
 
 
 def _requirements() -> bytes:
-    lines = []
-    for requirement in metadata.requires(DISTRIBUTION) or ():
+    """Return what the image needs beside libp2p, which pip installs without its requirements."""
+    listed = [*_requirements_of(DISTRIBUTION, EXTRAS), *_requirements_of("libp2p")]
+    lines = [OVERRIDES.get(_name(line), line) for line in listed if _name(line) != "libp2p"]
+    return "".join(f"{line}\n" for line in lines if line).encode()
+
+
+def _requirements_of(distribution: str, extras: Sequence[str] = ()) -> Iterator[str]:
+    for requirement in metadata.requires(distribution) or ():
         wanted, _, marker = requirement.partition(";")
-        extra = re.search(r"extra\s*==\s*['\"](\w+)['\"]", marker)
+        extra = re.search(r"extra\s*==\s*['\"]([\w-]+)['\"]", marker)
         if extra is None:
-            lines.append(requirement)  # keep markers, since the image may have another Python
-        elif extra[1] in EXTRAS:
-            lines.append(wanted.strip())
-    return "".join(f"{line}\n" for line in lines).encode()
+            yield requirement  # keep markers, since the image may have another Python
+        elif extra[1] in extras:
+            yield wanted.strip()
+
+
+def _name(requirement: str) -> str:
+    return re.split(r"[^\w.-]", requirement)[0]
 
 
 def _constraints() -> bytes:
@@ -235,7 +246,7 @@ def _constraints() -> bytes:
     if (file.parent / "pyproject.toml").exists() and file.exists():
         return file.read_bytes()
     lines = []
-    for name in re.findall(r"^[\w.-]+", _requirements().decode(), re.MULTILINE):
+    for name in sorted({"libp2p", *map(_name, _requirements().decode().splitlines())}):
         try:
             lines.append(f"{name}=={metadata.version(name).partition('+')[0]}\n")
         except metadata.PackageNotFoundError:  # only other versions of Python need it
