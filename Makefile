@@ -74,7 +74,7 @@ test-slow: setup
 test-alone: setup
 	$(PYTEST) -m "$(ALONE)" $(ARGS) $(OR_NONE)
 
-test-environments: setup  ## chosen tests with the oldest versions, Python 3.15, Wine, ARM, netem and the recipes (ARGS=oldest for one)
+test-environments: setup  ## chosen tests with Python 3.15, Wine, ARM, netem and the recipes (ARGS=python315 for one)
 	$(BIN)/python -m tests.environments $(ARGS)
 
 check: setup  ## lint, format, imports and types

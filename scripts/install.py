@@ -1,35 +1,19 @@
 """Installs packages into this Python's environment, at the versions in constraints.txt.
 
-Takes the arguments of ``pip install``, but uses uv, which is several times faster. libp2p pins
-fastecdsa, which must be built, and needs packages that have no wheels for Python 3.14 or 3.15.
-Where that would fail, uv overrides these requirements (overrides.txt).
+Takes the arguments of ``pip install``, but uses uv. libp2p requires packages that have no wheels
+for Python 3.14 or 3.15, and only uv can override such requirements (overrides.txt).
 """
 
 import ast
 import os
-import shutil
 import subprocess
 import sys
-import sysconfig
-import tempfile
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 CONSTRAINTS = ("-c", str(ROOT / "constraints.txt"))
+OVERRIDES = ("--override", str(ROOT / "scripts" / "overrides.txt"))
 PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check")
-PROBE = "#include <Python.h>\n#include <gmp.h>\nint main(void) { mpz_t n; mpz_init(n); }\n"
-
-
-def can_build_fastecdsa() -> bool:
-    """Whether there are a C compiler, libgmp and Python's headers."""
-    compiler = os.environ.get("CC") or sysconfig.get_config_var("CC") or "cc"
-    if shutil.which(compiler.split()[0]) is None:
-        return False
-    with tempfile.TemporaryDirectory() as folder:
-        Path(folder, "probe.c").write_text(PROBE, encoding="ascii")
-        headers = sysconfig.get_paths()["include"]
-        command = [*compiler.split(), "-I", headers, "probe.c", "-lgmp"]
-        return subprocess.run(command, cwd=folder, capture_output=True).returncode == 0
 
 
 def pip_settings() -> dict[str, str]:
@@ -66,17 +50,6 @@ def uv_variables(settings: dict[str, str]) -> dict[str, str]:
 
 
 def install(arguments: list[str]) -> int:
-    """Install with uv, or with pip if uv fails. Returns the exit code."""
-    if sys.version_info >= (3, 14) or not can_build_fastecdsa():
-        overrides = ["--override", str(ROOT / "scripts" / "overrides.txt")]
-        return install_with_uv([*overrides, "--only-binary=fastecdsa", *arguments])
-    if install_with_uv(arguments) == 0:
-        return 0
-    print("uv has failed. Trying pip, which takes some minutes.", flush=True)
-    return subprocess.run([*PIP, "install", *CONSTRAINTS, *arguments]).returncode
-
-
-def install_with_uv(arguments: list[str]) -> int:
     """Install uv, and then the packages. Returns the exit code."""
     if code := subprocess.run([*PIP, "install", "--quiet", *CONSTRAINTS, "uv"]).returncode:
         return code
@@ -84,7 +57,7 @@ def install_with_uv(arguments: list[str]) -> int:
     settings = pip_settings()
     if settings.get("no-index", "").lower() in ("1", "true", "yes", "on"):
         command.append("--no-index")
-    command += [*CONSTRAINTS, *arguments]
+    command += [*CONSTRAINTS, *OVERRIDES, *arguments]
     variables = uv_variables(settings)
     while code := subprocess.run(command, env=variables).returncode:
         if not skip_unreachable_index(command, variables):

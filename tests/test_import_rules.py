@@ -6,12 +6,12 @@ import ast
 import os
 import subprocess
 import sys
+import tomllib
 from graphlib import TopologicalSorter
 from pathlib import Path
 
 import pytest
 
-from tests.environments.lower_bounds import tomllib
 from tests.source_rules import everywhere_violations, package_violations
 
 ROOT = Path(__file__).parent.parent

@@ -48,7 +48,7 @@ def run_tests(name: str, arguments: Sequence[str] = ()) -> Outcome:
 
 
 def main() -> int:
-    others = [name for name in SELECTED if name != "newest"]
+    others = [name for name in SELECTED if name != "venv"]
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("names", nargs="*", metavar="NAME", help=", ".join(others))
     parser.add_argument("--build", action="store_true", help="build them, and run no tests")
@@ -71,14 +71,14 @@ def main() -> int:
         if not options.build:
             built = [outcome.name for outcome in outcomes if outcome.state == "built"]
             os.environ[BUILT_VARIABLE] = " ".join(built)
-            names = built if arguments else ["newest", *built]  # which takes longest
+            names = built if arguments else ["venv", *built]  # which takes longest
             outcomes = [outcome for outcome in outcomes if outcome.name not in built]
             together = [name for name in names if name != ALONE]
             outcomes += pool.map(partial(run_tests, arguments=arguments), together)
             if ALONE in names:
                 outcomes.append(run_tests(ALONE, arguments))
     for outcome in outcomes:
-        print(f"{outcome.name:8} {outcome.state}: {outcome.text}")
+        print(f"{outcome.name:10} {outcome.state}: {outcome.text}")
     print(f"The environments took {time.monotonic() - began:.0f} s.")
     states = {outcome.state for outcome in outcomes}
     if "FAILED" in states:

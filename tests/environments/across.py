@@ -17,7 +17,7 @@ pytestmark = pytest.mark.timeout(2 * PATIENCE)
 
 
 def built(name: str) -> Environment:
-    if name != "newest" and name not in os.environ.get(BUILT_VARIABLE, "").split():
+    if name != "venv" and name not in os.environ.get(BUILT_VARIABLE, "").split():
         pytest.skip(f"the environment {name} was not built")
     return environment(name)
 
@@ -109,10 +109,10 @@ def continues(begun: dict, model: str) -> bool:
     ],
     ids=["layers", "secure sums"],
 )
-def test_four_systems_end_with_one_model_although_windows_is_killed(
+def test_three_systems_end_with_one_model_although_windows_is_killed(
     sections: dict, tmp_path: Path
 ) -> None:
-    systems = [built(name).name for name in ("newest", "oldest", "conda", "windows")]
+    systems = [built(name).name for name in ("venv", "python315", "windows")]
     models = []
     with Swarm(tmp_path, len(systems), **sections) as swarm:
         for number, system in enumerate(systems, 1):
@@ -120,18 +120,29 @@ def test_four_systems_end_with_one_model_although_windows_is_killed(
         for round in (1, 2, 3, 4):
             swarm.begin(round)
             if round == 2:
-                swarm.sites[4].kill()
-                swarm.start(4, "windows")
-                assert continues(*swarm.begin(round, 4), models[-1])
+                swarm.sites[3].kill()
+                swarm.start(3, "windows")
+                assert continues(*swarm.begin(round, 3), models[-1])
             models.append(swarm.train(round))
         swarm.finish()
     assert len(set(models)) == 4
 
 
+def test_both_pythons_end_with_one_model(tmp_path: Path) -> None:
+    built("python315")
+    with Swarm(tmp_path, 2, chunk={"progressive_share": 0.1}) as swarm:
+        swarm.start(1, "venv")
+        swarm.start(2, "python315")
+        for round in (1, 2, 3, 4):
+            swarm.begin(round)
+            swarm.train(round)
+        swarm.finish()
+
+
 def test_linux_and_windows_continue_from_each_others_state(tmp_path: Path) -> None:
     built("windows")
     with Swarm(tmp_path, 2, chunk={"progressive_share": 0.1}) as swarm:
-        swarm.start(1, "newest")
+        swarm.start(1, "venv")
         swarm.start(2, "windows")
         for round in (1, 2):
             swarm.begin(round)
@@ -140,13 +151,13 @@ def test_linux_and_windows_continue_from_each_others_state(tmp_path: Path) -> No
         for site in swarm.sites.values():
             site.kill()
         swarm.start(1, "windows")
-        swarm.start(2, "newest")
+        swarm.start(2, "venv")
         assert all(continues(begun, model) for begun in swarm.begin(3))
         swarm.train(3)
         swarm.begin(4)
         swarm.train(4)
         swarm.finish()
-    exported = [tmp_path / f"{system}.safetensors" for system in ("newest", "windows")]
+    exported = [tmp_path / f"{system}.safetensors" for system in ("venv", "windows")]
     for file in exported:
         command(file.stem, "export", tmp_path / "1", file)
     assert exported[0].read_bytes() == exported[1].read_bytes()
@@ -165,7 +176,7 @@ def test_the_demo_runs_on_windows(tmp_path: Path) -> None:
     assert output.count("equal on 2") == 2, output
 
 
-@pytest.mark.parametrize("system", ["windows", "conda"])
+@pytest.mark.parametrize("system", ["windows", "python315"])
 def test_the_program_of_the_readme_runs(system: str, tmp_path: Path) -> None:
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
     (tmp_path / "mine.py").write_text(re.findall(r"```python\n(.*?)```", readme, re.DOTALL)[0])

@@ -15,27 +15,33 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tests.environments.lower_bounds import OLDEST, OLDEST_PYTHON, ROOT, TEST_TOOLS, bounds, pinned
+from packaging.utils import canonicalize_name
+from packaging.version import Version
+
+from p2pfl_torrent.extras import EXTRAS, NEWEST_PYTHON
 
 HERE = Path(__file__).parent
+ROOT = HERE.parents[1]
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
 FOLDER = CACHE / "p2pfl-torrent" / "environments"  # not in the clone: Wine's has a link to /
 BUILT_VARIABLE = "P2PFL_TEST_ENVIRONMENTS"  # the names of those that tests may use
 STEP_SECONDS = 1800  # CI builds at the lowest priority
-FOREIGN_PYTHON = "3.12"  # for Windows and ARM
+FOREIGN_PYTHON = "3.14"  # for Windows and ARM
+RECIPE_PYTHON = "3.14"  # Keras needs h5py, and PyTorch Tabular pandas 2: no wheels for 3.15
+TEST_TOOLS = ("hypothesis", "pytest", "pytest-timeout", "pytest-trio")
 ARM_LIBRARIES = Path("/usr/aarch64-linux-gnu")
 MINGW = "x86_64-w64-mingw32-gcc"
 CONSTRAINTS = ROOT / "constraints.txt"
+OVERRIDES = ROOT / "scripts" / "overrides.txt"
 RECIPE_PACKAGES = HERE / "recipes.txt"
 FRAMEWORK_PACKAGES = HERE / "frameworks.txt"
 INPUTS = (
     Path(__file__),
-    OLDEST,
     CONSTRAINTS,
     RECIPE_PACKAGES,
     FRAMEWORK_PACKAGES,
     ROOT / "pyproject.toml",
-    ROOT / "scripts" / "overrides.txt",
+    OVERRIDES,
     HERE / "wine" / "random_bytes.c",
     HERE / "wine" / "sitecustomize.py",
 )
@@ -77,9 +83,16 @@ class Environment:
         )
 
 
+def pinned(path: Path) -> set[tuple[str, Version]]:
+    """Return the packages and versions in a file of pins."""
+    lines = path.read_text(encoding="utf-8").splitlines()
+    pins = (line.split()[0].split("==") for line in lines if line and not line.startswith("#"))
+    return {(canonicalize_name(name), Version(version)) for name, version in pins}
+
+
 def environment(name: str) -> Environment:
     """Return an environment that ``build`` has made."""
-    if name == "newest":
+    if name == "venv":
         return Environment(name, (sys.executable,))
     return _BUILDERS[name][1](FOLDER / name)
 
@@ -90,7 +103,7 @@ def build(name: str) -> None:
     Raises:
         BuildError: a tool is missing or fails, or the environment's Python does not start.
     """
-    if name == "newest":
+    if name == "venv":
         return
     folder = FOLDER / name
     fingerprint = hashlib.sha256(b"".join(path.read_bytes() for path in INPUTS)).hexdigest()
@@ -113,8 +126,6 @@ def _check_libraries(built: Environment) -> None:
     """Raise BuildError unless the libraries work, whatever is wrong with this package."""
     program = "import numpy, pytest, trio; trio.run(trio.sleep, 0)"
     program += "" if built.name == "arm" else "; import torch; torch.ones(2).numpy()"
-    # From Python 3.14 on, libp2p can only be imported through this package.
-    program += "" if built.name in ("arm", "conda") else "; import libp2p"
     _run(*built.python, "-c", program, variables=built.variables)
 
 
@@ -160,53 +171,37 @@ def _install_pinned(
 ) -> None:
     """Install this package's dependencies and the test tools, at the versions of .venv."""
     wanted = ("-r", "pyproject.toml", *(f"--extra={extra}" for extra in extras), *TEST_TOOLS)
-    no_compiler = ("--override", ROOT / "scripts" / "overrides.txt", "--only-binary=fastecdsa")
-    _uv(*wanted, "-c", constraints, *no_compiler, *arguments)
+    _uv(*wanted, "-c", constraints, "--override", OVERRIDES, *arguments)
 
 
 def _native(folder: Path) -> Environment:
     return Environment(folder.name, (str(folder / "bin" / "python"),))
 
 
-def _build_oldest(folder: Path) -> None:
-    oldest = bounds()
-    torch = f"pytorch=={oldest['torch']}=cpu_generic*"
-    vision = f"torchvision=={oldest['torchvision']}=cpu*"
-    _conda(folder, "linux-64", f"python={OLDEST_PYTHON}", torch, vision, "numpy<2")
-    _uv("--python", folder / "bin" / "python", "--no-deps", "-r", OLDEST)
-
-
-def _build_conda(folder: Path) -> None:
-    """The newest supported Python. conda-forge has no torch for it, so that comes with CUDA."""
+def _build_python315(folder: Path) -> None:
+    """The Python that most users have, with every extra that exists for it."""
     _conda(folder, "linux-64", "python=3.15")
-    _install_pinned("--python", folder / "bin" / "python")
+    extras = tuple(extra for extra in EXTRAS if extra not in NEWEST_PYTHON)
+    tools = ("build", "hatchling", "pyte")
+    _install_pinned("--python", folder / "bin" / "python", *tools, extras=extras)
 
 
 def _build_recipes(folder: Path) -> None:
-    """The packages of examples/recipes, with a torch that is newer than the pinned one."""
-    _conda(folder, "linux-64", "python=3.13", "pytorch=2.14=cpu*", "numpy=2.5")
-    _install_beside_conda(folder, RECIPE_PACKAGES, "accelerate")
+    _build_with_pins(folder, RECIPE_PACKAGES, "accelerate")
 
 
 def _build_frameworks(folder: Path) -> None:
-    """The packages of the recipes for ``agree``, with a torch for which there is a torchvision."""
-    _conda(folder, "linux-64", "python=3.13", "pytorch=2.10=cpu*", "torchvision=0.25=cpu*")
-    _install_beside_conda(folder, FRAMEWORK_PACKAGES, "lightning")
+    _build_with_pins(folder, FRAMEWORK_PACKAGES, "lightning")
 
 
-def _install_beside_conda(folder: Path, pins: Path, *packages: str) -> None:
+def _build_with_pins(folder: Path, pins: Path, *packages: str) -> None:
+    """Build an environment in which a file of pins takes precedence over constraints.txt."""
+    _conda(folder, "linux-64", f"python={RECIPE_PYTHON}")
     replaced = {name for name, _ in pinned(pins)}
     lines = CONSTRAINTS.read_text(encoding="utf-8").splitlines()
     kept = folder / "constraints.txt"
     kept.write_text("\n".join(line for line in lines if line.partition("==")[0] not in replaced))
-    _install_pinned(*_beside_conda(folder), "-r", pins, *packages, constraints=kept)
-
-
-def _beside_conda(folder: Path) -> tuple[object, ...]:
-    """Return the arguments with which uv keeps the NumPy and torch of a conda environment."""
-    kept = folder / "from-conda.txt"
-    kept.write_text("numpy\ntorch\n")
-    return "--python", folder / "bin" / "python", "--excludes", kept
+    _install_pinned("--python", folder / "bin" / "python", "-r", pins, *packages, constraints=kept)
 
 
 def _windows(folder: Path) -> Environment:
@@ -250,10 +245,12 @@ def _build_arm(folder: Path) -> None:
     if not (ARM_LIBRARIES / "lib" / "libstdc++.so.6").exists():
         raise BuildError(f"{ARM_LIBRARIES} is incomplete: install {packages}")
     _conda(folder, "linux-aarch64", f"python={FOREIGN_PYTHON}")
+    excluded = folder / "excluded.txt"
+    excluded.write_text("torch\n")
     _install_pinned(
         *("--target", folder / "lib" / f"python{FOREIGN_PYTHON}" / "site-packages"),
         *("--python-platform", "aarch64-manylinux_2_28", "--python-version", FOREIGN_PYTHON),
-        *("--excludes", HERE / "installed-otherwise.txt"),
+        *("--excludes", excluded),
     )
 
 
@@ -267,8 +264,7 @@ def _build_netem(folder: Path) -> None:
 
 
 _BUILDERS: dict[str, tuple[Callable[[Path], None], Callable[[Path], Environment]]] = {
-    "oldest": (_build_oldest, _native),
-    "conda": (_build_conda, _native),
+    "python315": (_build_python315, _native),
     "recipes": (_build_recipes, _native),
     "frameworks": (_build_frameworks, _native),
     "windows": (_build_windows, _windows),

@@ -4,7 +4,7 @@ import ast
 import re
 from collections.abc import Iterator
 
-from tests.environments.lower_bounds import ROOT
+from tests.environments.building import ROOT
 
 
 def vector_tests() -> Iterator[str]:
@@ -52,28 +52,29 @@ LIBRARIES = (
     "tests/cli/test_completion_command.py",  # argcomplete
     "tests/config/test_yaml_file.py",  # PyYAML
     "tests/testnet/test_engine.py",  # docker
-    "tests/testnet/backends/test_ray.py::test_a_stopped_node_has_an_exit_code",
     "tests/test_distribution.py::test_every_file_of_the_packages_is_in_the_wheel",  # hatchling
 )
-"""For each library with a lower bound, tests that use it."""
+"""For each library that has wheels for Python 3.15, tests that use it."""
 
-OLD_CALLS = ("-W", "ignore::DeprecationWarning")  # old libraries call their newer dependencies
+OLD_CALLS = ("-W", "ignore::DeprecationWarning")  # frameworks call their newer dependencies
+# Python 3.15 warns of repeated slots in the extension of `kernels`, which transformers imports.
+REPEATED_SLOTS = ("-W", "ignore:type builtins.:DeprecationWarning")
 FAST = ("-m", "not slow")
 
 SELECTED = {
     "windows": (*SAME_BITS, *SYSTEM, *FAST),
     "arm": (*SAME_BITS, *FAST),
-    "oldest": (*SAME_BITS, *SYSTEM, *LIBRARIES, *OLD_CALLS),
     "recipes": ("tests/environments/recipes.py", *OLD_CALLS),
     "frameworks": ("tests/environments/frameworks.py",),
-    "conda": (
+    "python315": (
         *SAME_BITS,
         *SYSTEM,
         "tests/testnet/processes/test_process_tags.py",
         "tests/overlay/test_missing_packages.py",
-        *FAST,
+        *LIBRARIES,
+        *REPEATED_SLOTS,
     ),
     "netem": ("tests/environments/netem.py", "--capture=no"),  # it prints what it has measured
-    "newest": ("tests/environments/across.py",),  # .venv, in which `make test-all` runs the rest
+    "venv": ("tests/environments/across.py",),  # in which `make test-all` runs the rest
 }
 """The arguments of pytest, by environment."""

@@ -8,7 +8,7 @@ import pytest
 
 from tests.environments import __main__ as runner
 from tests.environments import building
-from tests.environments.lower_bounds import ROOT
+from tests.environments.building import ROOT
 from tests.environments.selection import SAME_BITS, SELECTED
 
 
@@ -32,11 +32,11 @@ def test_an_environment_that_cannot_be_built_is_reported_and_is_no_failure(
     (tmp_path / "test_one.py").write_text("import os\ndef test_one(): assert os.environ['PASSES']")
     monkeypatch.setattr(building, "FOLDER", tmp_path)
     monkeypatch.setattr(shutil, "which", lambda program: None)
-    monkeypatch.setitem(SELECTED, "newest", (str(tmp_path / "test_one.py"),))
-    monkeypatch.setattr(sys, "argv", ["environments", "conda"])
+    monkeypatch.setitem(SELECTED, "venv", (str(tmp_path / "test_one.py"),))
+    monkeypatch.setattr(sys, "argv", ["environments", "python315"])
     for name in ("CI", building.BUILT_VARIABLE):
         monkeypatch.setenv(name, "")  # so that they are restored
     for passes, code in (("yes", 0), ("", 1)):
         monkeypatch.setenv("PASSES", passes)
         assert runner.main() == code
-        assert re.search(r"conda +not built: .+", capsys.readouterr().out)
+        assert re.search(r"python315 +not built: .+", capsys.readouterr().out)

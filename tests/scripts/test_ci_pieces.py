@@ -40,7 +40,7 @@ class Clone:
     def run(self, *words: str, **variables: str) -> subprocess.CompletedProcess[str]:
         (self.folder / "calls").write_text("")
         path = f"{self.folder}/.venv/bin:{os.environ['PATH']}"
-        usual = {"PATH": path, "PYTHON": "python", "KILLED_IN": "never", "FAILS_IN": "never"}
+        usual = {"PATH": path, "KILLED_IN": "never", "FAILS_IN": "never"}
         return subprocess.run(
             ["bash", ".ci/run", *words],
             cwd=self.folder,

@@ -1,4 +1,4 @@
-"""Where uv installs in place of pip, it gets pip's settings."""
+"""uv installs in place of pip, and gets pip's settings."""
 
 import os
 import socket
@@ -6,7 +6,7 @@ import zipfile
 
 import pytest
 
-from scripts.install import install_with_uv, pip_settings, uv_variables
+from scripts.install import install, pip_settings, uv_variables
 
 PIP_CONF = """\
 [install]
@@ -65,5 +65,5 @@ def test_an_index_that_cannot_be_reached_is_skipped(tmp_path, monkeypatch, capfd
         }
         for variable, value in variables.items():
             monkeypatch.setenv(variable, value)
-        assert install_with_uv(["--dry-run", "tiny"]) == 0
+        assert install(["--dry-run", "tiny"]) == 0
     assert "secret" not in capfd.readouterr().out
