@@ -18,15 +18,15 @@ def test_extras_match_pyproject() -> None:
 
 def test_the_command_names_the_python_that_an_extra_needs(monkeypatch) -> None:
     monkeypatch.setattr(extras, "sys", SimpleNamespace(version_info=(3, 14, 2)))
-    assert install_command("ray") == "pip install 'ray>=2.52'"
+    assert install_command("ray") == "uv pip install 'ray>=2.61.0'"
     monkeypatch.setattr(extras, "sys", SimpleNamespace(version_info=(3, 15, 0)))
-    assert install_command("ray") == "pip install 'ray>=2.52', with Python 3.14 or older"
+    assert install_command("ray") == "uv pip install 'ray>=2.61.0', with Python 3.14"
 
 
 def test_the_command_lists_the_packages_of_an_extra() -> None:
-    expected = "pip install 'transformers>=4.57.1' 'accelerate>=1.3'"
+    expected = "uv pip install 'transformers>=5.27.1' 'accelerate>=1.16.0'"
     assert install_command("huggingface") == expected
 
 
 def test_only_versions_of_ray_that_the_testnet_supports_are_installed() -> None:
-    assert "ray>=2.52" in EXTRAS["ray"]
+    assert "ray>=2.61.0" in EXTRAS["ray"]

@@ -32,7 +32,7 @@ def find_torch() -> TorchInstallation:
         import torch
     except (ImportError, OSError) as error:  # OSError: one of its shared libraries does not load
         raise ConfigError(
-            f"torch cannot be imported ({str(error).splitlines()[0]}): run 'pip install torch'."
+            f"torch cannot be imported ({str(error).splitlines()[0]}): run 'uv pip install torch'."
         ) from error
     kinds = ("cuda", "mps", "xpu", torch._C._get_privateuse1_backend_name())
     modules = {kind: getattr(torch, kind, None) for kind in kinds} | {"mps": torch.backends.mps}

@@ -82,7 +82,7 @@ def check_installed(packages: Sequence[str]) -> None:
         except metadata.PackageNotFoundError:
             raise Unavailable(
                 f"The fleet needs {package}, and its peers use this Python: run "
-                f"`pip install '{package}'`."
+                f"`uv pip install '{package}'`."
             ) from None
 
 

@@ -327,7 +327,7 @@ def _explain_import_errors(package: str) -> Iterator[None]:
         yield
     except ImportError as error:
         raise ConfigError(
-            f"This data set needs {package}, which is not installed: pip install {package}."
+            f"This data set needs {package}, which is not installed: uv pip install {package}."
         ) from error
     except (RuntimeError, OSError) as error:  # a compiled part was built for another torch or numpy
         raise ConfigError(

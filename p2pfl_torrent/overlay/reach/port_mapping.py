@@ -90,7 +90,7 @@ class PortMapping:
             import miniupnpc
         except ImportError:
             raise PortMappingError(
-                "miniupnpc is missing (`pip install miniupnpc` builds it with a C compiler)"
+                "miniupnpc is missing (`uv pip install miniupnpc` builds it with a C compiler)"
             ) from None
         interface = next(iter(self._ports)) if len(self._ports) == 1 else None  # else the default
         router = miniupnpc.UPnP(multicastif=interface, discoverdelay=DISCOVERY_MILLISECONDS)

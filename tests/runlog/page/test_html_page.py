@@ -108,7 +108,8 @@ def test_a_missing_matplotlib_is_an_error(tmp_path: Path) -> None:
     ended = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
     assert ended.returncode == 1
     assert ended.stderr == (
-        "p2pfl-torrent: Reports need matplotlib: install it with `pip install 'matplotlib>=3.8'`.\n"
+        "p2pfl-torrent: Reports need matplotlib: install it with "
+        "`uv pip install 'matplotlib>=3.11.2'`.\n"
     )
 
 
