@@ -361,7 +361,8 @@ class _CheckedRounds(RoundRunner):
         return manifest
 
     async def close(self, metrics: Mapping[str, float]) -> ExchangeResult:
+        is_skipped = self.is_skipping
         result = await super().close(metrics)
-        if not self._is_skipping:  # the program never gets the result of a skipped round
+        if not is_skipped:  # the program never gets the result of a skipped round
             self._checker.settled(self._process, result)
         return result
