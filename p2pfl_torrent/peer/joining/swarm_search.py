@@ -99,6 +99,9 @@ MAX_ADOPTIONS = 8  # of other terms in one search; honest peers agree after two 
 RESUMES_ALONE = "This site resumes its stored run, although the sites that answer are in another."
 NEW_DIRECTORY = "set a new storage.state_dir, and copy identity.key into it to keep the PeerId"
 
+Finder = Callable[..., Awaitable[SwarmInfo]]
+"""Searches once, given this peer's terms, its proposal, and the keyword ``is_restart``."""
+
 
 class SwarmSearch:
     """Finds the swarm that a peer was in before a restart, one that others know, or starts one.
@@ -166,77 +169,97 @@ class SwarmSearch:
             self._stored = load_genesis(local.state_dir)
         except StoreError as error:
             damage = error
-        previous = self._resume(local)
-        if not self._has_rounds:
-            require_direction(self._config)
-        self._previous_run = link_previous_run(self._config)
-        if self._agreement is not None:
-            take_over(local, self._agreement)
-        if previous is not None:
-            self.known_members = load_known_members(local.state_dir)
-        proposed = previous or self._propose(local)
-        found = new_swarm(proposed)
+        resumed = self._prepare_search(local)
+        proposed = resumed or self._propose(local)
         addresses = [
             *self._config.network.bootstrap,
             *sample_addresses(self.known_members, local.rng),
         ]
         if (addresses or local.lan) and self._config.bittorrent.enable:
-            attempts = self._config.topology.max_connection_attempts if addresses else 1
-            early = EarlyStart(
-                self._config,
-                self.setup.terms.rounds,
-                local.id,
-                local.feed.emit,
-                has_agreed=self._agreement is not None,
-            )
-            self.refusals.is_between_runs = early.has_met_other_run
-            find = partial(
-                find_swarm_and_respond,
-                local.host,
-                addresses,
-                refusals=self.refusals,
-                attempts=attempts,
-                lan=local.lan,
-                early=None if self._has_rounds else early,
-            )
-            if self._config.swarm.newcomer and previous is None:
-                find = partial(self._wait_for_swarm, local.host, early)
-            try:
-                found = await find(self.setup.terms, proposed, is_restart=previous is not None)
-            except OtherRunError as error:
-                if not self._config.swarm.sites:
-                    raise JoinError(str(error)) from None
-                # A program of several runs passes through its stored ones after a restart.
-                local.feed.emit(WarningIssued("other run", f"{RESUMES_ALONE} {error}"))
-            except GenesisMismatchError as error:
-                theirs = error.theirs
-                assert isinstance(theirs, Terms)
-                if self._has_rounds or not self._adapt_to(theirs):
-                    raise self._mismatch(theirs, error.where) from None
-                proposed, found = await self._find_with_adopted_terms(local, find)
-            if previous is None:
-                if proposed.has_open_rounds and found.genesis.rounds_rank < proposed.rounds_rank:
-                    proposed = proposed.with_rounds_of(found.genesis)
+            is_restart = resumed is not None
+            find = self._make_finder(local, addresses, is_restart=is_restart)
+            proposed, found = await self._ask_others(local, find, proposed, is_restart=is_restart)
+            if not is_restart:
+                proposed = _with_preferred_rounds(proposed, found.genesis)
                 found = await offer_swarm(local.host, found, proposed)
+        else:
+            found = new_swarm(proposed)
         if damage is not None:
             if found.genesis == proposed:  # no other peer knows which swarm it was
                 raise damage
             detail = "the swarm's genesis; it was fetched again from another peer"
             local.feed.emit(StorageChanged("damaged", detail))
+        self._warn_of_terms(local, found.genesis.terms)
+        return found
+
+    def _prepare_search(self, local: LocalPeer) -> Genesis | None:
+        """Load what earlier starts, runs and ``agree`` have left; return the genesis to resume."""
+        resumed = self._resume(local)
+        if not self._has_rounds:
+            require_direction(self._config)
+        self._previous_run = link_previous_run(self._config)
+        if self._agreement is not None:
+            take_over(local, self._agreement)
+        if resumed is not None:
+            self.known_members = load_known_members(local.state_dir)
+        return resumed
+
+    def _make_finder(self, local: LocalPeer, addresses: list[str], *, is_restart: bool) -> Finder:
+        """Return the search that suits this peer: a newcomer only waits for a swarm."""
+        early = EarlyStart(
+            self._config,
+            self.setup.terms.rounds,
+            local.id,
+            local.feed.emit,
+            has_agreed=self._agreement is not None,
+        )
+        self.refusals.is_between_runs = early.has_met_other_run
+        if self._config.swarm.newcomer and not is_restart:
+            return partial(self._wait_for_swarm, local.host, early)
+        return partial(
+            find_swarm_and_respond,
+            local.host,
+            addresses,
+            refusals=self.refusals,
+            attempts=self._config.topology.max_connection_attempts if addresses else 1,
+            lan=local.lan,
+            early=None if self._has_rounds else early,
+        )
+
+    async def _ask_others(
+        self, local: LocalPeer, find: Finder, proposed: Genesis, *, is_restart: bool
+    ) -> tuple[Genesis, SwarmInfo]:
+        """Return this peer's proposal, which changes if it adopts other terms, and the swarm."""
+        try:
+            return proposed, await find(self.setup.terms, proposed, is_restart=is_restart)
+        except OtherRunError as error:
+            if not self._config.swarm.sites:
+                raise JoinError(str(error)) from None
+            # A program of several runs passes through its stored ones after a restart.
+            local.feed.emit(WarningIssued("other run", f"{RESUMES_ALONE} {error}"))
+            return proposed, new_swarm(proposed)
+        except GenesisMismatchError as error:
+            theirs = error.theirs
+            assert isinstance(theirs, Terms)
+            if self._has_rounds or not self._adapt_to(theirs):
+                raise self._mismatch(theirs, error.where) from None
+            return await self._find_with_adopted_terms(local, find)
+
+    def _warn_of_terms(self, local: LocalPeer, terms: Terms) -> None:
+        """Warn where the swarm's terms do not do what this site's program expects."""
         if not self.setup.rules.knows_buffers and self.setup.model.float_buffers:
             local.feed.emit(WarningIssued("old rules", OLD_RULES_WARNING))
-        if message := direction_warning(self._config, found.genesis.terms.metrics):
+        if message := direction_warning(self._config, terms.metrics):
             local.feed.emit(WarningIssued("direction", message))
-        if names := not_compared(self._compared, found.genesis.terms.compared):
+        if names := not_compared(self._compared, terms.compared):
             message = (
                 f"This run began without {some_of(names)} in same=, so the sites' values are not "
                 "compared. Pass the same names at every site, from the start of a run."
             )
             local.feed.emit(WarningIssued("not compared", message))
-        return found
 
     async def _find_with_adopted_terms(
-        self, local: LocalPeer, find: Callable[..., Awaitable[SwarmInfo]]
+        self, local: LocalPeer, find: Finder
     ) -> tuple[Genesis, SwarmInfo]:
         """Search again, and return this peer's proposal and the swarm.
 
@@ -571,3 +594,10 @@ async def find_swarm_and_respond(
     if responder.announced.start_rank < found.genesis.start_rank:
         return await offer_swarm(host, found, responder.announced)
     return min(found, new_swarm(responder.announced), key=lambda swarm: swarm.rank)
+
+
+def _with_preferred_rounds(proposed: Genesis, found: Genesis) -> Genesis:
+    """Return the proposal with the found swarm's number of rounds, if its own must yield."""
+    if proposed.has_open_rounds and found.rounds_rank < proposed.rounds_rank:
+        return proposed.with_rounds_of(found)
+    return proposed
