@@ -6,6 +6,7 @@
     lifecycle       the steps from one phase to the next
     join_procedure  brings a peer into its first round
     gathering       waits until there are enough members
+    member_waits    waits for members before an exchange, with a gathering if too few are left
     readiness       from which round on the others wait for this peer
     catch_up        downloads the weights of other members; ``model_votes`` says whose
     hand_in         keeps weights that are too late for a later round

@@ -17,16 +17,17 @@ async def until_stranded(life: Lifecycle, *, repeats_rounds: bool) -> Ending:
     """
     runtime = life.runtime
     pace = life.pace
+    waits = life.waits
     while True:
         await runtime.sleep(PAUSE if pace.has_too_few else IDLE_PAUSE)
-        if runtime.now() >= (until := life.too_few_until):
+        if runtime.now() >= (until := waits.too_few_until):
             continue
         if pace.is_wait_ended:
             return Ending.GIVEN_UP
         if life.membership.joining():
             continue
         if repeats_rounds:
-            if life.is_left_behind:
+            if waits.is_left_behind:
                 pace.go_on(None)
                 return Ending.GIVEN_UP
             continue
