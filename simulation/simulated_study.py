@@ -69,7 +69,12 @@ class SimulatedStudy:
             masking = Masking(genesis.swarm_id, study.allowlist, terms.needed, sign, verify, draw)
         requests = SimulatedRequests(process, network, study.sum_requests)
         self._sums = ValueSums(
-            process.life, requests, process.disk.sums, masking, process.name.encode()
+            process.life,
+            process.life.machine.state,
+            requests,
+            process.disk.sums,
+            masking,
+            process.name.encode(),
         )
         requests.answer = self._sums.answer
         requests, log = (

@@ -7,6 +7,7 @@ updates. Adding its change to the newer model instead would overshoot; weights c
 
 import math
 
+from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
 from p2pfl_torrent.core.exchange.waiting import TRAININGS
 from p2pfl_torrent.core.lifecycle.catch_up import CATCH_UP_PATIENCE
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
@@ -19,8 +20,9 @@ UNSEEN_LEAD = 2  # rounds that the others can be ahead before their updates show
 class HandIn:
     """The state of one peer's late weights."""
 
-    def __init__(self, life: Lifecycle) -> None:
+    def __init__(self, life: Lifecycle, machine: ExchangeMachine) -> None:
         self._life = life
+        self._machine = machine
         self._until = 0.0  # when the weights become too old to wait for another round
         # Seconds after the window opened: when the last update was ready, and one that was lost.
         self._ready_after = 0.0
@@ -33,12 +35,13 @@ class HandIn:
 
     async def skips_round(self) -> bool:
         """Decide whether to keep trained weights for a later round than the current one."""
-        life, now = self._life, self._life.runtime.now()
+        life = self._life
+        now = life.runtime.now()
         self._ready_after = 0.0
         if not (life.needs_update and life.can_exchange):
             return False
         if self.is_pending:
-            is_closed = not life.is_drawn or life.machine.is_too_late(now)
+            is_closed = not life.is_drawn or self._machine.is_too_late(now)
             return now < self._until and (is_closed or await self._others_round() > life.round)
         if not (self._is_merely_slow() and await self._would_be_lost(now)):
             return False
@@ -67,21 +70,22 @@ class HandIn:
 
         Secure sums with and without a member would reveal its update.
         """
-        life, state = self._life, self._life.machine.state
+        life = self._life
+        state = self._machine.state
         is_awaited = state.live.get(state.local, math.inf) <= life.round < life.total
         is_allowed = life.round_terms.has_deadline and life.sums is None
         return is_allowed and is_awaited and life.activity.was_regular
 
     async def _would_be_lost(self, now: float) -> bool:
         life = self._life
-        clock = life.machine.state.clock
+        clock = self._machine.state.clock
         assert clock is not None
         self._ready_after = now - clock.opened_at
         staleness = life.round_terms.max_staleness
-        if not life.machine.is_too_late(now):
+        if not self._machine.is_too_late(now):
             # A peer that finishes just before the deadline would otherwise miss it in every round.
             return not staleness and self._ready_after >= 0.9 * self._lost_after
-        if staleness >= UNSEEN_LEAD and not life.machine.inbox.is_left_behind():
+        if staleness >= UNSEEN_LEAD and not self._machine.inbox.is_left_behind():
             return False  # it still counts, and asking over a slow link would only make it later
         missed = await self._others_round() - life.round
         may_have_hung = missed > MAX_FIRST_ROUNDS and not life.activity.usual_seconds

@@ -3,7 +3,6 @@
 from collections.abc import Callable
 
 from p2pfl_torrent.core.errors import JoinError, P2PFLError
-from p2pfl_torrent.core.exchange.sampling import draw_members
 from p2pfl_torrent.core.exchange.waiting import REUNION_SECONDS, Reason
 from p2pfl_torrent.core.lifecycle.gathering import PAUSE, REMINDER, Gatherer, Gathering, Step
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
@@ -114,10 +113,8 @@ class JoinProcedure:
 
     def _was_not_needed(self, round: int) -> bool:
         """Whether the others have finished this peer's first round because it is not drawn."""
-        state = self._life.machine.state
-        draw = draw_members(state.terms, round, state.joined)
         is_first = self._was_ready and round == self._own_round
-        return is_first and draw is not None and state.local not in draw.drawn
+        return is_first and self._life.is_left_out_of(round)
 
     async def _use_waiting_time(self, gatherer: Gatherer) -> None:
         """Become ready for a round if that is possible now. Otherwise pause."""
@@ -210,7 +207,7 @@ class JoinProcedure:
         The others may still need its update of the round before. Where each peer has a model of its
         own, some of them may also be a round ahead.
         """
-        lead = 0 if self._life.machine.route.has_common_model else 1
+        lead = 0 if self._life.has_common_model else 1
         is_near = 0 < furthest <= self._own_round + lead
         return is_near and self._readiness.standing().is_awaited_back(self._own_round)
 
@@ -218,7 +215,7 @@ class JoinProcedure:
         """Whether this peer has a model of its own, and has restarted before it had stored any."""
         life = self._life
         was_member = life.pace.absences.is_restored and self._damage is None
-        return was_member and furthest <= 2 and not life.machine.route.has_common_model
+        return was_member and furthest <= 2 and not life.has_common_model
 
     def _too_few(self, gatherer: Gatherer) -> str:
         """The message of the JoinError when too few members came in time."""

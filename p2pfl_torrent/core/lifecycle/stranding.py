@@ -38,5 +38,5 @@ async def until_stranded(life: Lifecycle, *, repeats_rounds: bool) -> Ending:
 
 
 def _can_enough_return(life: Lifecycle) -> bool:
-    members = {*life.machine.live, *life.membership.away(), *life.membership.stuck()}
+    members = {*life.live, *life.membership.away(), *life.membership.stuck()}
     return len(members) >= life.round_terms.min_members

@@ -164,7 +164,7 @@ class RecordKeeper:
             await runtime.sleep(FIRST_PAUSE)
             if self.record.size == size and runtime.now() < due_at:
                 continue
-            if self._life.machine.state.needs_its_links and runtime.now() < merged_at + MAX_PAUSE:
+            if self._life.needs_its_links and runtime.now() < merged_at + MAX_PAUSE:
                 continue
             merged_at = runtime.now()
             quiet = FIRST_PAUSE if self.record.size > size else min(MAX_PAUSE, 2 * quiet)
@@ -203,7 +203,7 @@ class RecordKeeper:
 
     def _last_signers(self) -> set[PeerId]:
         life = self._life
-        is_shared = life.machine.route.has_common_model
+        is_shared = life.has_common_model
         return self.record.signers(life.round - 1, life.base_hash if is_shared else None)
 
     async def _collect_from_neighbours(self, until: float) -> None:

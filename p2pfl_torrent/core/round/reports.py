@@ -36,8 +36,8 @@ class RoundReporter:
         self._machine = life.machine
         self._round = life.round
         self._began = began
-        self._duplicate_before = life.machine.downloader.bytes_duplicate
-        self._uploaded_before = life.machine.uploader.bytes_uploaded
+        self._duplicate_before = self._machine.downloader.bytes_duplicate
+        self._uploaded_before = self._machine.uploader.bytes_uploaded
 
     def report_taken(self, taken: TakenState, metrics: Mapping[str, float]) -> RoundReport:
         """Return the report of a round that other members have finished without this peer."""

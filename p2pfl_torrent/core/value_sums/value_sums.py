@@ -9,6 +9,7 @@ from typing import Protocol
 from msgspec.structs import replace
 
 from p2pfl_torrent.core.errors import RemoteProtocolError, SumError
+from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
 from p2pfl_torrent.core.exchange.waiting import Goal, transfer_seconds
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.membership.activity import Task
@@ -73,6 +74,7 @@ class ValueSums:
     def __init__(
         self,
         life: Lifecycle,
+        exchange: ExchangeState,
         requests: Requests,
         storage: SumStorage,
         masking: Masking | None,
@@ -82,8 +84,12 @@ class ValueSums:
         self._secret = secret
         self._stage: StageSums | None = None  # of the current stage, from its first sum on
         self._recent: dict[Place, StageSums] = {}  # by the first place of each stage
-        self._life, self._requests, self._storage, self._masking = life, requests, storage, masking
-        self._local = life.machine.local
+        self._life = life
+        self._exchange = exchange
+        self._requests = requests
+        self._storage = storage
+        self._masking = masking
+        self._local = life.local
         terms = life.round_terms
         self._least = min(terms.min_members, terms.client_num) if life.is_networked else 1
         self._call: SumCall | None = None
@@ -125,7 +131,7 @@ class ValueSums:
         was_stored = stage.claim(call, result)
         self.places.count_sum(place)
         if not place.is_in_loop:
-            self._last_seen = place.round, len(self._life.machine.live)
+            self._last_seen = place.round, len(self._life.live)
         check_fields(call.fields, result)
         is_repeated = was_stored and place.is_in_loop and place.round == self.places.repeated_round
         if result.is_failed:
@@ -141,8 +147,7 @@ class ValueSums:
         return result
 
     def _check_settings(self) -> None:
-        life = self._life
-        privacy = life.machine.state.terms.privacy
+        privacy = self._exchange.terms.privacy
         if privacy is not None and privacy.noise_multiplier:
             raise SumError(
                 "A sum is exact, so the epsilon of privacy.noise_multiplier would not cover it: "
@@ -198,7 +203,7 @@ class ValueSums:
         offered = {*self._offered.get(place, ()), offer.fingerprint}
         self._offered = {place: offered}
         terms, now = life.round_terms, self._requests.now()
-        draw = life.machine.state.draw
+        draw = self._exchange.draw
         drawn = draw.drawn if draw is not None and place.is_in_loop else frozenset()
         call = self._call = SumCall(
             local=self._local,
@@ -237,7 +242,8 @@ class ValueSums:
             )
 
     def _live(self) -> Mapping[PeerId, int]:
-        live, masking = self._life.machine.state.joined, self._masking
+        live = self._exchange.joined
+        masking = self._masking
         return live if masking is None else {p: live[p] for p in masking.members & live.keys()}
 
     def _expected(self, place: Place) -> int:

@@ -53,6 +53,7 @@ class Arrival:
         self._stored = stored
         self._connection = connection
         self._connectivity = connection.connectivity
+        self._route = connection.exchange.machine.route
         self._choice = choice
         self._runtime = runtime
         self._life = life
@@ -129,7 +130,7 @@ class Arrival:
     async def prepare_links(self) -> None:
         """Make the leads of a resumed round wait for this peer, and measure its links."""
         connection = self._connection
-        route = self._life.machine.route
+        route = self._route
         if self.resumed_round and route.has_committees:
             await connection.membership.announce_to(route.group.keys() - {self._local.id})
         await connection.uplink_meter.measure()

@@ -5,6 +5,7 @@ from functools import partial
 
 import trio
 
+from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.lifecycle.own_activity import WorkSensor
 from p2pfl_torrent.core.peers import PeerId
@@ -145,11 +146,13 @@ def assemble_member(
     keeper = start_record(local, context, life, connection, nursery, stored.resources)
     earlier_records = start_record_download(local, genesis, life, connection, nursery)
     status: MemberStatus = MemberStatus(local, genesis, life, connection, keeper.record, refusals)
-    decisions = _make_decisions(local, stored, life, status.sites.counts)
+    decisions = _make_decisions(local, stored, life, exchange.machine.state, status.sites.counts)
     if decisions is not None:
         reviews.append(decisions.review)
     is_new = not search.has_joined_before
-    reports = RoundReports(local, plan, life, status.sites, reviews, is_new=is_new)
+    reports = RoundReports(
+        local, plan, life, exchange.machine, status.sites, reviews, is_new=is_new
+    )
     rounds = MemberRounds(
         context,
         life,
@@ -220,7 +223,11 @@ def assemble_member(
 
 
 def _make_decisions(
-    local: LocalPeer, stored: StoredSwarm, life: Lifecycle, counts: RoundCounts
+    local: LocalPeer,
+    stored: StoredSwarm,
+    life: Lifecycle,
+    exchange: ExchangeState,
+    counts: RoundCounts,
 ) -> JointDecisions | None:
     plan = stored.plan
     if plan.terms.metrics is None:
@@ -229,6 +236,7 @@ def _make_decisions(
         plan.terms.metrics,
         stored.checkpoints,
         life,
+        exchange,
         local.feed.emit,
         counted_in=lambda round: counts.account(round).counted,
         is_weighted=plan.aggregator.is_weighted,

@@ -170,7 +170,7 @@ class Departure:
         """Whether this peer's last exchange had too few members, in a run that needs others."""
         life = self._life
         needs_others = life.is_networked and life.round_terms.client_num > 1
-        if not (needs_others and life.machine.route.has_common_model) or self.adopted is not None:
+        if not (needs_others and life.has_common_model) or self.adopted is not None:
             return False
         return self._reports.last is not None and self._reports.last.solo
 

@@ -4,6 +4,7 @@ import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 
+from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.model.shared_metrics import (
     GRACE,
@@ -47,6 +48,7 @@ class JointDecisions:
         terms: MetricTerms,
         checkpoints: Checkpoints,
         life: Lifecycle,
+        exchange: ExchangeState,
         emit: Callable[[WarningIssued], object],
         *,
         counted_in: Callable[[int], Collection[str]],
@@ -64,6 +66,7 @@ class JointDecisions:
         self._terms = terms
         self._checkpoints = checkpoints
         self._life = life
+        self._exchange = exchange
         self._emit = emit
         self._standing = Standing({})
         self._missing_for = dict.fromkeys(terms.shared_metrics, 0)  # rounds since the last mean
@@ -83,7 +86,7 @@ class JointDecisions:
         if math.isfinite(score := metrics.get(self._terms.best_metric, math.nan)):
             self._scores[round - 1] = score
         weight = max(1, samples) if self._is_weighted else 1
-        scorer = Scorer(self._life.machine.local, weight, at_best, weight_factor)
+        scorer = Scorer(self._life.local, weight, at_best, weight_factor)
         return encode_metrics(self._terms, metrics, self._standing, scorer)
 
     def late_tensors(self, samples: int) -> dict[str, Array]:
@@ -133,7 +136,7 @@ class JointDecisions:
         guesses = self._best_scorers, () if best is None else self._counted_in(best + 1)
         lacking = self._sites_without_score(self._standing.best_scorers, report, guesses)
         if lacking:
-            self._best_scorers = self._life.machine.state.members - set(lacking)
+            self._best_scorers = self._exchange.members - set(lacking)
         return replace(report, best_round=best, best_round_lacks=lacking)
 
     def _sites_without_score(
@@ -144,14 +147,14 @@ class JointDecisions:
     ) -> tuple[PeerId, ...]:
         """Return the sites that a fingerprint lacks, except those that are gone."""
         life = self._life
-        present = {life.machine.local, *life.last_members, *report.counted, *report.lacking}
+        present = {life.local, *life.last_members, *report.counted, *report.lacking}
         lacking = sites_without_score(
-            fingerprint, present | life.machine.state.members, (report.counted, *guesses)
+            fingerprint, present | self._exchange.members, (report.counted, *guesses)
         )
         return tuple(site for site in lacking if site in present)
 
     def _names(self, sites: Iterable[PeerId]) -> list[str]:
-        return ["this site" if site == self._life.machine.local else site for site in sites]
+        return ["this site" if site == self._life.local else site for site in sites]
 
     def _warn_of_partial_means(self, report: RoundReport) -> None:
         """Warn if a deadline has kept scores out of a mean. Late weights come without scores."""

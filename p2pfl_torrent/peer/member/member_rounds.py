@@ -64,6 +64,7 @@ class MemberRounds:
     ) -> None:
         self._context = context
         self._life = life
+        self._machine = life.machine
         self._state_dir = stored.directory
         self._checkpoints = stored.checkpoints
         self._storage = storage
@@ -140,7 +141,7 @@ class MemberRounds:
         plan = self._context.plan
         # A changing weight in a hidden update would reveal the site's size. Weights that come too
         # late set the model back, so they must not count more either.
-        is_late = self._life.machine.is_too_late(trio.current_time())
+        is_late = self._machine.is_too_late(trio.current_time())
         if plan.hides_updates or is_late or not plan.aggregator.is_weighted:
             return num_samples
         return raised_weight(num_samples, steps, self._life.round_terms.max_num_samples)

@@ -60,7 +60,13 @@ class MemberStatus:
         self._has_joined = False
         self._is_exchanging = False
         self.sites = SiteTracker(
-            local.config, self._feed.names, life, record, self._phase, self._feed.emit
+            local.config,
+            self._feed.names,
+            life,
+            connection.exchange.machine,
+            record,
+            self._phase,
+            self._feed.emit,
         )
 
     def emit(self, event: PeerEvent) -> None:

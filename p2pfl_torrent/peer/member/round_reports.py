@@ -5,6 +5,7 @@ from collections.abc import Callable, Sequence
 import trio
 
 from p2pfl_torrent.config.auto_mode import outgrown_warning
+from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.round.plan import Plan
 from p2pfl_torrent.core.round_report import RoundReport, with_context
@@ -41,6 +42,7 @@ class RoundReports:
         local: LocalPeer,
         plan: Plan,
         life: Lifecycle,
+        machine: ExchangeMachine,
         sites: SiteTracker,
         reviews: Sequence[Review],
         *,
@@ -49,6 +51,7 @@ class RoundReports:
         self._local = local
         self._feed = local.feed
         self._life = life
+        self._exchange = machine.state
         self._sites = sites
         self._reviews = reviews
         self._is_new = is_new
@@ -58,7 +61,7 @@ class RoundReports:
         self.last: RoundReport | None = None
         self.waits_for_scores = False
         self._slow_trainings = SlowTrainings(
-            life.machine.state, life.machine.route, may_advise=could_use_min_work(local.config)
+            machine.state, machine.route, may_advise=could_use_min_work(local.config)
         )
 
     def end_training(self, planned_steps: int) -> None:
@@ -79,7 +82,8 @@ class RoundReports:
             report = review(report)
         report = with_context(report, life.total, self._feed.names.by_id)
         if life.is_networked:
-            state, stuck = life.machine.state, life.membership.stuck()
+            state = self._exchange
+            stuck = life.membership.stuck()
             is_new = self._is_new and self.last is None
             for warning in round_warnings(
                 report, state.terms, local.id, state.joined, state.num_chunks, stuck, is_new=is_new

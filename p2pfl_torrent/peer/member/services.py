@@ -172,10 +172,11 @@ def start_value_sums(
     requests = MemberRequests(
         local.host, connection, sum_messages.PROTOCOL_ID, sum_messages.MAX_MESSAGE, nursery
     )
-    storage = _StoredSums(SumFiles(local.state_dir, swarm), connection.exchange.disk_writer)
+    exchange = connection.exchange
+    storage = _StoredSums(SumFiles(local.state_dir, swarm), exchange.disk_writer)
     # Ed25519 gives the same signature after a restart, and this one is never sent.
     secret = local.identity.sign(FINGERPRINT_DOMAIN + swarm)
-    sums = ValueSums(life, requests, storage, masking, secret)
+    sums = ValueSums(life, exchange.machine.state, requests, storage, masking, secret)
     nursery.start_soon(requests.serve, sums.answer)
     return sums
 

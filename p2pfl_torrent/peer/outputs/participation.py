@@ -38,7 +38,7 @@ def participation(
     members = sorted({*counts, *life.last_members, *lost, *began, *map(PeerId, named_sites)})
     from_other_model: Counter[PeerId] = Counter()
     cut_off: Counter[PeerId] = Counter()
-    if life.machine.route.has_common_model:
+    if life.has_common_model:
         for round in rounds:
             cut_off.update(_cut_off(record, round))
             if round < life.round - 1:  # nobody has trained from the result of the last round
@@ -59,7 +59,7 @@ def participation(
     if not (last := tally.account(rounds[-1])).is_known:
         return
     slow = [
-        "this site" if member == life.machine.local else member
+        "this site" if member == life.local else member
         for member, activity in sorted(life.pace.last_activities.items())
         if member not in last.counted and activity.usual_seconds and member in life.last_members
     ]

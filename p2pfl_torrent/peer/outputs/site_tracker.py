@@ -8,6 +8,7 @@ from dataclasses import replace
 
 from p2pfl_torrent.config import PeerConfig, SiteNames
 from p2pfl_torrent.core.adaptation.time_rules import SPREAD_SHARE
+from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
 from p2pfl_torrent.core.exchange.short_rounds import other_trainers
 from p2pfl_torrent.core.exchange.waiting import ABSENT, Goal, planning_seconds
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
@@ -69,6 +70,7 @@ class SiteTracker:
         config: PeerConfig,
         names: SiteNames,
         life: Lifecycle,
+        machine: ExchangeMachine,
         record: Record,
         phase: Callable[[], str],
         emit: Callable[[PeerEvent], None],
@@ -76,8 +78,8 @@ class SiteTracker:
         self._exact_seconds = 0.0
         self._names = names
         self._life = life
-        self._state = life.machine.state
-        self._route = life.machine.route
+        self._state = machine.state
+        self._route = machine.route
         self._phase = phase
         self._overlaps = config.federate.overlap
         self._log = TableLog(config, emit)

@@ -72,10 +72,8 @@ def keeper_behind(link):
         last_members=PEERS[:2],
         patience=SimpleNamespace(linger=10.0),
         membership=SimpleNamespace(member_table=PEERS),
-        machine=SimpleNamespace(
-            state=SimpleNamespace(needs_its_links=False),
-            route=SimpleNamespace(has_common_model=True),
-        ),
+        needs_its_links=False,
+        has_common_model=True,
     )
     plan = SimpleNamespace(swarm=GENESIS.swarm_id, state=SPEC)
     context = SimpleNamespace(local=PEERS[0], plan=plan)

@@ -24,7 +24,7 @@ def count(rounds, dead=(), expected=3, *, has_groups=False, last_members="abc"):
     life = SimpleNamespace(
         round=len(rounds) + 1,
         last_members=last_members,
-        machine=SimpleNamespace(route=SimpleNamespace(has_common_model=True)),
+        has_common_model=True,
         membership=SimpleNamespace(
             member_table=[SimpleNamespace(peer=each, joined_round=1) for each in "abc"],
             dead=lambda: frozenset(dead),
