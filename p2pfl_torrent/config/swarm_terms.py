@@ -25,10 +25,10 @@ from p2pfl_torrent.core.terms.genesis import RoundTerms, Terms
 from p2pfl_torrent.core.terms.run_rules import (
     COARSE_CUTS,
     EVEN_CUT,
-    SHORT_JOIN_TIMEOUT,
     THRESHOLDS,
     RunRules,
     coarse_cut_of,
+    kept_join_timeout,
     uses_thresholds,
 )
 
@@ -111,9 +111,10 @@ def adopt_join_timeout(config: Sections, ours: Terms, theirs: Terms) -> Terms:
 
     So a site that has stored nothing can join that run with the same program as its members.
     """
-    if JOIN_TIMEOUT in config._origin.given or theirs.rounds.join_timeout != SHORT_JOIN_TIMEOUT:
+    kept = kept_join_timeout(theirs)
+    if kept is None or JOIN_TIMEOUT in config._origin.given:
         return ours
-    return ours.with_schedule(msgspec.structs.replace(ours.rounds, join_timeout=SHORT_JOIN_TIMEOUT))
+    return ours.with_schedule(msgspec.structs.replace(ours.rounds, join_timeout=kept))
 
 
 def _round_terms(config: Sections) -> RoundTerms:

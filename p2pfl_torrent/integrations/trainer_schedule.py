@@ -34,7 +34,7 @@ from p2pfl_torrent.integrations.validation_rates import (
 )
 from p2pfl_torrent.peer import DistributedPeer, Peer
 from p2pfl_torrent.peer.entry_point import PeerPlan
-from p2pfl_torrent.peer.node.stored_settings import has_unrecorded_defaults, stored_plan
+from p2pfl_torrent.peer.node.stored_settings import stored_plan, stored_schedule_rules
 from p2pfl_torrent.peer.outputs.departures import STOP_TOGETHER
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 
@@ -219,7 +219,7 @@ class TrainerSchedule(ExchangeSchedule):
         steps = self._steps_per_round
         if steps is not None and is_given(config, ROUNDS):  # the program has planned both
             return config.rounds * steps < self._training.total
-        return has_unrecorded_defaults(config)  # such a run began with a round for each epoch
+        return stored_schedule_rules(config).may_stop_trainer
 
     def _check_late_start(self, round: int) -> None:
         left = self._training.total - self.step_count

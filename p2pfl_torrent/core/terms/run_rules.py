@@ -44,6 +44,8 @@ class RunRules:
         inspects_layers: whether the model's description accounts for quantised and offloaded
             layers, idle adapters and checkpoint wrappers.
         always_exchanged: the tensors that are exchanged whatever ``chunk.norm_policy`` is.
+        may_stop_trainer: whether the rounds may end before a trainer's limit, although the program
+            has not planned that, as when each epoch is a round.
     """
 
     knows_buffers: bool = True
@@ -55,6 +57,7 @@ class RunRules:
     unscaled_rounds: int = 0
     inspects_layers: bool = True
     always_exchanged: frozenset[str] = frozenset()
+    may_stop_trainer: bool = False
 
     def exchanged(self, model: ModelSpec) -> ModelSpec:
         """Return a model as a run with these rules sees it."""
@@ -72,6 +75,11 @@ def coarse_cut_of(terms: Terms) -> int:
     """Return the version of a swarm's coarse cut; 0 if it has none that this release knows."""
     endings = COARSE_CUTS.items()
     return next((version for version, ending in endings if terms.compression.endswith(ending)), 0)
+
+
+def kept_join_timeout(terms: Terms) -> float | None:
+    """Return a run's ``join_timeout`` if it replaces the default at its sites; else None."""
+    return SHORT_JOIN_TIMEOUT if terms.rounds.join_timeout == SHORT_JOIN_TIMEOUT else None
 
 
 def uses_thresholds(terms: Terms) -> bool:

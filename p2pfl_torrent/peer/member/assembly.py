@@ -129,9 +129,7 @@ def assemble_member(
 
     # A round, its record and its report.
     bases = BaseModels(stored.store, stored.checkpoints, sharing.fetcher, initial)
-    storage = PeerStorage(
-        plan, local.state_dir, stored.store, stored.checkpoints, exchange, bases, feed.emit
-    )
+    storage = PeerStorage(stored, exchange, bases, feed.emit)
     context = Context(
         plan=plan,
         local=local.id,

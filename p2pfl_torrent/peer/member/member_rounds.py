@@ -30,8 +30,6 @@ from p2pfl_torrent.peer.outputs.departures import (
     describe_open_round,
 )
 from p2pfl_torrent.peer.weights.weight_sharing import WeightSharing
-from p2pfl_torrent.store import StoreError
-from p2pfl_torrent.store.upgrade.remainder import add_remainder
 
 
 class MemberRounds:
@@ -65,7 +63,7 @@ class MemberRounds:
         self._context = context
         self._life = life
         self._machine = life.machine
-        self._state_dir = stored.directory
+        self._stored = stored
         self._checkpoints = stored.checkpoints
         self._storage = storage
         self._sharing = sharing
@@ -94,24 +92,12 @@ class MemberRounds:
 
     async def resume(self) -> dict[str, Array]:
         """Prepare the round in which this peer has joined, and return the weights to train."""
-        self._resumed = self._with_old_remainder(await self.runner.resume())
-        return self._resumed
-
-    def _with_old_remainder(self, weights: dict[str, Array]) -> dict[str, Array]:
-        """Add what an earlier version has left unsent, unless this round's update has it."""
-        context = self._context
+        weights = await self.runner.resume()
         round = self._life.round
-        if round > self._life.total or context.registry.find(context.local, round) is not None:
-            return weights
-        try:
-            return add_remainder(self._state_dir, context.plan.layout.spec, round, weights)
-        except StoreError as error:
-            message = (
-                f"{error}, so it is not used. It has only what earlier updates left unsent, which "
-                "training learns again."
-            )
-            context.emit(WarningIssued("remainder", message))
-            return weights
+        if round <= self._life.total and self._life.signed_update(round) is None:
+            weights = self._stored.with_unsent(round, weights)
+        self._resumed = weights
+        return weights
 
     def start_weights(self) -> dict[str, Array]:
         """Return the weights to train this round from, with control variates and own tensors.

@@ -15,7 +15,6 @@ from p2pfl_torrent.core.model.server_optimizers import SliceWriter
 from p2pfl_torrent.core.model.tensors import Arrays, ModelSpec
 from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.round.context import File, FileParts
-from p2pfl_torrent.core.round.plan import Plan
 from p2pfl_torrent.core.round.round_merger import MergedRound
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk
@@ -23,11 +22,11 @@ from p2pfl_torrent.core.transfer.manifest import Manifest
 from p2pfl_torrent.core.user_events import PeerEvent, WarningIssued
 from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver
 from p2pfl_torrent.learning.subnormals import call_with_subnormals
+from p2pfl_torrent.peer.member.stored_swarm import StoredSwarm
 from p2pfl_torrent.peer.weights.base_models import BaseModels
-from p2pfl_torrent.store import Checkpoints, Store, StoreError
+from p2pfl_torrent.store import StoreError
 from p2pfl_torrent.store.kept_arrays import StoredArrays, copy_arrays
 from p2pfl_torrent.store.stored_seals import encode_finished, save_own_seal
-from p2pfl_torrent.store.upgrade.remainder import delete_remainder
 from p2pfl_torrent.system.processes import worker_threads
 
 # Bytes of an update between two pauses for other tasks: some milliseconds. On a peer that is busy
@@ -43,19 +42,17 @@ class PeerStorage:
 
     def __init__(
         self,
-        plan: Plan,
-        state_dir: Path,
-        store: Store,
-        checkpoints: Checkpoints,
+        stored: StoredSwarm,
         exchange: ExchangeDriver,
         bases: BaseModels,
         emit: Callable[[PeerEvent], None],
     ) -> None:
         self._emit = emit
-        self._plan = plan
-        self._state_dir = state_dir
-        self._store = store
-        self._checkpoints = checkpoints
+        self._plan = stored.plan
+        self._state_dir = stored.directory
+        self._store = stored.store
+        self._checkpoints = stored.checkpoints
+        self._delete_unsent = stored.delete_unsent
         self._machine = exchange.machine
         self._disk_writer = exchange.disk_writer
         self._bases = bases
@@ -171,7 +168,7 @@ class PeerStorage:
 
     async def store_update(self, manifest: Manifest, encode: Callable[[int], FileParts]) -> None:
         await self._disk_writer.retry(partial(self._store_update, manifest, encode))
-        delete_remainder(self._state_dir)
+        self._delete_unsent()
 
     async def _store_update(self, manifest: Manifest, encode: Callable[[int], FileParts]) -> None:
         store, update, since_pause = self._store, manifest.update, 0

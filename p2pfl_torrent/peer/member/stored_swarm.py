@@ -7,6 +7,7 @@ import trio
 from p2pfl_torrent.config.open_keys import defaults_in_use
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.model.chunking import Layout
+from p2pfl_torrent.core.model.tensors import Array
 from p2pfl_torrent.core.round.plan import make_plan, needs_only_own_start
 from p2pfl_torrent.core.routes import MODES, route_of
 from p2pfl_torrent.core.terms.genesis import Genesis
@@ -30,6 +31,7 @@ from p2pfl_torrent.store import (
 from p2pfl_torrent.store.restart_files import save_defaults
 from p2pfl_torrent.store.stored_model import save_spec
 from p2pfl_torrent.store.stored_seals import decode_finished, load_own_seal
+from p2pfl_torrent.store.upgrade.remainder import delete_remainder, with_usable_remainder
 from p2pfl_torrent.store.upgrade.unscaled_rounds import with_unscaled_rounds
 
 
@@ -45,6 +47,7 @@ class StoredSwarm:
     """
 
     def __init__(self, local: LocalPeer, genesis: Genesis, setup: SwarmSetup) -> None:
+        self._emit = local.feed.emit
         self.directory = local.state_dir
         self.resources = local.resources.enter_context(ExitStack())
         self.store, self.checkpoints = _open_store(local, genesis, setup, self.resources)
@@ -55,6 +58,15 @@ class StoredSwarm:
         """Return the last round that this peer has finished; 0 if there is none."""
         finished, *_ = self.store.last_round() or (0,)
         return finished
+
+    def with_unsent(self, round: int, weights: dict[str, Array]) -> dict[str, Array]:
+        """Return a round's start weights plus any changes that are stored for its update."""
+        spec = self.plan.layout.spec
+        return with_usable_remainder(self.directory, spec, round, weights, self._emit)
+
+    def delete_unsent(self) -> None:
+        """Delete the changes of ``with_unsent``, once a stored update has them."""
+        delete_remainder(self.directory)
 
     def delete(self) -> None:
         """Close and delete the swarm's files."""

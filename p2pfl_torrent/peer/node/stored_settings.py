@@ -14,10 +14,11 @@ from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.parsing.user_input import normalize_name
 from p2pfl_torrent.core.program.step_plan import StepPlan
 from p2pfl_torrent.core.terms.genesis import Terms
+from p2pfl_torrent.core.terms.run_rules import NEW_RUN, RunRules
 from p2pfl_torrent.store import StoreError, load_genesis
 from p2pfl_torrent.store.restart_files import load_plans
 from p2pfl_torrent.store.stored_genesis import holds_open_run
-from p2pfl_torrent.store.upgrade.defaults import defaults_of_run, records_defaults
+from p2pfl_torrent.store.upgrade.defaults import defaults_of_run, schedule_rules
 
 IS_OPEN = (
     "This run began as an open swarm, and stays open: anybody who reaches a site can join it and "
@@ -56,10 +57,11 @@ def is_open(config: PeerConfig, key: str) -> bool:
     return terms is None or key not in defaults_of_run(Path(config.storage.state_dir), terms)
 
 
-def has_unrecorded_defaults(config: PeerConfig) -> bool:
-    """Whether the state directory has a run from before 0.4."""
-    is_stored = stored_terms(config) is not None
-    return is_stored and not records_defaults(Path(config.storage.state_dir))
+def stored_schedule_rules(config: PeerConfig) -> RunRules:
+    """Return the rules by which the run in ``storage.state_dir``, or a new one, divides steps."""
+    if stored_terms(config) is None:
+        return NEW_RUN
+    return schedule_rules(Path(config.storage.state_dir))
 
 
 def continues_open_run(config: PeerConfig) -> bool:

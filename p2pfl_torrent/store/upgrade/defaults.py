@@ -9,7 +9,7 @@ from typing import Any
 from p2pfl_torrent.core.model.tensors import FROZEN_HASH
 from p2pfl_torrent.core.terms.genesis import Terms
 from p2pfl_torrent.core.terms.meanings import OF_ADAPTER
-from p2pfl_torrent.core.terms.run_rules import SHORT_JOIN_TIMEOUT
+from p2pfl_torrent.core.terms.run_rules import RunRules, kept_join_timeout
 from p2pfl_torrent.store.restart_files import load_defaults
 
 
@@ -17,9 +17,17 @@ def defaults_of_run(state_dir: Path, terms: Terms) -> dict[str, Any]:
     """Return by their dotted keys the defaults of the stored run, which has these terms."""
     recorded = load_defaults(state_dir)
     defaults = _unrecorded_defaults(terms) if recorded is None else recorded
-    if terms.rounds.join_timeout == SHORT_JOIN_TIMEOUT:
-        defaults["federate.join_timeout"] = SHORT_JOIN_TIMEOUT
+    if (kept := kept_join_timeout(terms)) is not None:
+        defaults["federate.join_timeout"] = kept
     return defaults
+
+
+def schedule_rules(state_dir: Path) -> RunRules:
+    """Return the rules by which the stored run divides a trainer's steps into rounds.
+
+    A run without recorded defaults began with a round for each epoch.
+    """
+    return RunRules(may_stop_trainer=not records_defaults(state_dir))
 
 
 def records_defaults(state_dir: Path) -> bool:

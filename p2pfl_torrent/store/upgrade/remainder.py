@@ -5,6 +5,7 @@ its next update, and deletes it when that update is stored.
 """
 
 import shutil
+from collections.abc import Callable
 from pathlib import Path
 
 import numpy as np
@@ -12,11 +13,31 @@ import numpy as np
 from p2pfl_torrent.core.model.chunk_values import replace_non_finite
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, TensorSpec
 from p2pfl_torrent.core.model.tiles import as_floats, widened, write_rounded
+from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.store.checkpoints import read_checkpoint
 from p2pfl_torrent.store.store_errors import StoreError
 
 DIRECTORY = "remainder"
 MOST_TIMES_WEIGHTS = 16  # the file has no hash, so only its values can show that it is damaged
+
+
+def with_usable_remainder(
+    state_dir: Path,
+    spec: ModelSpec,
+    round: int,
+    weights: dict[str, Array],
+    emit: Callable[[WarningIssued], object],
+) -> dict[str, Array]:
+    """As ``add_remainder``, but warn of a damaged remainder, and return the weights without it."""
+    try:
+        return add_remainder(state_dir, spec, round, weights)
+    except StoreError as error:
+        message = (
+            f"{error}, so it is not used. It has only what earlier updates left unsent, which "
+            "training learns again."
+        )
+        emit(WarningIssued("remainder", message))
+        return weights
 
 
 def add_remainder(
