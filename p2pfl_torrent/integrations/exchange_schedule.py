@@ -29,6 +29,7 @@ from p2pfl_torrent.peer import DistributedPeer, Peer
 from p2pfl_torrent.peer.entry_point import PeerPlan
 from p2pfl_torrent.peer.joining.site_return import Program
 from p2pfl_torrent.peer.model.same_values import with_data_classes
+from p2pfl_torrent.peer.output_link import OutputLink
 from p2pfl_torrent.peer.outputs.departures import describe_open_round, how_to_export
 from p2pfl_torrent.peer.outputs.replaced_model import ReplacementWatch
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
@@ -105,6 +106,10 @@ class ExchangeSchedule(ABC):
         return self.peer.schedule_link
 
     @property
+    def _output(self) -> OutputLink:
+        return self.peer.output_link
+
+    @property
     def _restart(self) -> RestartLink:
         return self.peer.restart_link
 
@@ -131,9 +136,10 @@ class ExchangeSchedule(ABC):
         self._place_ends()
         self._state_dir = self._restart.state_dir
         places_rounds = self._plan.steps_per_round is None and self._plan.total > self._plan.rounds
-        self._link.begin(self._advice(), self.reports, places_rounds=places_rounds)
+        self._output.begin(self._advice(), self.reports)
+        self._link.begin(places_rounds=places_rounds)
         self._link.compare_classes(training.classes)
-        self._result_warnings = self._link.result_warnings
+        self._result_warnings = self._output.result_warnings
         try:
             self._link.use_optimizer(training.optimizer, trains=self._num_samples != 0)
             if self.may_shorten and self._num_samples != 0:
@@ -239,7 +245,7 @@ class ExchangeSchedule(ABC):
         if resumption.exchanges:
             self._end_round(lambda: None)
             if self.ending is Ending.FINISHED:
-                self._link.print(SAVE_AGAIN)
+                self._output.print(SAVE_AGAIN)
             elif not self.is_over and round < self._round <= self._plan.round_of(step):
                 self._resume_round()
 
@@ -278,7 +284,7 @@ class ExchangeSchedule(ABC):
                 "to no round, and will not count. To train them, "
                 f"{how_to_set_rounds(math.ceil(plan.rounds * plan.total / done))}."
             )
-            self._link.print(message)  # many programs hide warnings
+            self._output.print(message)  # many programs hide warnings
             self._result_warnings.append(message)
 
     def _check_added_rounds(self, round: int) -> None:
@@ -292,12 +298,12 @@ class ExchangeSchedule(ABC):
                 f"This site had done all its {old.total} steps, so it has trained nothing after "
                 f"round {old.rounds}. To train on, raise federate.total_round_num again{lengthen}."
             )
-            self._link.print(message)  # many programs hide warnings
+            self._output.print(message)  # many programs hide warnings
             self._result_warnings.append(message)
 
     def _print_plan(self) -> None:
         lines = describe_plan(self._plan, self.config, may_shorten=self.may_shorten)
-        lines += [f"  {line}" for line in self._link.describe_corrections()]
+        lines += [f"  {line}" for line in self._output.describe_corrections()]
         lines += describe_resumption(
             self._round,
             range(self.step_count + 1, self._round_end + 1),
@@ -306,7 +312,7 @@ class ExchangeSchedule(ABC):
             is_restart=self._stored is not None,
         )
         for line in lines:
-            self._link.print(line)
+            self._output.print(line)
 
     def _warn_of_result(self, message: str) -> None:
         """Warn once that the result may not be the swarm's model, and again in the last line."""
@@ -589,7 +595,7 @@ class ExchangeSchedule(ABC):
 
     def _watch_final_model(self, peer: Peer | DistributedPeer) -> None:
         if self.ending is Ending.FINISHED:
-            self._final_model = peer.schedule_link.watch_final_model(peer.model)
+            self._final_model = peer.output_link.watch_final_model(peer.model)
 
     def allow_tuning(self) -> None:
         """Record that the program changes the model on purpose from now on."""

@@ -63,7 +63,7 @@ def run_client_app(
         tensors = {key: tensor.double() for key, tensor in tensors.items()}  # as FedAvg's result
     warn_once = cache(warn_user)
     with _make_peer(tensors, options) as peer:
-        peer.schedule_link.set_advice(FOR_FLOWER)
+        peer.output_link.set_advice(FOR_FLOWER)
         node_id = int.from_bytes(
             hashlib.sha256(peer.statistics().peer.encode()).digest()[:7], "big"
         )

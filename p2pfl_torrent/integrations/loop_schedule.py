@@ -264,7 +264,7 @@ class LoopSchedule(ExchangeSchedule):
             return
         self._has_warned_of_validation = True
         if is_meant:
-            self._link.print(warning)
+            self._output.print(warning)
         else:
             self._warn_of_result(warning)
 

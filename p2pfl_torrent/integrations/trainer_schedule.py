@@ -132,8 +132,8 @@ class TrainerSchedule(ExchangeSchedule):
                 raise
             # The trainer would take a step, and could save weights that are not the swarm's.
             raise SystemExit(128 + signal.SIGTERM) from None
-        self._link.set_away(is_away=False)
-        self._link.hold_reports(is_on=training.validates)
+        self.peer.stop_link.set_away(is_away=False)
+        self._output.hold_reports(is_on=training.validates)
         if not self.is_over:
             self._check_validations()
             self._check_checkpoints()
@@ -158,7 +158,7 @@ class TrainerSchedule(ExchangeSchedule):
         period = self._training.saving_steps
         if self.config.bittorrent.enable and 1 <= period < plan.total:
             if not all(map(plan.ends_round, range(int(period), plan.total, int(period)))):
-                self._link.print(SAVES_WITHIN_ROUNDS)
+                self._output.print(SAVES_WITHIN_ROUNDS)
 
     def _advice(self) -> Advice:
         return advice_for_trainer(self._training.how_to_share, joins=self._joins)
@@ -245,7 +245,7 @@ class TrainerSchedule(ExchangeSchedule):
         return step if self._training.converts_steps else max(step, super()._checkpoint_step(round))
 
     def _waiting(self, peer: Peer | DistributedPeer) -> AbstractContextManager[None]:
-        return peer.schedule_link.interrupted_by(self._training.is_stopping)
+        return peer.stop_link.interrupted_by(self._training.is_stopping)
 
     # --- rounds ------------------------------------------------------------------------------
 
@@ -273,9 +273,9 @@ class TrainerSchedule(ExchangeSchedule):
             with self._waiting(self.peer):
                 super().step(loss)
         except PeerStoppedError:
-            if not self._link.is_interrupted():
+            if not self.peer.stop_link.is_interrupted():
                 raise
-        self.is_interrupted = self._link.is_interrupted()
+        self.is_interrupted = self.peer.stop_link.is_interrupted()
         if self._training.validates and not self.is_interrupted:
             report = self.reports[-1]  # the scores of `evaluate` take precedence
             self._awaits_scores = not (report.scores_before or report.scores_after)
@@ -297,7 +297,7 @@ class TrainerSchedule(ExchangeSchedule):
     def release_report(self) -> None:
         """Print and log the last round's report, which no further validation can add to."""
         if self._awaits_scores and self._peer is not None:
-            self._link.release_report(self.reports[-1])
+            self._output.release_report(self.reports[-1])
         self._awaits_scores = False
 
     def check_best_checkpoint(self) -> None:
@@ -326,7 +326,7 @@ class TrainerSchedule(ExchangeSchedule):
         """
         try:
             self.release_report()
-            is_away = self._link.set_away(is_away=is_stopped and not self.is_over)
+            is_away = self.peer.stop_link.set_away(is_away=is_stopped and not self.is_over)
             if not self.is_over:
                 self._warn_of_early_end(how_to_resume, is_away=is_away)
             elif not is_away and self.peer.restore_weights():
@@ -361,7 +361,7 @@ class TrainerSchedule(ExchangeSchedule):
     def close(self, cause: BaseException | None = None) -> None:
         self.release_report()
         if self._peer is not None:
-            self._link.hold_reports(is_on=False)
+            self._output.hold_reports(is_on=False)
         super().close(cause)
 
 

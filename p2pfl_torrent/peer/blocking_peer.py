@@ -19,10 +19,12 @@ from p2pfl_torrent.peer.member.inputs import (
 )
 from p2pfl_torrent.peer.model.network_thread import NetworkThread
 from p2pfl_torrent.peer.model.weak_calls import weakly
+from p2pfl_torrent.peer.output_link import OutputLink
 from p2pfl_torrent.peer.progress_output import EXCHANGING, JOINING, LEAVING, SUMMING
 from p2pfl_torrent.peer.restart_link import RestartLink
 from p2pfl_torrent.peer.schedule_link import ScheduleLink
 from p2pfl_torrent.peer.site_parts import SiteParts
+from p2pfl_torrent.peer.stop_link import StopLink
 from p2pfl_torrent.peer.sum_arguments import SumArguments
 from p2pfl_torrent.peer.sum_result import SumResult
 from p2pfl_torrent.store import StoreError
@@ -83,6 +85,8 @@ class Peer(BasePeer):
         )
         leave = partial(weakly(self.__exit__), None, None, None)
         self.schedule_link = ScheduleLink(self._parts, self._origins, leave)
+        self.output_link = OutputLink(self._parts)
+        self.stop_link = StopLink(self._parts)
         self.restart_link = RestartLink(self._parts)
 
     def __enter__(self) -> Peer:
@@ -136,7 +140,7 @@ class Peer(BasePeer):
             raise thread.stopped_error() from thread.error
         try:
             if self._runner.has_member:
-                self.schedule_link.correct_report(self._member.departure.adopted)
+                self.output_link.correct_report(self._member.departure.adopted)
                 self._load_final(has_failed=kind is not None)
         finally:
             self._feed.warnings.issue()

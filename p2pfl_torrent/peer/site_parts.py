@@ -32,6 +32,10 @@ class SiteParts:
         """This peer in its swarm; PeerStoppedError before it joins one."""
         return self.runner.member
 
+    def issue_warnings(self) -> None:
+        """Issue the peer's pending warnings in the program's thread."""
+        self.feed.warnings.issue()
+
 
 def call_directly(name: str, function: Callable[[], Any], kind: Any) -> Any:
     """The `SiteCall` of a site with one process."""

@@ -23,10 +23,12 @@ from p2pfl_torrent.peer.member.inputs import read_config
 from p2pfl_torrent.peer.model.local_model import Evaluate
 from p2pfl_torrent.peer.model.weak_calls import weakly
 from p2pfl_torrent.peer.node.event_feed import DEFAULT_BACKLOG, Subscription
+from p2pfl_torrent.peer.output_link import OutputLink
 from p2pfl_torrent.peer.ranks.first_rank import FirstRankPeer, WrappedPeer, check_config, rank_tasks
 from p2pfl_torrent.peer.ranks.site_ranks import RankSteps, SiteRanks
 from p2pfl_torrent.peer.restart_link import RestartLink
 from p2pfl_torrent.peer.schedule_link import ScheduleLink
+from p2pfl_torrent.peer.stop_link import StopLink
 from p2pfl_torrent.peer.sum_arguments import SumArguments
 from p2pfl_torrent.peer.sum_result import SumResult
 
@@ -112,6 +114,8 @@ class DistributedPeer:
         self.schedule_link = ScheduleLink(
             parts, self._origins, weakly(self._leave_swarm), weakly(self._call), self._steps
         )
+        self.output_link = OutputLink(parts)
+        self.stop_link = StopLink(parts, weakly(self._call))
         self.restart_link = RestartLink(parts, weakly(self._call))
 
     def _run(self, task: str) -> None:
@@ -161,7 +165,7 @@ class DistributedPeer:
             return self._peer.adopted
 
         with self._closed_on_error():
-            self.schedule_link.correct_report(self._call("__exit__", leave, RoundReport | None))
+            self.output_link.correct_report(self._call("__exit__", leave, RoundReport | None))
         self._release_optimizer()
 
     def _release_optimizer(self) -> None:
@@ -277,7 +281,7 @@ class DistributedPeer:
         try:
             self._peer.progress(done, total, loss)
         except PeerStoppedError:
-            if not self._peer.schedule_link.is_interrupted():
+            if not self._peer.stop_link.is_interrupted():
                 raise
 
     def statistics(self) -> PeerStatistics:
