@@ -51,6 +51,8 @@ class PeerRuntime:
         self._store = stored.store
         self._checkpoints = stored.checkpoints
         self._connection = connection
+        self._members = connection.membership.machine
+        self._paths = connection.connectivity.paths
         self._exchange = connection.exchange
         self._disk_writer = connection.exchange.disk_writer
         self._state_fetcher = sharing.fetcher
@@ -98,7 +100,7 @@ class PeerRuntime:
 
     def _are_edges_open(self) -> bool:
         edges = self._exchange.edges
-        neighbours = self._connection.connectivity.paths.usable_neighbours()
+        neighbours = self._paths.usable_neighbours()
         return all(peer in edges and edges[peer].download is not None for peer in neighbours)
 
     async def ask_claims(
@@ -183,7 +185,7 @@ class PeerRuntime:
         return OwnState(1, initial)
 
     def _holders_of_initial(self) -> list[PeerId]:
-        return self.others() or list(self._connection.membership.machine.joining())
+        return self.others() or list(self._members.joining())
 
     async def store_taken(self, taken: TakenState) -> None:
         before = taken.round - 1

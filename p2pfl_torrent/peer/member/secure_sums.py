@@ -56,6 +56,8 @@ class SecureSums:
             )
         self._local = local
         self._connection = connection
+        self._members = connection.membership.machine
+        self._registry = connection.exchange.machine.registry
         self._group = SumGroup(swarm, members, terms.needed, len(layout.chunks))
         self._max_bytes = max_sum_message(len(layout.chunks))
         self._streams: dict[PeerId, ByteStream] = {}
@@ -97,7 +99,7 @@ class SecureSums:
         most = max(chunks.values(), default=0)
         missing.update(peer for peer in self._group.members if chunks.get(peer, 0) < most)
         rounding = self.rounds.rounding.pop(report.round, Rounding())
-        manifests = (known.manifest for known in self._connection.exchange.machine.registry)
+        manifests = (known.manifest for known in self._registry)
         totals = [m.header.num_samples for m in manifests if m.round == report.round]
         for warning in secure_sum_warnings(report.round, rounding, max(totals, default=0)):
             self._local.feed.emit(warning)
@@ -113,7 +115,7 @@ class SecureSums:
             raise EdgeClosedError("it has broken the protocol")
         stream = self._streams.pop(peer, None)
         if stream is None:
-            addrs = self._connection.membership.machine.addrs(peer)
+            addrs = self._members.addrs(peer)
             stream = await open_stream(self._local.host, peer, addrs, PROTOCOL_ID)
         try:
             response = await request_sums(stream, request, self._max_bytes)

@@ -36,7 +36,10 @@ class MemberRequests:
         *,
         keeps_streams: bool = True,
     ) -> None:
-        self._host, self._connection, self._nursery = host, connection, nursery
+        self._host = host
+        self._exchange = connection.exchange
+        self._members = connection.membership.machine
+        self._nursery = nursery
         self._protocol, self._max_bytes, self._keeps_streams = protocol, max_bytes, keeps_streams
         self._streams: dict[PeerId, ByteStream] = {}  # open, and without a request
         self._turns: defaultdict[PeerId, trio.Lock] = defaultdict(trio.Lock)
@@ -55,8 +58,9 @@ class MemberRequests:
             self._host.remove_handler(self._protocol)
 
     async def _serve(self, stream: Stream, answer: Answer) -> None:
-        peer, exchange = PeerId(stream.remote), self._connection.exchange
-        if peer not in self._connection.membership.machine.member_table:
+        peer = PeerId(stream.remote)
+        exchange = self._exchange
+        if peer not in self._members.member_table:
             return await stream.reset()
 
         async def respond(request: bytes) -> bytes:
@@ -99,15 +103,15 @@ class MemberRequests:
                 self._notify()  # those that wait run only after `then`
                 then(response)
         except RemoteProtocolError as error:
-            self._connection.exchange.ban_for_violation(error.with_peer(member))
+            self._exchange.ban_for_violation(error.with_peer(member))
 
     async def _ask(self, member: PeerId, request: bytes) -> bytes:
-        if self._connection.exchange.banned_for(member):
+        if self._exchange.banned_for(member):
             raise EdgeClosedError("it has broken the protocol")
         if (stream := self._streams.pop(member, None)) is not None:
             with suppress(EdgeClosedError):  # the member may have closed it as idle
                 return await self._ask_on(stream, request)
-        addrs = self._connection.membership.machine.addrs(member)
+        addrs = self._members.addrs(member)
         stream = await open_stream(self._host, member, addrs, self._protocol)
         return await self._ask_on(stream, request)
 

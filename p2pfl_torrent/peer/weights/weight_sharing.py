@@ -50,6 +50,7 @@ class WeightSharing:
         self._store = store
         self._checkpoints = checkpoints
         self._connection = connection
+        self._members = connection.membership.machine
         self._idle_share = IDLE_SHARE if local.config.storage.keep_rounds else 0.0
         self._lots: defaultdict[PeerId, float] = defaultdict(local.rng.random)
         self._patches = PatchFiles(local.state_dir)
@@ -82,7 +83,7 @@ class WeightSharing:
 
     def _helpers(self) -> list[PeerId]:
         """Return a fixed random sample of the joining peers, then members that may be behind."""
-        joining = self._connection.membership.machine.joining() - {self._local}
+        joining = self._members.joining() - {self._local}
         sample = sorted(sorted(joining), key=self._lots.__getitem__)
         return [*sample, *self._connection.neighbourhood.others()][: 2 * MAX_SENDERS]
 
