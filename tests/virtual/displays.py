@@ -45,6 +45,7 @@ NAME = r"s\d+(?:#\d+)?"
 WIDTH = 200
 SCORE = "accuracy", "after"
 ROUNDING = 0.001  # of a score in the view
+PART_HAS_COUNTED = "except for a part that has counted"
 OUTCOMES = {
     "Nothing from": Outcome.TOO_LATE,
     "not waited for": Outcome.TOO_LATE,
@@ -64,7 +65,18 @@ def rounds_in(text: str) -> set[int]:
     return {number for first, last in spans for number in range(int(first), int(last or first) + 1)}
 
 
-def _after(pattern: str, text: str) -> str:
+def _required(pattern: str, text: str) -> str:
+    """Return the first group of a pattern that the display must have."""
+    found = re.search(pattern, text)
+    assert found, f"the display cannot be checked, because it lacks {pattern!r}:\n{text}"
+    return found[1]
+
+
+def _optional(pattern: str, text: str) -> str:
+    """Return the first group of a pattern; empty if the display lacks it.
+
+    The caller must compare that absence with the facts, or count its check in ``checked``.
+    """
     found = re.search(pattern, text)
     return found[1] if found else ""
 
@@ -85,7 +97,8 @@ class RecordedRun:
 
     Attributes:
         seen: how often each outcome has occurred in the sites' accounts.
-        checked: how many rows of chunks, scores and blamed links were compared.
+        checked: how often each statement that a display may lack was compared. Tests require
+            these counts, so that a change of wording cannot switch a check off.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -175,12 +188,12 @@ class RecordedRun:
 
     def _check_line(self, report: RoundReport, line: str) -> Iterator[str]:
         account = account_of(report)
-        if int(_after(r"(\d+)(?: of \d+)? sites?\b", line)) != len(account.counted):
+        if int(_required(r"(\d+)(?: of \d+)? sites?\b", line)) != len(account.counted):
             yield "the number of sites is wrong"
-        if not _lists(_after(r"\(without (.*?)\)", line), self._names(account.lacking)):
+        if not _lists(_optional(r"\(without (.*?)\)", line), self._names(account.lacking)):
             yield "the missing sites are wrong"
         late = self._names(site for site, _ in account.late)
-        if not _lists(_after(r"late update of ([^;]*)", line), late):
+        if not _lists(_optional(r"late update of ([^;]*)", line), late):
             yield "the late updates are wrong"
         [gauge] = (
             family.samples[0].value
@@ -199,7 +212,7 @@ class RecordedRun:
 
     def _check_last_line(self, line: str, site: str) -> Iterator[str]:
         """The line must have the numbers that the lines of the common models' holders add up to."""
-        total = int(_after(r"^of (\d+)", line))
+        total = int(_required(r"^of (\d+)", line))
         if "record lacks" in line:
             yield f"rounds are unknown: {line}"
         if not self._events(site, Left) or total < len(self._accounts):
@@ -232,16 +245,20 @@ class RecordedRun:
 
     def _check_warning(self, site: str, warning: WarningIssued) -> Iterator[str]:
         text = with_names(warning.message, self._run.name_of)
-        late = _after(r"the updates of (.*) did not arrive in time\.", text)
-        absent = _after(r"not running: (.*?)\. ", text)
-        if late or absent:
-            round = int(_after(r"In round (\d+)", text))
-            reports = (event.report for event in self._events(site, RoundFinished))
-            report = next(each for each in reports if each.round == round and each.owners)
-            shares = self._in_model(round, report.model_hash)
-            whole = {peer for peer in account_of(report).counted if shares.get(peer) == 1}
-            if wrong := names_in(late + absent) & self._names(whole):
-                yield f"the model has all of {wrong}: {text}"
+        if warning.topic == "slow members" and PART_HAS_COUNTED not in text:
+            lacking = _required(r"the updates of (.*) did not arrive in time\.", text)
+        elif warning.topic == "absent members":
+            lacking = _required(r"not running: (.*?)\. ", text)
+        else:
+            return  # no other warning claims that a whole update is missing
+        self.checked["warnings"] += 1
+        round = int(_required(r"In round (\d+)", text))
+        reports = (event.report for event in self._events(site, RoundFinished))
+        report = next(each for each in reports if each.round == round and each.owners)
+        shares = self._in_model(round, report.model_hash)
+        whole = {peer for peer in account_of(report).counted if shares.get(peer) == 1}
+        if wrong := names_in(lacking) & self._names(whole):
+            yield f"the model has all of {wrong}: {text}"
 
     def _check_own_page(self, site: str) -> Iterator[str]:
         """A site's own page must not show an update as missed only because it does not know."""
@@ -296,8 +313,8 @@ class RecordedRun:
 
     def _check_count(self, display: str, account: RoundAccount, text: str) -> Iterator[str]:
         """Check a text such as ``2 of 3 counted (without s1)``, which is empty if all have."""
-        count = _after(r"(\d+) of \d+ counted", text) or str(account.expected)
-        without = _after(r"\(without (.*?)\)", text)
+        count = _optional(r"(\d+) of \d+ counted", text) or str(account.expected)
+        without = _optional(r"\(without (.*?)\)", text)
         if int(count) != len(account.counted) or not _lists(without, self._names(account.lacking)):
             yield f"{display} contradicts the account of round {account.round}: {text}"
 
@@ -310,7 +327,10 @@ class RecordedRun:
             account = account_of(report)
             owed = account.outcomes.keys() - account.sites(Outcome.REPEATED)
             is_whole &= owed == account.sites(Outcome.COUNTED) and not account.never_joined
-        if kind in ("exact", "partial") and (kind == "exact") != is_whole:
+        if kind not in ("exact", "partial"):
+            return  # a lossy average may be whole or not
+        self.checked[f"kinds of averages in {display}"] += 1
+        if (kind == "exact") != is_whole:
             yield f"{display} calls the average of round {round} {kind}"
 
     def _check_view(self) -> Iterator[str]:
@@ -319,14 +339,15 @@ class RecordedRun:
         display.catch_up(follower)
         state = display.run
         for line in console.file.getvalue().splitlines():
-            round = int(_after(r"^round (\d+) is over", line) or 0)
+            round = int(_optional(r"^round (\d+) is over", line) or 0)
             if round and "no peer merged" not in line:
+                self.checked["lines of rounds"] += 1
                 yield from self._check_count("the view", self._accounts[round], line)
-                yield from self._check_kind("the view", round, _after(r"(\w+) average", line))
+                yield from self._check_kind("the view", round, _optional(r"(\w+) average", line))
         frame = _drawn(final_frame(state, WIDTH))
         lost = {site for site in self._dead if state.peers[site].peer in self._run.declared_dead}
         for site in state.peers:
-            shown = _after(rf"(?m)^{site} +(\w+)", frame)
+            shown = _required(rf"(?m)^{site} +(\w+)", frame)
             if (shown == "silent") != (site in lost):
                 yield f"the view shows {site} as {shown}"
         have_ended = all(site in lost or self._run.peers[site].ending for site in self._logs)
@@ -336,7 +357,10 @@ class RecordedRun:
         for each_round in state.rounds():
             round, by_peer = each_round.number, each_round.reports
             account = self._accounts[round]
-            cell = _after(rf"(?m)^ *{round} +\S+ s +(\d+/\d+)", table) if "counted" in table else ""
+            cell = (
+                _optional(rf"(?m)^ *{round} +\S+ s +(\d+/\d+)", table) if "counted" in table else ""
+            )
+            self.checked["cells of the table of rounds"] += bool(cell)
             if (cell or account.lacking) and cell != f"{len(account.counted)}/{account.expected}":
                 yield f"the table of rounds has '{cell}' for round {round}"
             arrived = [each.arrived for each in by_peer.values() if each.arrived is not None]
@@ -362,7 +386,7 @@ class RecordedRun:
 
     def _check_score(self, run: LiveRun, t: float) -> Iterator[str]:
         """The score must lie among those of the models of the last scored round, or later."""
-        if shown := _after(r"accuracy ([\d.]+)", _drawn(header(run, WIDTH)[0])):
+        if shown := _optional(r"accuracy ([\d.]+)", _drawn(header(run, WIDTH)[0])):
             self.checked["scores"] += 1
             scored = (n for n in range(run.last_over, 0, -1) if run.round(n).scores(*SCORE))
             round = next(scored)
@@ -374,7 +398,7 @@ class RecordedRun:
     def _check_chunks(self, run: LiveRun) -> Iterator[str]:
         """Once all have merged a round, a row is full just if their models have all of it."""
         panel = _drawn(Group(*chunks_panel(run, WIDTH, len(run.peers) + 9, UNICODE)))
-        round = int(_after(r"chunks of round (\d+)", panel) or 0)
+        round = int(_optional(r"chunks of round (\d+)", panel) or 0)
         reports = [peer.reports.get(round) for peer in run.peers.values() if not peer.is_unfinished]
         if not all(report and report.owners and not report.attested for report in reports):
             return
@@ -410,11 +434,13 @@ class RecordedRun:
     def _check_page(self) -> Iterator[str]:
         for part in Findings(self._run).headline.partition(": ")[2].split("; "):
             if "fewest" not in part and " from " not in part:
-                for round in rounds_in(_after(r"counted in rounds? ([^(]*)", part)):
+                for round in rounds_in(_optional(r"counted in rounds? ([^(]*)", part)):
+                    self.checked["rounds in the headline"] += 1
                     yield from self._check_count("the headline", self._accounts[round], part)
         page = html_page(self._run, [])
-        table = _after(r"(?s)Whose update was merged(.*?)</table>", page)
+        table = _required(r"(?s)Whose update was merged(.*?)</table>", page)
         for row in re.findall(r"<tr>(<td>.*?)</tr>", table):
+            self.checked["rows of the page's table"] += 1
             name, counted, missed = map(unescape, re.findall(r"<td>(.*?)</td>", row))
             shown = rounds_in(re.split(r"late|unknown", counted)[0])
             true = {n for n, each in self._accounts.items() if name in self._names(each.counted)}
@@ -431,10 +457,11 @@ class RecordedRun:
             ):
                 for round in rounds_in(rounds) or self._accounts:
                     yield from self._check_kind("the page", round, kind)
-        rounds = rounds_in(_after(r"in rounds? ([\d, -]+(?:and [\d-]+)?)", sentence))
+        rounds = rounds_in(_optional(r"in rounds? ([\d, -]+(?:and [\d-]+)?)", sentence))
         outcome = next((OUTCOMES[words] for words in OUTCOMES if words in sentence), None)
         for round in rounds & self._accounts.keys():
             account = self._accounts[round]
+            self.checked["outcomes in sentences"] += outcome is not None
             if outcome and not names_in(sentence) <= self._names(account.sites(outcome)):
                 yield f"round {round} has other outcomes"
             if "caught up" in sentence and names_in(sentence) & self._names(account.counted):

@@ -17,6 +17,19 @@ from tests.virtual.cases import Case, Fault
 
 pytestmark = pytest.mark.slow
 
+STATEMENTS = (
+    "warnings",
+    "lines of rounds",
+    "kinds of averages in the view",
+    "kinds of averages in the page",
+    "cells of the table of rounds",
+    "rounds in the headline",
+    "rows of the page's table",
+    "outcomes in sentences",
+    "scores",
+)
+"""What the displays of ``late_and_killed`` must have in a form that the comparison recognises."""
+
 
 def late_and_killed(mode):
     """Return four sites, of which s2 trains beyond the deadline, and s3 is killed in round 3."""
@@ -48,6 +61,9 @@ def test_a_late_and_a_killed_site(record, mode):
     assert run.problems() == []
     assert run.seen[Outcome.TOO_LATE]
     assert run.seen[Outcome.AWAY]
+    assert [name for name in STATEMENTS if not run.checked[name]] == []
+    has_panel = mode["federate.mode"] == "swarm"
+    assert bool(run.checked["rows of chunks"]) == has_panel
 
 
 @pytest.mark.parametrize("mode", ["neighbour", "independent"])
