@@ -1,6 +1,8 @@
 """Starts Python programs quickly, as forks of one process that has already imported the modules.
 
-The imports take two seconds of processor time, and many tests start several peers.
+The imports take two seconds of processor time, and many tests start several peers. Unlike
+``testnet.processes.forkserver``, which writes a node's output and exit code to files,
+this server gives the test a program's pipes, and waits for its end.
 """
 
 import atexit
