@@ -5,7 +5,7 @@ python scripts/view_pictures.py --run DIR --name NAME  # the view of another run
 python scripts/view_pictures.py --run DIR --ring       # ring.svg, of the tutorial's running ring
 python scripts/view_pictures.py --run DIR --site       # site.svg, of a site that waits for another
 
-The first starts a fleet on slow links in network namespaces, and needs chromium for the report.
+The first starts a fleet on slow links and virtual time, and needs chromium for the report.
 The view shows a moment of round 4 or later in which the peers are exchanging updates.
 """
 
@@ -38,11 +38,10 @@ REPORT_PIXELS = "1100,1500"
 FLEET = """
 name = "digits"
 seed = 1
-backend = "netns"
+backend = "virtual"
 topology = "full"
 rounds = 6
 deadline = "60 s"
-tolerance = "90 %"  # a picture needs no exact links
 devices = {office = 1, home = 2, phone = 2}
 task = {recipe = "digits"}
 swarm.federate = {mode = "auto"}
