@@ -3,11 +3,12 @@
 import re
 from collections import Counter
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from functools import cached_property
 from statistics import median
 from typing import NamedTuple
 
-from p2pfl_torrent.core.round_account import MISSED, RoundAccount, combine
+from p2pfl_torrent.core.round_account import MISSED, Outcome, RoundAccount, combine
 from p2pfl_torrent.core.round_report import TAKEN, RoundReport, account_of, model_round
 from p2pfl_torrent.runlog.history.transfers import PeerRound
 from p2pfl_torrent.wording import mean
@@ -143,6 +144,12 @@ class RoundHistory:
         ]
         # A peer with a model of its own expects no number of updates, and old logs lack the mode.
         account = combine(self.number, held, is_shared=any(own.expected for _, _, own in held))
+        # A site that comes back sees only that its update is missing. The others know why.
+        away = {site for each in accounts.values() for site in each.sites(Outcome.AWAY)}
+        away &= account.sites(Outcome.TOO_LATE) - account.awaited.keys()
+        if away:
+            outcomes = {**account.outcomes, **dict.fromkeys(away, Outcome.AWAY)}
+            account = replace(account, outcomes=outcomes)
         averaged = [label for label in reports if reports[label].is_exact is not None]
         kind = "partial" if any(accounts[label].is_partial for label in averaged) else "exact"
         if not all(reports[label].is_exact for label in averaged):

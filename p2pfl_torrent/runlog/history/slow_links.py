@@ -12,6 +12,7 @@ from statistics import median, median_low
 
 from p2pfl_torrent import wording
 from p2pfl_torrent.core.adaptation.exchange_time import least_timeout, round_seconds
+from p2pfl_torrent.core.round_report import TAKEN
 from p2pfl_torrent.runlog.history.peer_history import PeerHistory
 from p2pfl_torrent.runlog.history.run_history import RunHistory
 from p2pfl_torrent.runlog.history.transfers import PeerRound
@@ -50,12 +51,14 @@ class SlowLink:
         lost_seconds: by how much each complete round would be shorter with a usual link. Links that
             were slow in the same round share its loss, and only all of them together can save it.
         cut_rounds: the rounds whose exchange ended before everything had arrived.
+        is_slow_both_ways: whether the other direction was slow too, in a complete round.
     """
 
     peer: PeerHistory | None
     rounds: dict[int, str] = field(default_factory=dict)
     lost_seconds: list[float] = field(default_factory=list)
     cut_rounds: list[int] = field(default_factory=list)
+    is_slow_both_ways: bool = False
 
 
 def slow_links(run: RunHistory) -> list[SlowLink]:
@@ -90,8 +93,9 @@ def slow_links(run: RunHistory) -> list[SlowLink]:
             unexplained[number] = delay
         elif delay > usual_exchange:
             usual_exchanges.append(usual_exchange)
-            for peer, direction in slow.items():
-                links.setdefault(peer, SlowLink(peer)).rounds[number] = direction
+            for peer, directions in slow.items():
+                links.setdefault(peer, SlowLink(peer)).rounds[number] = directions[0]
+                links[peer].is_slow_both_ways |= len(directions) > 1
                 links[peer].lost_seconds.append((delay - usual_exchange) / len(slow))
     for suspect, link in list(links.items()):
         evidence = (_was_full(suspect, way, rounds[n]) for n, way in link.rounds.items() if suspect)
@@ -161,6 +165,7 @@ def _cause_of_missing_data(
                 sent[owner] += share
                 received[done.report.peer] += share
     if not sent:
+        yield from ((peer, RECEIVED) for peer, done in by_peer.items() if _has_fallen_behind(done))
         return
     blame = {peer: sent.get(peer, 0) + received.get(peer, 0) for peer in (*sent, *received)}
     worst, second, *_ = sorted(blame, key=blame.__getitem__, reverse=True)
@@ -170,6 +175,13 @@ def _cause_of_missing_data(
         yield suspect, RECEIVED if sent[worst] < received[worst] else SENT
     elif 2 * len(received) > len(by_peer):
         yield None, RECEIVED
+
+
+def _has_fallen_behind(done: PeerRound) -> bool:
+    """Return whether a peer has needed longer than the deadline to download a round's model."""
+    return (
+        done.report.closed_by == TAKEN and done.report.download_seconds > done.seconds_allowed > 0
+    )
 
 
 def advised_deadline(run: RunHistory, links: Sequence[SlowLink]) -> float | None:
@@ -205,6 +217,7 @@ def _needed_seconds(peer: PeerHistory, update_bytes: int, lag: float) -> float:
     if not (up and down):
         return 0.0
     cut = [report for report in peer.reports.values() if report.owners and report.completeness < 1]
+    missed = [report for report in peer.reports.values() if report.closed_by == TAKEN]
     if has_leads:
         share = float(peer.joined.settings.get("federate.collect_share", COLLECT_SHARE))
         return round_seconds(update_bytes / up, update_bytes / down if cut else 0.0, share, lag)
@@ -214,14 +227,18 @@ def _needed_seconds(peer: PeerHistory, update_bytes: int, lag: float) -> float:
         else (len(report.owners) - 1) * update_bytes
         for report in cut
     ]
+    # A peer that has downloaded a round's model instead has no list of the updates that it lacked.
+    wanted += [(report.members - 1) * update_bytes for report in missed]
     return round_seconds(update_bytes / up, median(wanted or [0.0]) / down, None, lag) * MESSAGES
 
 
 # --- complete rounds -----------------------------------------------------------------------------
 
 
-def _slow_transfers(by_peer: ByPeer, *, has_leads: bool) -> tuple[dict[PeerHistory, str], float]:
-    """Return the direction of each slow link, and the seconds that the others' exchange needs."""
+def _slow_transfers(
+    by_peer: ByPeer, *, has_leads: bool
+) -> tuple[dict[PeerHistory, list[str]], float]:
+    """Return each slow link's slow directions, the worse first, and the others' exchange time."""
     sent: defaultdict[str, list[float]] = defaultdict(list)
     for done in by_peer.values():
         for own, seconds in zip(done.report.owners, done.transfer_seconds, strict=False):
@@ -239,7 +256,11 @@ def _slow_transfers(by_peer: ByPeer, *, has_leads: bool) -> tuple[dict[PeerHisto
     times = {peer: max(sending[peer], receiving[peer]) for peer in by_peer}
     least = MIN_RATIO * median_low(times.values()) + MIN_EXTRA_SECONDS
     least = max(least, max(times.values()) / MIN_RATIO)  # the slowest link hides far better ones
-    slow = {p: SENT if sending[p] > receiving[p] else RECEIVED for p in times if times[p] >= least}
+    slow = {}
+    for peer in (peer for peer in times if times[peer] >= least):
+        by_direction = {RECEIVED: receiving[peer], SENT: sending[peer]}
+        worse_first = sorted(by_direction, key=by_direction.__getitem__, reverse=True)
+        slow[peer] = [way for way in worse_first if by_direction[way] >= least]
     usual_exchange = max(seconds for seconds in times.values() if seconds < least)
     return slow, usual_exchange * (2 if has_leads else 1)  # averages take as long as updates
 
@@ -314,5 +335,5 @@ def _name_links(links: Sequence[SlowLink]) -> str:
     if len(names) > 1:
         return f"The links of {wording.some_of(names)} were slow"
     ways = set(links[0].rounds.values())
-    way = "" if len(ways) > 1 else " when it sent" if SENT in ways else " when it received"
+    way = "" if len(ways) > 1 or links[0].is_slow_both_ways else f" when it {ways.pop()}"
     return f"{names[0]}'s link was slow{way}"

@@ -6,18 +6,21 @@ from dataclasses import replace
 import pytest
 
 from p2pfl_torrent.core.peer_statistics import SiteRow
+from p2pfl_torrent.core.round_account import Outcome
 from p2pfl_torrent.core.round_report import TAKEN
 from p2pfl_torrent.core.user_events import Joined, RoundFinished, RoundStarted
 from p2pfl_torrent.runlog import RunLogWriter
 from p2pfl_torrent.runlog.history.findings import Findings
 from p2pfl_torrent.runlog.history.round_costs import bytes_by_round
 from p2pfl_torrent.runlog.history.run_history import RunHistory
+from p2pfl_torrent.runlog.history.slow_links import slow_links
 from p2pfl_torrent.runlog.history.traffic import Sample
 from p2pfl_torrent.runlog.history.transfers import PeerRound
 from p2pfl_torrent.runlog.page.run_page import html_page
 from p2pfl_torrent.runlog.run_reader import load_run
 from p2pfl_torrent.runlog.view.terminal_tables import rounds_table
 from testnet.runs import summary
+from tests.runlog.page.written_runs import ALLOWED, Written, write_run
 from tests.runlog.view.swarms import IDS, drawn, owners, report, run_of
 
 UNSCORED = dict.fromkeys(("accuracy_before", "accuracy_after", "loss_before", "loss_after"))
@@ -120,3 +123,21 @@ def test_of_two_sites_that_miss_each_other_neither_is_blamed(tmp_path, seconds, 
     first.transfers.holdups[second.peer, "silent"] = 60
     second.transfers.holdups[first.peer, "silent"] = seconds
     assert f"The run waited 60 s {cause}." in Findings(run).sentences
+
+
+@pytest.mark.parametrize(
+    ("status", "outcome"), [("absent", Outcome.AWAY), ("missing", Outcome.TOO_LATE)]
+)
+def test_the_others_know_whether_they_have_waited_for_a_site(status, outcome):
+    run = run_of([merged(1, status), merged(1, status), merged(1, "missing")])
+    assert run.account(1).outcome(IDS[2]) is outcome
+
+
+@pytest.mark.parametrize(("seconds", "blamed"), [(ALLOWED / 2, []), (2 * ALLOWED, ["peer-4"])])
+def test_a_download_that_outlasts_the_deadline_points_to_a_link(tmp_path, seconds, blamed):
+    late = frozenset({(1, 4)})
+    run = load_run(write_run(tmp_path, Written(rounds=1, absent=late)))
+    done = run.peers["peer-4"].rounds[1]
+    downloaded = replace(done.report, closed_by=TAKEN, download_seconds=seconds)
+    run.peers["peer-4"].rounds[1] = replace(done, report=downloaded)
+    assert [link.peer.label for link in slow_links(run)] == blamed

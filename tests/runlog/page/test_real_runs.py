@@ -233,7 +233,9 @@ def test_the_timeline_shows_the_rate_of_all_downloads(page_of):
 def test_each_peer_receives_the_others_updates_and_the_hub_of_a_star_sends_most(page_of):
     calm = page_of("calm")
     assert calm.traffic("received") == pytest.approx([-6 * UPDATE_BYTES] * 3, rel=0.05)
-    assert calm.traffic("sent") == pytest.approx([6 * UPDATE_BYTES] * 3, rel=0.1)
+    unused = sum(peer.bytes_unused for peer in calm.run.peers.values())  # arrived twice
+    assert sum(calm.traffic("sent")) - unused == pytest.approx(18 * UPDATE_BYTES, rel=0.05)
+    assert all(0 <= sent - 6 * UPDATE_BYTES <= unused for sent in calm.traffic("sent"))
     updates = sorted(sent / UPDATE_BYTES for sent in page_of("star").traffic("sent"))
     assert updates == pytest.approx([2, 2, 2, 18], rel=0.05)
 
@@ -276,8 +278,14 @@ def test_the_slow_link_is_named(page_of):
 
 
 def test_traffic_through_a_relay_is_that_between_the_hidden_peers(page_of):
-    (kilobytes,) = page_of("relayed").figures_in(r"(\d+) kB went through relays")
-    assert 1000 * kilobytes == pytest.approx(4 * UPDATE_BYTES, rel=0.2)
+    page = page_of("relayed")
+    (kilobytes,) = page.figures_in(r"(\d+) kB went through relays")
+    # The relay is a peer too, and what it passes on as such is not relayed.
+    _, first, second = page.run.peers.values()
+    chunks = first.transfers.bytes_by_sender[second.peer]
+    chunks += second.transfers.bytes_by_sender[first.peer]
+    assert chunks >= UPDATE_BYTES
+    assert 0 <= 1000 * kilobytes - chunks <= 0.8 * UPDATE_BYTES  # handshakes and messages
 
 
 @pytest.mark.parametrize(("name", "megabytes"), [("calm", 100), ("slow trainer", 300)])
@@ -317,14 +325,21 @@ def test_the_advised_deadline_lets_every_update_arrive(page_of):
 
 
 def test_a_site_that_trains_beyond_the_deadline_counts_later(page_of):
+    # With a common model, it publishes the training that has missed round 1 as its next update.
     page = page_of("late trainer")
     assert page.figures_in(
-        r"s2 arrived in time in round 3, although the others waited up to (\d)"
+        r"s2 arrived in time in rounds 1 and 3, although the others waited up to (\d)"
     ) == [4]
-    assert page.says("What s2 trained in rounds 1-2 counted in a later round")
-    assert page.says("s2 was too late in rounds 1-3 and caught up")
+    assert page.says("s2 was too late in rounds 1 and 3 and caught up")
     assert not page.says("link")
-    assert not page_of("late trainer", federate__max_staleness=0).says("counted in a later round")
+    assert not page.says("counted in a later round")
+
+    own_models = {"federate__mode": "neighbour"}
+    assert page_of("late trainer", **own_models).says(
+        "What s2 trained in rounds 1-2 counted in a later round"
+    )
+    strict = page_of("late trainer", federate__max_staleness=0, **own_models)
+    assert not strict.says("counted in a later round")
 
 
 def test_lossy_rounds_are_named_with_the_setting_that_makes_them_exact(page_of):
