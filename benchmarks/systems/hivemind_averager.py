@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ctypes
 import json
+import multiprocessing
 import os
 import signal
 import sys
@@ -65,6 +66,7 @@ def join(task: SystemTask) -> hivemind.DHT:
 
 
 def main(task: SystemTask) -> None:
+    multiprocessing.set_start_method("fork", force=True)  # its processes cannot be pickled
     os.register_at_fork(after_in_child=end_with_parent)
     # It leaves some sockets behind.
     hivemind.p2p.P2P._UNIX_SOCKET_PREFIX = f"/unix{task.scratch}/"

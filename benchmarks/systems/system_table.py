@@ -41,7 +41,7 @@ HIVEMIND = Environment(
         typing_extensions==4.16.0 uvloop==0.24.0 varint==1.0.2
         """.split()
     ),
-    (11, 12, 13),
+    (14,),
     borrows=("torch", "torchgen"),  # a CUDA build of torch has several gigabytes
 )
 
