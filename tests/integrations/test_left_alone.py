@@ -82,3 +82,29 @@ def test_a_loop_that_has_used_its_steps_alone_gets_an_error(entry, monkeypatch, 
 
     assert "stayed away in round 2 of 3" in str(error)
     assert exported_after_crash(error, monkeypatch, tmp_path) == {2}
+
+
+def test_a_loop_that_wakes_after_the_others_have_finished_gets_an_error():
+    finished = threading.Semaphore(0)
+
+    def program(number, _, options):
+        model = network()
+
+        def train(round):
+            if number == 2 and round == 2 and not woken:
+                woken.extend(finished.acquire(timeout=TEST_TIMEOUT) for _ in range(2))
+            descend(model, SGD(model.parameters(), lr=1), -1)
+
+        try:
+            return values(federate("attach", model, train, options))
+        except PeerStoppedError as error:
+            return error
+        finally:
+            finished.release()
+
+    woken = []
+    *models, error = together(program, 3, bittorrent__timeout=1, **SHORT_WAITS)
+
+    assert models == [{4}, {4}]
+    assert isinstance(error, PeerStoppedError)
+    assert "stayed away in round 2 of 3" in str(error)

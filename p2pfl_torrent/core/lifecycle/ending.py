@@ -8,7 +8,8 @@ class Ending(Enum):
 
     Attributes:
         FINISHED: the run or the site's privacy budget has no round left.
-        STRANDED: the wait for members that are away has run out. They may still return.
+        STRANDED: the wait for other members has run out. They may still return, or have finished
+            the run without this site.
         GIVEN_UP: the user has ended that wait, or the missing members have left for good.
         DESERTED: an exchange has ended without members, and all of them have left on purpose.
     """

@@ -34,7 +34,8 @@ async def until_stranded(life: Lifecycle, *, repeats_rounds: bool) -> Ending:
         has_final_leaver = bool(life.membership.left_for_good())
         if runtime.now() >= pace.strands_at(until, has_final_leaver=has_final_leaver):
             pace.go_on(None)
-            return Ending.STRANDED if _can_enough_return(life) else Ending.GIVEN_UP
+            can_resume = _can_enough_return(life) or life.has_missed_the_end()
+            return Ending.STRANDED if can_resume else Ending.GIVEN_UP
 
 
 def _can_enough_return(life: Lifecycle) -> bool:

@@ -42,6 +42,7 @@ SPREAD = f"{RESULT}spread/"  # begins such an entry, which ends with millisecond
 MAX_SPREAD_SECONDS = 86_400
 _SPREAD_ENTRY = re.compile(rf"{SPREAD}([0-9]{{1,8}})")
 _DOWNLINK_ENTRY = re.compile(rf"{DOWNLINK}([0-9]{{1,13}})")
+_RESULT_ROUND = re.compile(re.escape(RESULT) + "([0-9]{1,18})/")
 
 Incarnation = Annotated[int, msgspec.Meta(ge=1, le=MAX_INCARNATION)]
 
@@ -182,6 +183,12 @@ def result_entry(last_round: int, model_hash: bytes = b"") -> str:
 def has_result(addrs: Sequence[str]) -> bool:
     """Whether a member's record names its final model."""
     return any(each.removeprefix(RESULT)[:1].isdigit() for each in addrs[:1])
+
+
+def read_last_round(addrs: Sequence[str]) -> int:
+    """Return the round of the final model that a member's record names; 0 if it names none."""
+    entry = _RESULT_ROUND.match(addrs[0]) if addrs else None
+    return int(entry[1]) if entry else 0
 
 
 def read_downlink(addrs: Sequence[str]) -> int:

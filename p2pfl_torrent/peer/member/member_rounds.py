@@ -144,8 +144,10 @@ class MemberRounds:
         # A program with its own loop trains an open round again. A schedule would use up its steps
         # that way, so it ends the rounds if no member is going to return.
         is_open = result.report.solo and result.report.next_round == result.report.round
-        is_deserted = is_open and self.stranding.has_schedule and self._status.is_deserted()
-        self.stranding.ending = Ending.DESERTED if is_deserted else None
+        self.stranding.ending = None
+        if is_open and self.stranding.has_schedule and self._status.is_deserted():
+            is_behind = self._life.has_missed_the_end()
+            self.stranding.ending = Ending.STRANDED if is_behind else Ending.DESERTED
         return result
 
     async def give_up(self, metrics: Mapping[str, float], started_at: float) -> ExchangeResult:

@@ -94,6 +94,8 @@ def describe_farewell(life: Lifecycle) -> str:
         life.is_networked and 0 < life.round <= life.total
     ):
         return ""
+    if life.has_missed_the_end():
+        return "Other sites have finished the run: start this site and one of them again."
     if life.round_terms.has_deadline:
         return (
             "The others go on without this site until it returns, because rounds have a deadline."
