@@ -10,7 +10,8 @@ from p2pfl_torrent import wording
 from p2pfl_torrent.core.membership.site_table import FAULT_STATES
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round_account import Outcome, RoundAccount
-from p2pfl_torrent.runlog.history.fleet import SERVER, describe_congestion
+from p2pfl_torrent.runlog.history import conditions
+from p2pfl_torrent.runlog.history.fleet import describe_congestion
 from p2pfl_torrent.runlog.history.round_costs import phase_seconds
 from p2pfl_torrent.runlog.history.round_history import direction
 from p2pfl_torrent.runlog.history.run_history import RunHistory
@@ -76,7 +77,10 @@ class Findings:
         topics = [(rank, list(sentences)) for rank, sentences in self._topics()]
         ranked = sorted((rank, sentences[0]) for rank, sentences in topics if rank and sentences)
         self.sentences = [sentence for _, sentences in topics for sentence in sentences]
-        self.main = [*(sentence for _, sentence in ranked[:MAX_FINDINGS]), *self._simulation()]
+        self.main = [
+            *(sentence for _, sentence in ranked[:MAX_FINDINGS]),
+            *conditions.describe_simulation(self._run),
+        ]
         self.opening = self._opening()
         self.headline = self._headline()
         self.usual_round = self._usual_round() if self._rounds else ""
@@ -89,7 +93,7 @@ class Findings:
         """
         has_cut = any(link.cut_rounds for link in self._links)
         return [
-            (0, self._simulation()),
+            (0, conditions.describe_simulation(self._run)),
             (1, self._learning()),
             (4, (each for name in self._score_names for each in self._harmed_sites(name))),
             (2, self._models()),
@@ -108,10 +112,10 @@ class Findings:
             (8, self._ends()),
             (9, self._holdups()),
             (16, self._restarts()),
-            (0, self._faults()),
-            (18, self._not_emulated()),
+            (0, conditions.describe_faults(self._run)),
+            (18, conditions.describe_limits(self._run)),
             (6, self._attacks()),
-            (0, self._log()),
+            (0, conditions.describe_log_gaps(self._run)),
         ]
 
     # --- the first lines ---------------------------------------------------------------------
@@ -609,38 +613,6 @@ class Findings:
         altered = sum((peer.altered_blocks for peer in self._run.peers.values()), Counter[str]())
         for sender, blocks in altered.most_common(MAX_SENTENCES):
             yield f"{counted(blocks, 'altered block')} from {self._run.name_of(sender)} rejected."
-
-    # --- the testnet and the logs ------------------------------------------------------------
-
-    def _simulation(self) -> Iterator[str]:
-        yield from filter(None, [self._run.simulated_time])
-        if self._run.training == SERVER:
-            yield (
-                "This swarm has supplied the scores and training times for --server, on links "
-                "without limits. The server's own times and bytes are in the report on the sweep."
-            )
-
-    def _not_emulated(self) -> Iterator[str]:
-        if notes := [event.text for event in self._run.fleet_events if event.what == "limits"]:
-            yield f"The testnet differed from its fleet. {' '.join(notes[: 2 * MAX_SENTENCES])}"
-
-    def _faults(self) -> Iterator[str]:
-        texts = []
-        for fault in self._run.faults:
-            seconds = (fault.ended or fault.began) - fault.began
-            how_long = f" for {duration(seconds)}" if seconds >= 1 else ""
-            texts.append(f"{named(fault.peers)} ({fault}{how_long})")
-        if len(texts) > 2 * MAX_SENTENCES:
-            kinds = Counter(map(str, self._run.faults))
-            texts = [f"{kind} ({counted(number, 'time')})" for kind, number in kinds.most_common()]
-        if texts:
-            yield f"Faults: {', '.join(texts)}."
-
-    def _log(self) -> Iterator[str]:
-        if unreadable := self._run.unreadable_lines:
-            yield f"Skipped {counted(unreadable, 'line')} of the logs that could not be read."
-        if missed := sum(peer.traffic.total.missed for peer in self._run.peers.values()):
-            yield f"{counted(missed, 'event')} could not be logged."
 
 
 def _spelt(count: int, thing: str = "") -> str:
