@@ -235,7 +235,8 @@ def _build_windows(folder: Path) -> None:
 
 def _arm(folder: Path) -> Environment:
     python = folder / "bin" / f"python{FOREIGN_PYTHON}"
-    return Environment("arm", ("qemu-aarch64-static", "-L", str(ARM_LIBRARIES), str(python)))
+    cpu = ("-cpu", "max,sme=off")  # with QEMU 7's SME, NumPy multiplies matrices wrongly
+    return Environment("arm", ("qemu-aarch64-static", *cpu, "-L", str(ARM_LIBRARIES), str(python)))
 
 
 def _build_arm(folder: Path) -> None:
