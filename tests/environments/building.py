@@ -191,7 +191,7 @@ def _build_recipes(folder: Path) -> None:
 
 
 def _build_frameworks(folder: Path) -> None:
-    _build_with_pins(folder, FRAMEWORK_PACKAGES, "lightning")
+    _build_with_pins(folder, FRAMEWORK_PACKAGES, "lightning", "torchvision")
 
 
 def _build_with_pins(folder: Path, pins: Path, *packages: str) -> None:
