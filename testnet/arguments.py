@@ -55,7 +55,7 @@ def command_of(arguments: argparse.Namespace) -> str:
 
 
 class _Parser(CommandParser):
-    """Accepts options between the fleet and its files, which argparse does not in Python 3.11."""
+    """Accepts options between the files of a fleet, which argparse does not."""
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
         found, rest = super().parse_known_args(args, namespace)

@@ -100,8 +100,8 @@ def _row_sums(rows: torch.Tensor) -> bytes:
 
 @cache
 def _factors() -> np.ndarray[Any, np.dtype[np.int64]]:
-    factors = np.frombuffer(hashlib.shake_128(b"factors").digest(8 * ROW), "<i8")
-    return (factors | 1).astype(np.int64)
+    digest = hashlib.shake_128(b"factors").digest(8 * ROW)
+    return np.asarray(np.frombuffer(digest, "<i8") | 1, np.int64)
 
 
 class OffloadedTensors:
