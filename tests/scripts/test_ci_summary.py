@@ -84,5 +84,5 @@ def test_only_a_container_on_github_gets_an_engine_of_its_own(on_github, is_moun
 @pytest.mark.thorough
 def test_an_environment_that_cannot_be_built_is_skipped(tmp_path: Path) -> None:
     without_tools = shlex.join(["env", f"PATH={tmp_path}", sys.executable])
-    command = f"{without_tools} -m tests.environments --skip-code $SKIPPED --build conda"
+    command = f"{without_tools} -m tests.environments --skip-code $SKIPPED --build python315"
     assert summary_of(command, XDG_CACHE_HOME=str(tmp_path)) == "skipped 0"

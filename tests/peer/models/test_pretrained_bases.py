@@ -115,9 +115,12 @@ async def test_the_reference_adapter_of_dpo_needs_no_common_seed(folder, tmp_pat
         torch.manual_seed(seed)
         arguments = trl.DPOConfig(str(tmp_path), use_cpu=True, bf16=False, report_to=[])
         model = load(folder / "base")
-        return trl.DPOTrainer(
+        model = trl.DPOTrainer(
             model, args=arguments, train_dataset=pairs, processing_class=tokenizer
         ).model
+        torch.manual_seed(seed)  # the trainer has set its own
+        model.add_adapter("ref", model.peft_config["default"])  # TRL adds none for a new adapter
+        return model
 
     sites = [prepared(seed) for seed in range(2)]
     await check_only_adapters_travel(sites, tmp_path / "fresh")

@@ -86,21 +86,22 @@ class Slow(torch.utils.data.Dataset):
     __len__ = lambda self: 2
     __getitem__ = lambda self, index: time.sleep(0.05) or time.time()
 
-found = {"refusals": []}
-model = torch.nn.Linear(2, 2)
-in_thread(lambda: refusal(p2pfl_torrent.Peer({}, model).__enter__))
-refusal(lambda: p2pfl_torrent.AsyncPeer({}, model))
-with p2pfl_torrent.join(model) as peer:
-    found["sleep"] = seconds(lambda: time.sleep(60))
-    found["spin"] = seconds(spin)
-    found["thread"] = seconds(lambda: in_thread(lambda: (time.sleep(0.05), time.time())))
-    found["child"] = seconds(lambda: subprocess.Popen(["sleep", "0.05"]).wait(30))
-    found["loader"] = seconds(lambda: found.update(date=max(DataLoader(Slow(), num_workers=1))))
-    found["date"] = found["date"].item() - time.time()
-    for _ in peer.rounds():
-        model.bias.data += 1
-        peer.exchange(num_samples=1)
-pathlib.Path("found").write_text(json.dumps(found))
+if __name__ == "__main__":  # the loader's worker imports this file
+    found = {"refusals": []}
+    model = torch.nn.Linear(2, 2)
+    in_thread(lambda: refusal(p2pfl_torrent.Peer({}, model).__enter__))
+    refusal(lambda: p2pfl_torrent.AsyncPeer({}, model))
+    with p2pfl_torrent.join(model) as peer:
+        found["sleep"] = seconds(lambda: time.sleep(60))
+        found["spin"] = seconds(spin)
+        found["thread"] = seconds(lambda: in_thread(lambda: (time.sleep(0.05), time.time())))
+        found["child"] = seconds(lambda: subprocess.Popen(["sleep", "0.05"]).wait(30))
+        found["loader"] = seconds(lambda: found.update(date=max(DataLoader(Slow(), num_workers=1))))
+        found["date"] = found["date"].item() - time.time()
+        for _ in peer.rounds():
+            model.bias.data += 1
+            peer.exchange(num_samples=1)
+    pathlib.Path("found").write_text(json.dumps(found))
 """
 STARTS_A_WORKER = """\
 import pathlib, subprocess, threading, time, torch, p2pfl_torrent
