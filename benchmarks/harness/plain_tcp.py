@@ -13,6 +13,7 @@ from statistics import median
 
 from benchmarks.harness.link_namespaces import NetworkNamespace
 from benchmarks.harness.timed_sites import FORKING, _enter, forked
+from p2pfl_torrent.system.sockets import limit_unsent
 
 BLOCK = 32 << 10  # bytes that a connection takes at a time, so that a slow one holds up few
 ROUNDS = 4  # of which the first only opens the windows
@@ -54,7 +55,7 @@ def _site(place: NetworkNamespace, size: int, connections: int, parent: Connecti
     for each in (each for to_one in outgoing for each in to_one):
         each.setblocking(False)
         each.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        each.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, BLOCK)
+        limit_unsent(each, BLOCK)
     while parent.recv():
         _exchange(outgoing, incoming, size)
         parent.send(time.monotonic())
