@@ -111,6 +111,22 @@ def test_a_member_that_is_still_training_passes_on_later_rounds():
         assert one_result(world, "ac", round) == {"a": 9, "c": 9}
 
 
+def test_a_member_that_has_passed_on_later_rounds_knows_that_it_is_left_behind():
+    """It has the files of its own round, but would only train from an outdated model next."""
+    world = sealed(terms=terms(exchange_timeout=8.0))
+    world.begin(1, LAST)
+    for round in (1, 2, 3):
+        world.play(round, ORDER[:3])
+    world.begin(4, ORDER[:3])
+    for name in ORDER[:3]:
+        world.publish(name, 4)
+    world.run(1.0)
+    assert len(world[LAST].machine.registry.publishers(4)) == 3
+    world.publish(LAST, 1)
+    world.run(1.0)
+    assert world[LAST].missed == [1]
+
+
 def test_a_restarted_decider_follows_its_stored_seal_and_signs_no_other():
     world = sealed("ab", edges=[])
     world.play(1, "a")
