@@ -364,6 +364,7 @@ class Site:
         shutil.copytree(dead, self.state_dir, ignore=shutil.ignore_patterns(*lost))
         if self._state_after_cut is not None:
             write_state(self._state_after_cut, self.state_dir)
+            self._state_after_cut = None
         if lost:
             self.checkpoint = None
         self.enter("ended")
