@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from p2pfl_torrent.core.membership.activity import short_id
 from p2pfl_torrent.core.membership.poll import Poll
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.seals.forks import supporters
+from p2pfl_torrent.core.seals.forks import OwnChain
 from p2pfl_torrent.core.seals.known_seals import NEAR_ROUNDS, KnownSeals
 from p2pfl_torrent.core.seals.seal import NO_SEAL, NamedUpdate, Reason, Seal, SignedSeal, make_seal
 from p2pfl_torrent.core.seals.succession import deciders
@@ -292,28 +292,22 @@ class SealMachine:
         rivals = [each for each in self.known if self._is_rival(each, is_collected=is_collected)]
         if not rivals:
             return None
-        # Each update of this round supports the chain that it was trained from.
-        ours = {} if self.head is None else self.head.seal.last_rounds()
-        here = _short_ids(member for member, start in facts.starts.items() if start == self._start)
-        ours |= dict.fromkeys(here, self._round)
-        silent = set() if is_collected else _short_ids(facts.members - facts.starts.keys())
-        live = _short_ids(facts.live)
-        departed = _short_ids(
-            facts.departed,
-            (member for member, start in facts.starts.items() if start != self._start),
-            (rival.decider for rival in rivals if rival.round >= self._round),
+        own_chain = self._own_chain(facts, rivals)
+        return next((rival for rival in rivals if own_chain.loses_to(rival.seal)), None)
+
+    def _own_chain(self, facts: RoundFacts, rivals: Iterable[SignedSeal]) -> OwnChain:
+        here = {member for member, start in facts.starts.items() if start == self._start}
+        elsewhere = facts.starts.keys() - here
+        awaited = facts.members - facts.starts.keys() if facts.reason is None else set()
+        rival_deciders = (rival.decider for rival in rivals if rival.round >= self._round)
+        last_rounds = {} if self.head is None else self.head.seal.last_rounds()
+        return OwnChain(
+            round=self._round,
+            last_rounds=last_rounds | dict.fromkeys(_short_ids(here), self._round),
+            presumed=_short_ids(here, awaited),
+            live=_short_ids(facts.live),
+            departed=_short_ids(facts.departed, elsewhere, rival_deciders),
         )
-
-        def wins(rival: SignedSeal) -> bool:
-            theirs = rival.seal.last_rounds()
-            claimed, own = supporters(theirs, ours), supporters(ours, theirs)
-            # A seal may lie, so members that it names in this round or later must confirm that.
-            backing = {m for m in claimed & live if m in departed or theirs[m] < self._round}
-            opposing = ((own | claimed | here | silent) & live) - backing
-            score = len(backing), len(claimed), rival.round >= self._round
-            return bool(backing) and score > (len(opposing), len(own), False)
-
-        return next(filter(wins, rivals), None)
 
     def other_result(self) -> tuple[int, bytes] | None:
         """Return a round whose seal has given a decider another state than this peer, and that."""
