@@ -163,6 +163,10 @@ class Host:
 
     # Connections
 
+    def allow_redial(self, addrs: Sequence[str]) -> None:
+        """End the pause after failed dials of these addresses, because their peer is back."""
+        self.network.backoff.skip_pause(addrs)
+
     async def connect(self, peer_id: str, addrs: Sequence[str], timeout: float) -> None:
         """Connect to a peer at one of its addresses. Returns at once if it is connected already.
 

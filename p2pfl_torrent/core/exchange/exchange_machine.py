@@ -4,7 +4,6 @@ import dataclasses
 import random
 from collections.abc import Mapping
 from types import MappingProxyType
-from typing import cast
 
 from msgspec.structs import replace
 
@@ -481,7 +480,7 @@ class ExchangeMachine:
             return self._miss_round(now)
         if decision == "extend":
             return [self._report_deadline(clock.extend(now), now)]
-        return self._close_round(cast("ClosedBy", decision), now)
+        return self._close_round(decision, now)
 
     def _report_deadline(self, change: DeadlineChange, now: float) -> ev.ReportEvent:
         seconds, is_set = change.deadline - now, self.round_terms.has_deadline

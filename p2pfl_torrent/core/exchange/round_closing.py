@@ -3,18 +3,22 @@
 import math
 from collections.abc import Callable, Collection, Mapping, Set
 from dataclasses import dataclass
-from typing import Protocol
+from typing import Literal, Protocol
 
 from p2pfl_torrent.core.exchange.exchange_events import Contribution, Substitute
 from p2pfl_torrent.core.exchange.round_clock import quorum
 from p2pfl_torrent.core.model.aggregation import staleness_factor
 from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.seals.seal import Reason
 from p2pfl_torrent.core.terms.genesis import RoundTerms
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate, UpdateRegistry
 
 MIN_FILL_FACTOR = 2.0**-40  # negligible beside fresh values, yet above zero, so that substitutes
 # alone still have an average
+
+type Decision = Reason | Literal["extend", "missed"]
+"""Why to close a round now; or else to extend its deadline, or to download its result."""
 
 
 class DownloadProgress(Protocol):
@@ -157,17 +161,13 @@ def close_decision(
     window: DeadlineWindow,
     min_completion: float,
     is_hopeless: Callable[[], bool],
-) -> str | None:
-    """Decide whether to close a round now.
+) -> Decision | None:
+    """Decide whether to close a round now; None to wait.
 
     Args:
         min_completion: the deadline may be extended once to reach this completeness.
         is_hopeless: whether no missing chunk can arrive by the deadline any more. Called only if
             the answer matters.
-
-    Returns:
-        "complete", "settled" or "deadline" to close the round for this reason, as in
-        ``RoundReport.closed_by``; "extend" to extend its deadline; None to wait.
     """
     if not progress.waiting_for and not progress.has_missing:
         return "complete"

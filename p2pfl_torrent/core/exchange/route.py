@@ -8,7 +8,7 @@ from typing import Any, ClassVar, NamedTuple
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.attendance import Attendance
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
-from p2pfl_torrent.core.exchange.round_closing import RoundProgress
+from p2pfl_torrent.core.exchange.round_closing import Decision, RoundProgress
 from p2pfl_torrent.core.exchange.sealing import Sealing
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.seals.receipts import Receipt
@@ -255,8 +255,8 @@ class Route(ABC):
         """The progress of the current round."""
 
     @abstractmethod
-    def close_decision(self, now: float) -> str | None:
-        """As ``round_closing.close_decision``; or "missed", to download the round's result."""
+    def close_decision(self, now: float) -> Decision | None:
+        """Decide whether the round ends now; None to wait."""
 
     @abstractmethod
     def contributions(self) -> tuple[ev.Contribution, ...]:
@@ -266,7 +266,11 @@ class Route(ABC):
         """Note that the round is closed or missed. Its updates are not marked as merged yet."""
 
     def receipt(self, update: Manifest, close: ev.CloseRound | None) -> Receipt:
-        """Return the receipt of this peer's update. ``close`` is None if it missed the end."""
+        """Return the receipt of this peer's update, and note it for the next round's receipt.
+
+        Args:
+            close: None if this peer has missed the end of the round.
+        """
         return Receipt(set(range(self.exchange.num_chunks)))  # a late chunk counts in a later round
 
     def awaited_senders(self) -> Collection[PeerId]:

@@ -8,6 +8,7 @@ from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.exchange_events import ExchangeEffect
 from p2pfl_torrent.core.exchange.exchange_state import KEPT_ROUNDS, ExchangeState
+from p2pfl_torrent.core.exchange.round_closing import Decision
 from p2pfl_torrent.core.exchange.waiting import MAX_BLOCK_SECONDS
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.seals.seal import NamedUpdate, Reason, Seal, SignedSeal, decode_seal
@@ -17,8 +18,6 @@ from p2pfl_torrent.core.transfer.messages import GetSeals, Seals
 from p2pfl_torrent.core.transfer.transfer_effects import TransferEffect
 
 STALL_SECONDS = 10.0  # without a piece or an open request, after which the files count as lost
-
-_REASONS: dict[str | None, Reason] = {each: each for each in ("complete", "settled", "deadline")}
 
 
 class SealedRoute(Protocol):
@@ -30,7 +29,7 @@ class SealedRoute(Protocol):
     def departed_members(self, known: Set[PeerId]) -> Set[PeerId]:
         """Return ``RoundFacts.departed``, given the members whose own signatures show it."""
 
-    def own_verdict(self, now: float) -> str | None:
+    def own_verdict(self, now: float) -> Decision | None:
         """Return how this peer would end the round by itself, as ``Route.close_decision``."""
 
     def name_updates(self) -> Iterable[NamedUpdate]:
@@ -72,7 +71,7 @@ class Sealing:
         self.has_news = False
         self._exchange = exchange
         self._route = route
-        self._verdict: str | None = None
+        self._verdict: Decision | None = None
         self._followed_at = 0.0
         self._members_changed_at = 0.0
 
@@ -104,13 +103,15 @@ class Sealing:
         self._review_files(now)
         self.has_news |= exchange.may_close and exchange.phase == "exchanging"
         self.has_news |= now >= self.seals.next_wakeup()
-        while self._review_verdict(now) or self.has_news:
+        self._review_verdict(now)
+        while self.has_news:
             self.has_news = False
             if self._verdict is None and self.seals.is_idle:
                 break
             effects += self._carry_out(self.seals.review(self._facts(), now))
             effects += self._follow(self.seals.followed, now)
             self._review_files(now)  # they may all be here
+            self._review_verdict(now)
         effects += map(ev.LogDecision, self.seals.changes)
         self.seals.changes.clear()
         return effects
@@ -139,15 +140,20 @@ class Sealing:
         is_requested = not exchange.picker.owing_holders().isdisjoint(exchange.live)
         return since + (MAX_BLOCK_SECONDS if is_requested else STALL_SECONDS)
 
-    def _review_verdict(self, now: float) -> bool:
-        """Decide whether this peer would stop collecting, and return whether that has changed."""
+    def _review_verdict(self, now: float) -> None:
+        """Decide whether this peer would stop collecting. A change of that is news."""
         exchange = self._exchange
         before = self._verdict
         if self.followed is not None or exchange.is_held(now):
             self._verdict = None
         elif exchange.is_review_due(now):
             self._verdict = self._route.own_verdict(now)
-        return self._verdict != before
+        self.has_news |= self._verdict != before
+
+    @property
+    def _reason(self) -> Reason | None:
+        """Why this peer would seal the round now; None if it would not."""
+        return None if self._verdict in ("extend", "missed") else self._verdict
 
     def _facts(self) -> RoundFacts:
         exchange = self._exchange
@@ -161,7 +167,7 @@ class Sealing:
             neighbours=self._neighbours(),
             starts={known.manifest.owner: known.manifest.header.base_hash for known in updates},
             has_next_updates=len(registry.publishers(exchange.round + 1)) > 1,
-            reason=_REASONS.get(self._verdict),
+            reason=self._reason,
             name_updates=route.name_updates,
             name_averages=route.name_averages,
             is_sound=route.is_sound,
@@ -255,13 +261,13 @@ class Sealing:
 
     # --- closing a round ---------------------------------------------------------------------
 
-    def unsealed_decision(self) -> str | None:
+    def unsealed_decision(self) -> Decision | None:
         """Return ``Route.close_decision`` of a round in which this peer follows no seal."""
         if self.seals.stage is Stage.BEHIND:
             return "missed"
-        return None if self._verdict in _REASONS else self._verdict
+        return None if self._reason else self._verdict
 
-    def sealed_decision(self, *, is_complete: bool) -> str:
+    def sealed_decision(self, *, is_complete: bool) -> Reason:
         """Return it once the named files are here; ``is_complete`` if they lack no member."""
         assert self.followed is not None
         if is_complete:

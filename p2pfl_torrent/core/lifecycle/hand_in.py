@@ -15,6 +15,8 @@ from p2pfl_torrent.core.lifecycle.model_votes import ASK_PATIENCE, MAX_ASKED, qu
 
 MAX_FIRST_ROUNDS = 64  # a first training that takes more rounds of the others has probably hung
 UNSEEN_LEAD = 2  # rounds that the others can be ahead before their updates show it
+TIGHT_SHARE = 0.25  # of the deadline; an update that was ready sooner was not lost by slow training
+LATENESS_MARGIN = 0.9  # an update that is nearly as late as one that was lost would be lost too
 
 
 class HandIn:
@@ -33,8 +35,8 @@ class HandIn:
         """Whether the weights to publish are from a round that was skipped."""
         return self._life.activity.has_late_weights
 
-    async def skips_round(self) -> bool:
-        """Decide whether to keep trained weights for a later round than the current one."""
+    async def decide_to_skip(self) -> bool:
+        """Decide whether to keep trained weights for a later round, and if so, announce that."""
         life = self._life
         now = life.runtime.now()
         self._ready_after = 0.0
@@ -43,12 +45,20 @@ class HandIn:
         if self.is_pending:
             is_closed = not life.is_drawn or self._machine.is_too_late(now)
             return now < self._until and (is_closed or await self._others_round() > life.round)
-        if not (self._is_merely_slow() and await self._would_be_lost(now)):
+        if not self._is_merely_slow():
             return False
-        self._until = now + TRAININGS * life.activity.training_seconds
-        self._until += life.round_terms.exchange_timeout
+        clock = self._machine.state.clock
+        assert clock is not None
+        self._ready_after = now - clock.opened_at
+        would_be_lost = await self._would_be_lost(now)
+        if would_be_lost:
+            self._keep_for_later(now)
+        return would_be_lost
+
+    def _keep_for_later(self, now: float) -> None:
+        trainings = TRAININGS * self._life.activity.training_seconds
+        self._until = now + trainings + self._life.round_terms.exchange_timeout
         self._set_pending(True)
-        return True
 
     def finish(self, *, was_lost: bool = False) -> None:
         """Record that the round for which the weights were published is over.
@@ -56,7 +66,7 @@ class HandIn:
         Args:
             was_lost: whether the update has missed all averages.
         """
-        was_tight = self._ready_after > self._life.round_terms.exchange_timeout / 4
+        was_tight = self._ready_after > TIGHT_SHARE * self._life.round_terms.exchange_timeout
         self._lost_after = self._ready_after if was_lost and was_tight else math.inf
         if self.is_pending:
             self._set_pending(False)
@@ -78,13 +88,10 @@ class HandIn:
 
     async def _would_be_lost(self, now: float) -> bool:
         life = self._life
-        clock = self._machine.state.clock
-        assert clock is not None
-        self._ready_after = now - clock.opened_at
         staleness = life.round_terms.max_staleness
         if not self._machine.is_too_late(now):
             # A peer that finishes just before the deadline would otherwise miss it in every round.
-            return not staleness and self._ready_after >= 0.9 * self._lost_after
+            return not staleness and self._ready_after >= LATENESS_MARGIN * self._lost_after
         if staleness >= UNSEEN_LEAD and not self._machine.inbox.is_left_behind():
             return False  # it still counts, and asking over a slow link would only make it later
         missed = await self._others_round() - life.round

@@ -34,7 +34,7 @@ async def until_stranded(life: Lifecycle, *, repeats_rounds: bool) -> Ending:
         has_final_leaver = bool(life.membership.left_for_good())
         if runtime.now() >= pace.strands_at(until, has_final_leaver=has_final_leaver):
             pace.go_on(None)
-            can_resume = _can_enough_return(life) or life.has_missed_the_end()
+            can_resume = _can_enough_return(life) or life.have_members_left_with_result()
             return Ending.STRANDED if can_resume else Ending.GIVEN_UP
 
 

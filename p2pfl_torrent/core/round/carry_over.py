@@ -24,8 +24,6 @@ async def carry_over(
 ) -> dict[str, Array] | None:
     """Return the aggregate plus this peer's change of the chunks in which it has not counted.
 
-    A hidden change is not carried over, since it would add mostly noise, or go into two sums.
-
     The call cannot be cancelled, because the round is over.
 
     Args:
@@ -35,7 +33,7 @@ async def carry_over(
         None if there is no such change.
     """
     missed = set(range(len(context.plan.layout.chunks))) - receipt.counted
-    if not missed or context.plan.hides_updates:
+    if not missed:
         return None
     add = partial(_add_missed, context, update, missed, start, aggregate, receipt.keeps_weights)
     return await context.storage.compute(add, shield=True)

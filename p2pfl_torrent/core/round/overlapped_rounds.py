@@ -48,6 +48,9 @@ class OverlappedRounds:
         on_report: Callable[[RoundReport], object],
     ) -> None:
         self._rounds = rounds
+        self._life = rounds.life
+        self._model = rounds.context.plan.model
+        self._storage = rounds.context.storage
         self._start_task = start_task
         self._on_report = on_report
         self._background: _Background | None = None
@@ -84,17 +87,15 @@ class OverlappedRounds:
         with self._rounds.exclusive_call(num_samples):
             self._trained_from = None if self._background is None else self._background.start
             previous = await self._previous_result()
-            if previous is not None and self._rounds.round > self._rounds.life.total:
+            if previous is not None and self._rounds.round > self._life.total:
                 self._background = None  # all others have finished, and would not merge an update
                 return previous
-            own = await self._rounds.context.storage.compute(
-                partial(self._add_progress, previous, arrays)
-            )
+            own = await self._storage.compute(partial(self._add_progress, previous, arrays))
             solo = await self._rounds.publish(own, num_samples, metrics, started_at)
             # No checkpoint (await) may follow in this call, except to close the last round: a call
             # that is cancelled after publishing would leave the user with the previous model.
             new_weights = own if previous is not None else None
-            if solo is None and self._rounds.round < self._rounds.life.total:
+            if solo is None and self._rounds.round < self._life.total:
                 self._start_in_background(own, metrics)
                 if previous is None:
                     return ExchangeResult(None, self._report(started_at, metrics))
@@ -111,7 +112,7 @@ class OverlappedRounds:
         """Add the progress of a call that has left its round open to the last aggregate."""
         if self._trained_from is None:
             return trained
-        spec = self._rounds.context.plan.model
+        spec = self._model
         aggregate = self._rounds.start_weights()
         return apply_delayed_average(spec, aggregate, self._trained_from, trained)
 
@@ -149,7 +150,7 @@ class OverlappedRounds:
             return {name: np.array(array) for name, array in arrays.items()}
         assert self._background is not None
         assert previous.weights is not None  # a solo round never runs in the background
-        spec = self._rounds.context.plan.model
+        spec = self._model
         return apply_delayed_average(spec, previous.weights, self._background.start, arrays)
 
     def _report(self, started_at: float, metrics: Mapping[str, float]) -> RoundReport:

@@ -8,6 +8,7 @@ from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.exchange_events import ExchangeEffect
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
 from p2pfl_torrent.core.exchange.round_closing import (
+    Decision,
     RoundProgress,
     close_decision,
     is_awaited,
@@ -81,6 +82,7 @@ class EverybodyRoute(Route):
 
     def __init__(self, exchange: ExchangeState) -> None:
         super().__init__(exchange)
+        self._absences = exchange.pace.absences
         self._all = Bitfield.full(exchange.num_chunks)  # returned to callers, so never changed
         self._caught_up_round = 0  # the last round whose start weights came from other members
         self._awaited: PeerId | None = None  # one of the members that the round waits for
@@ -246,14 +248,14 @@ class EverybodyRoute(Route):
         effects = super().members_changed(roster)
         before, self._last_live = self._last_live, self.exchange.live
         if not self.exchange.round_terms.has_deadline:  # a member that returns may be ahead too
-            before = {**self.exchange.pace.absences.first_rounds(), **before}
+            before = {**self._absences.first_rounds(), **before}
         ahead = filter(self._is_ahead, before.keys() & roster.live.keys())
         self._gone_ahead.update(peer for peer in ahead if before[peer] <= self.exchange.round)
         return effects
 
     # --- closing a round ---------------------------------------------------------------------
 
-    def close_decision(self, now: float) -> str | None:
+    def close_decision(self, now: float) -> Decision | None:
         exchange, clock = self.exchange, self.exchange.clock
         assert clock is not None
         if self._is_waiting() and not clock.is_over(now) and now < exchange.give_up_at(now):
@@ -269,7 +271,7 @@ class EverybodyRoute(Route):
 
     def next_wakeup(self, now: float) -> float:
         times = [new.waits_until for new in self._unforwarded.values()]
-        times += map(self.exchange.pace.absences.reconnects_until, self._gone_ahead)
+        times += map(self._absences.reconnects_until, self._gone_ahead)
         return min((time for time in times if time > now), default=math.inf)
 
     def _may_be_underway(self, now: float) -> bool:

@@ -9,7 +9,7 @@ import msgspec
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.exchange_events import ExchangeEffect
 from p2pfl_torrent.core.exchange.exchange_state import KEPT_ROUNDS, ExchangeState
-from p2pfl_torrent.core.exchange.round_closing import RoundProgress
+from p2pfl_torrent.core.exchange.round_closing import Decision, RoundProgress
 from p2pfl_torrent.core.exchange.route import OfferedFiles
 from p2pfl_torrent.core.exchange.sealing import Sealing
 from p2pfl_torrent.core.membership.activity import short_id
@@ -111,7 +111,7 @@ class SwarmRoute(EverybodyRoute):
     def departed_members(self, known: Set[PeerId]) -> Set[PeerId]:
         return known
 
-    def own_verdict(self, now: float) -> str | None:
+    def own_verdict(self, now: float) -> Decision | None:
         assert self.exchange.clock is not None
         is_training = self.exchange.phase == "training"
         if is_training and not self.exchange.clock.is_over(now):
@@ -179,7 +179,7 @@ class SwarmRoute(EverybodyRoute):
     def rounds_to_lag(self) -> int:
         return KEPT_ROUNDS
 
-    def close_decision(self, now: float) -> str | None:
+    def close_decision(self, now: float) -> Decision | None:
         if self._files is None:
             return self.sealing.unsealed_decision()
         if not self._files.is_complete:

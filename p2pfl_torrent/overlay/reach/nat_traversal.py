@@ -9,7 +9,7 @@
 """
 
 from collections import ChainMap
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
@@ -142,6 +142,10 @@ class NatTraversal:
         reservations = self._reservations
         is_unserved = reservations.has_settled and not reservations.relays
         return bool(self._members) or (self._reserving is not None and is_unserved)
+
+    def introduce_with(self, introduce: Callable[[str], Awaitable[None]] | None) -> None:
+        """Set the function that makes this peer known to a relay that has refused a circuit."""
+        self.circuits.introduce = introduce
 
     def offer_members(self, members: Mapping[str, Sequence[str]]) -> None:
         """Set the members that can be dialled, with their addresses. Some are asked to relay."""

@@ -127,7 +127,7 @@ class Meeting:
         agreement_requests.serve(local.host, self._answer)
         handler = members_handler(local.host, self._answer_member)
         local.host.set_handler(member_messages.PROTOCOL_ID, handler)
-        local.traversal.circuits.introduce = self._directory.introduce
+        local.traversal.introduce_with(self._directory.introduce)
         local.traversal.on_change = self._visit_all_soon
         local.admission.on_refusal = self.admission_changed
         local.relay_for(lambda *ids: self._present().keys() >= set(ids))

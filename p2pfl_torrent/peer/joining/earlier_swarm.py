@@ -65,7 +65,7 @@ class EarlierSwarm:
         """Return whether a member answers that has run since before this peer's end."""
         host = self._local.host
         host.set_handler(PROTOCOL_ID, members_handler(host, _decline))
-        self._local.traversal.circuits.introduce = self._register_at_relay
+        self._local.traversal.introduce_with(self._register_at_relay)
         with self._scope:
             self._scope.deadline = trio.current_time() + SEARCH_SECONDS
             async with trio.open_nursery() as nursery:

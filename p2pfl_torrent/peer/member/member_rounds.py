@@ -146,7 +146,7 @@ class MemberRounds:
         is_open = result.report.solo and result.report.next_round == result.report.round
         self.stranding.ending = None
         if is_open and self.stranding.has_schedule and self._status.is_deserted():
-            is_behind = self._life.has_missed_the_end()
+            is_behind = self._life.have_members_left_with_result()
             self.stranding.ending = Ending.STRANDED if is_behind else Ending.DESERTED
         return result
 

@@ -54,6 +54,7 @@ class PeerRuntime:
         self._members = connection.membership.machine
         self._paths = connection.connectivity.paths
         self._exchange = connection.exchange
+        self._uploader = connection.exchange.machine.uploader
         self._disk_writer = connection.exchange.disk_writer
         self._state_fetcher = sharing.fetcher
         self._emit = emit
@@ -133,7 +134,7 @@ class PeerRuntime:
         return await self._state_fetcher.fetch_by_patches(holders, base_hash, patience)
 
     def bytes_sent(self) -> int:
-        return self._exchange.machine.uploader.bytes_uploaded + self._shared_files.bytes_sent
+        return self._uploader.bytes_uploaded + self._shared_files.bytes_sent
 
     def downloaders(self) -> Set[PeerId]:
         return self._shared_files.downloaders()

@@ -74,7 +74,7 @@ class Connectivity:
             JoinError: as ``PathCheck.check``.
         """
         self._traversal.on_change = self._announce
-        self._traversal.circuits.introduce = self._introduce
+        self._traversal.introduce_with(self._introduce)
         self._server = self._local.relay_for(self._are_members)
         try:
             self._announce()
@@ -85,7 +85,8 @@ class Connectivity:
                 self._report_unreachable(trio.current_time())
                 self.paths.check()
         finally:
-            self._traversal.on_change = self._traversal.circuits.introduce = None
+            self._traversal.on_change = None
+            self._traversal.introduce_with(None)
             self._traversal.offer_members({})
             self._local.host.remove_handler(HOP)
 

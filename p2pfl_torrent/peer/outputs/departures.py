@@ -94,7 +94,7 @@ def describe_farewell(life: Lifecycle) -> str:
         life.is_networked and 0 < life.round <= life.total
     ):
         return ""
-    if life.has_missed_the_end():
+    if life.have_members_left_with_result():
         return "Other sites have finished the run: start this site and one of them again."
     if life.round_terms.has_deadline:
         return (
