@@ -173,6 +173,7 @@ class Case:
         decides: whether the last site is the decider of the round in which its trouble begins.
         false_downlink: the bytes per second that site 1 claims for its downlink, if it lies.
         planted_wait: as for ``plant_idle_wait``, to show that the invariants notice it.
+        counts_calls: whether the sites' costs include their calls of Python functions.
         label: describes how the case was drawn.
     """
 
@@ -217,6 +218,7 @@ class Case:
     decides: bool = False
     false_downlink: int = 0
     planted_wait: float = 0.0
+    counts_calls: bool = False
     label: str = ""
 
     @property

@@ -27,15 +27,17 @@ def figures_of(run: Run) -> Figures:
 
 def _costs(run: Run) -> Figures:
     """Return the costs of the whole "run", and of each phase at the sites that have had it."""
-    by_phase = {"run": [sum(each.costs.values(), np.zeros(3)).tolist() for each in run.sites]}
+    by_phase = {"run": [sum(each.costs.values(), np.zeros(4)).tolist() for each in run.sites]}
     for site in run.sites:
         for phase, cost in site.costs.items():
             by_phase.setdefault(phase, []).append(cost.tolist())
     figures = {}
     for phase, costs in by_phase.items():
-        sizes, writes, seconds = zip(*costs, strict=True)
+        sizes, writes, calls, seconds = zip(*costs, strict=True)
         figures[f"{phase} mean_bytes"] = fmean(sizes)
         figures[f"{phase} mean_writes"] = fmean(writes)
+        if run.case.counts_calls:
+            figures[f"{phase} mean_calls"] = fmean(calls)
         figures[f"{phase} most_bytes"] = max(sizes)
         figures[f"{phase} seconds"] = max(seconds)
     return figures

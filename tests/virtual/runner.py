@@ -70,9 +70,12 @@ async def _run_and_exit(case: Case, prepare: Callable[[], None]) -> NoReturn:
     import trio
 
     from tests.virtual import world
+    from tests.virtual.python_calls import count_calls
     from tests.virtual.swarm import Swarm
 
     prepare()
+    if case.counts_calls:
+        count_calls()
     world.begin(case.seed)
     world.timeline.held_share = case.held_share
     async with trio.open_nursery() as nursery:

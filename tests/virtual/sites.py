@@ -28,6 +28,7 @@ from tests.virtual.disks import State, write_state
 from tests.virtual.exchanges import Exchange, Model, RouteFacts
 from tests.virtual.ledger import Ledger, Weights
 from tests.virtual.network import Machine
+from tests.virtual.python_calls import calls_by_ip
 from tests.virtual.tasks import Task
 from tests.virtual.timeline import PROCESS, Process
 from tests.virtual.world import network, timeline
@@ -76,7 +77,7 @@ class Site:
         is_lost: whether it has ended a round alone, and then left the run.
         slow_since: when its link has become slow; infinite if it has not.
         fast_since: when its link has stopped being slow; infinite while it is.
-        costs: the bytes and writes of its sockets, and the seconds without training, by phase.
+        costs: by phase, its sockets' bytes and writes, its calls, and the seconds without training.
         figures: what its program has measured.
     """
 
@@ -191,7 +192,8 @@ class Site:
     def _note_costs(self, phase: str) -> None:
         """Charge a phase with all costs since the previous one."""
         seconds = timeline.now - self._training_seconds
-        totals = np.array([self.machine.bytes_written, self.machine.writes, seconds])
+        calls = calls_by_ip[self.machine.ip]
+        totals = np.array([self.machine.bytes_written, self.machine.writes, calls, seconds])
         self.costs[phase] = self.costs.get(phase, 0) + totals - sum(self.costs.values())
 
     def enter(self, phase: str) -> None:

@@ -75,7 +75,9 @@ def test_a_fleet_keeps_its_budget(fleet, run):
 def test_a_small_update_costs_about_one_write_on_each_edge_of_its_way(run):
     site = Training(seconds=0.02, rates=(12_500_000,) * 5, delay=0.005)
     settings = {"federate.mode": "swarm", "topology.type": "mesh"}
-    outcome = run(healthy_case((site,) * 20, settings, model_bytes=36_000))
+    outcome = run(healthy_case((site,) * 20, settings, model_bytes=36_000, counts_calls=True))
     assert not outcome.problems
     assert fmean(outcome.figures[f"round {round} mean_writes"] for round in (3, 4, 5)) <= 45
+    calls = fmean(outcome.figures[f"round {round} mean_calls"] for round in (3, 4, 5))
+    assert 0 < calls <= 45_000
     assert outcome.figures["joining mean_writes"] <= 420
