@@ -18,13 +18,13 @@ from p2pfl_torrent.system.files import (
 Part = bytes | bytearray | memoryview
 
 
-def replace_file(path: Path, parts: Iterable[Part]) -> None:
-    """Write a file atomically and durably.
+def replace_file(path: Path, parts: Iterable[Part], *, is_durable: bool = True) -> None:
+    """Write a file atomically; ``is_durable`` as in ``atomic_file``.
 
     Raises:
         StoreError: the disk is full or fails. An older file of that name is unchanged.
     """
-    with atomic_file(path) as file:
+    with atomic_file(path, is_durable=is_durable) as file:
         offset = 0
         for part in parts:
             write_all(file.fileno(), part, offset)

@@ -303,9 +303,9 @@ def hash_path(path: Path) -> Path:
     return path.with_name(f"{path.name}.hash")
 
 
-def save_hash(path: Path, weights_hash: bytes) -> None:
+def save_hash(path: Path, weights_hash: bytes, *, is_durable: bool = True) -> None:
     """Save the model_hash of a file of weights; StoreError if the disk is full or fails."""
-    replace_file(hash_path(path), [weights_hash])
+    replace_file(hash_path(path), [weights_hash], is_durable=is_durable)
 
 
 def saved_hash(path: Path) -> bytes | None:

@@ -35,14 +35,22 @@ class StoredArrays:
 
     Args:
         on_damage: called with the path of a file that is dropped.
+        is_durable: False in a temporary state directory, which need not survive a power cut.
     """
 
     def __init__(
-        self, state_dir: Path, name: str, spec: ModelSpec, on_damage: Callable[[Path], object]
+        self,
+        state_dir: Path,
+        name: str,
+        spec: ModelSpec,
+        on_damage: Callable[[Path], object],
+        *,
+        is_durable: bool = True,
     ) -> None:
         self._directory = state_dir / name
         self._spec = spec
         self._on_damage = on_damage
+        self._is_durable = is_durable
 
     def load_before(self, round: int) -> Arrays | None:
         """Return the arrays of the last earlier round; None if there is none, or it is damaged."""
@@ -69,12 +77,12 @@ class StoredArrays:
         Raises:
             StoreError: the disk is full or fails.
         """
-        checkpoints = Checkpoints(self._directory, self._spec)
+        checkpoints = Checkpoints(self._directory, self._spec, is_durable=self._is_durable)
         with checkpoints.open_writer(round) as draft:
             yield draft.write_slice
             arrays_hash = draft.model_hash()
             self._delete(lambda saved: saved == round)  # a kill must not leave them with this hash
-            save_hash(checkpoints.path(round), arrays_hash)
+            save_hash(checkpoints.path(round), arrays_hash, is_durable=self._is_durable)
         before = self.last_before(round) or 0  # needed if this round is trained again
         self._delete(lambda saved: saved < before)
 

@@ -78,7 +78,9 @@ class PeerStorage:
         return os.urandom(count)
 
     def kept(self, name: str, spec: ModelSpec) -> StoredArrays:
-        return StoredArrays(self._state_dir, name, spec, self._warn_of_dropped)
+        return StoredArrays(
+            self._state_dir, name, spec, self._warn_of_dropped, is_durable=self._store.is_durable
+        )
 
     def copy(self, spec: ModelSpec, arrays: Arrays) -> Arrays:
         return copy_arrays(spec, arrays, str(self._state_dir))
