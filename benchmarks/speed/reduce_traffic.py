@@ -146,7 +146,7 @@ def connected_network(
                 world.link(peer, other)
     world.run(0.1)  # for the announced uplinks to arrive
     for peer in goodputs:
-        world.feed(peer, ev.RoundOpened(1))
+        world.feed(peer, ev.RoundOpened(1, start=world.nodes[peer].start_hash))
     return world
 
 
@@ -162,7 +162,7 @@ def publish_equal_updates(world: SimulatedNetwork) -> None:
             swarm=world.genesis.swarm_id,
             round=1,
             owner=peer,
-            base_hash=bytes(32),
+            base_hash=node.start_hash,
             num_samples=10,
             sizes=[len(data) for data in files],
             ranks=world.rng.sample(range(len(files)), len(files)),
