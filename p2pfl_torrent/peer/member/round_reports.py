@@ -85,8 +85,17 @@ class RoundReports:
             state = self._exchange
             stuck = life.membership.stuck()
             is_new = self._is_new and self.last is None
+            # An update is deleted after some rounds, so that no outdated change is carried over.
+            has_update = state.registry.find(local.id, report.round) is not None
             for warning in round_warnings(
-                report, state.terms, local.id, state.joined, state.num_chunks, stuck, is_new=is_new
+                report,
+                state.terms,
+                local.id,
+                state.joined,
+                state.num_chunks,
+                stuck,
+                is_new=is_new,
+                keeps_training=has_update or life.activity.has_late_weights,
             ):
                 self._feed.emit(self._slow_trainings.with_advice(warning, report))
             for warning in self._shallow_updates.warnings(report):

@@ -31,6 +31,7 @@ def round_warnings(
     stuck: Collection[PeerId] = (),
     *,
     is_new: bool = False,
+    keeps_training: bool = True,
 ) -> Iterator[WarningIssued]:
     """Yield the warnings of a finished round.
 
@@ -39,6 +40,7 @@ def round_warnings(
             no update had no data, which is no fault.
         stuck: the members whose programs give no sign of work.
         is_new: whether this is the peer's first round in the swarm.
+        keeps_training: whether the peer still has what it has trained in the round.
     """
     for member in sorted(stuck):
         message = (
@@ -54,7 +56,7 @@ def round_warnings(
         )
         yield WarningIssued("late return", message)
         report = replace(report, late=False)
-    for topic, problem in _problems(report, terms, local, live, num_chunks):
+    for topic, problem in _problems(report, terms, local, live, num_chunks, keeps_training):
         yield WarningIssued(topic, f"In round {report.round}, {problem}")
 
 
@@ -86,7 +88,12 @@ def secure_sum_warnings(round: int, rounding: Rounding, total: int) -> Iterator[
 
 
 def _problems(
-    report: RoundReport, terms: Terms, local: PeerId, live: Mapping[PeerId, int], num_chunks: int
+    report: RoundReport,
+    terms: Terms,
+    local: PeerId,
+    live: Mapping[PeerId, int],
+    num_chunks: int,
+    keeps_training: bool,
 ) -> Iterator[tuple[str, str]]:
     if report.solo:
         advice = (
@@ -115,7 +122,7 @@ def _problems(
         if report.untouched:
             share = f"{report.untouched} of {num_chunks} chunks of the model"
             yield "partial average", f"{share} got no average: {_too_few(terms)}. {_advice(terms)}"
-        yield from _missing_updates(report, terms, local, live)
+        yield from _missing_updates(report, terms, local, live, keeps_training)
         if report.unsummed and not (terms.privacy and terms.privacy.noise_multiplier):
             advice = "Tell those sites, and set federate.secure_absent to 0 in the next run."
             yield "unsummed members", f"{describe_unsummed(report.unsummed)}. {advice}"
@@ -160,13 +167,16 @@ def _advice(terms: Terms) -> str:
 
 
 def _missing_updates(
-    report: RoundReport, terms: Terms, local: PeerId, live: Mapping[PeerId, int]
+    report: RoundReport,
+    terms: Terms,
+    local: PeerId,
+    live: Mapping[PeerId, int],
+    keeps_training: bool,
 ) -> Iterator[tuple[str, str]]:
     is_hidden = terms.privacy is not None or terms.secure_sums is not None
     goes_on = report.next_round <= report.total_rounds
-    carried = (
-        CARRIED_OVER if MODES[terms.mode].has_common_model and goes_on and not is_hidden else ""
-    )
+    may_carry = MODES[terms.mode].has_common_model and goes_on and not is_hidden
+    carried = CARRIED_OVER if may_carry and keeps_training else ""
     if report.late and live.get(local, 0) > report.round:
         cause = "the others did not wait for this peer, which had been away"
         yield "late return", f"{cause}. They wait for it from round {live[local]} on.{carried}"
