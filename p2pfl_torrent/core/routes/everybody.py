@@ -175,7 +175,10 @@ class EverybodyRoute(Route):
 
     @property
     def shares_large_writes(self) -> bool:
-        return self._has_time_for_all() and not self.exchange.layout.compression.is_layered
+        """Chunks in one write arrive together, so a large update would be passed on later."""
+        layout = self.exchange.layout
+        is_small = layout.spec.nbytes <= SMALL_UPDATE
+        return is_small and self._has_time_for_all() and not layout.compression.is_layered
 
     def update_published(self, manifest: Manifest, now: float) -> None:
         if self.exchange.terms.topology.type in MESHED_TOPOLOGIES and not self.fetches_in_step:

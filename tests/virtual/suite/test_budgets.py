@@ -81,3 +81,11 @@ def test_a_small_update_costs_about_one_write_on_each_edge_of_its_way(run):
     calls = fmean(outcome.figures[f"round {round} mean_calls"] for round in (3, 4, 5))
     assert 0 < calls <= 45_000
     assert outcome.figures["joining mean_writes"] <= 420
+
+
+def test_a_ring_passes_on_the_chunks_of_a_larger_update_one_by_one(run):
+    site = Training(seconds=2, rates=(625_000,) * 5, delay=0.02)
+    settings = {"federate.mode": "swarm", "topology.type": "ring"}
+    outcome = run(healthy_case((site,) * 8, settings))
+    assert not outcome.problems
+    assert fmean(outcome.figures[f"round {round} seconds"] for round in (2, 3, 4, 5)) <= 2.58
