@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from p2pfl_torrent.core.seals import seal_machine
+from p2pfl_torrent.core.seals import forks
 from p2pfl_torrent.core.seals.seal_machine import SealMachine
 from tests.core.seals.model_swarm import Member, ModelSwarm
 from tests.example_counts import scaled
@@ -61,7 +61,7 @@ def forget_own_seal(member, restart=Member.restart):
 BUGS = {
     "several seals": (SealMachine, "_steps_before_signing", lambda *_: []),
     "signed twice": (Member, "restart", forget_own_seal),
-    "several models": (seal_machine, "supporters", lambda chain, other: set()),
+    "several models": (forks, "supporters", lambda chain, other: set()),
 }
 
 
