@@ -25,6 +25,7 @@ MIN_MODEL_BYTES = 16 << 10  # even a link of 64 kbit/s is fast enough for a smal
 SHORT_PROBE_BYTES = 24 << 10
 LONG_PROBE_MODEL_BYTES = 512 << 10  # with less, a long probe would take longer than it can save
 UNKNOWN_SLOWER = 8  # times the probe a second; to lead too little does less harm than too much
+TELLING_SECONDS = 0.25  # of a short probe, beyond its round trips; less may be a busy processor
 LEAST_SECONDS = 0.01  # of a probe; a shorter time is noise
 OPEN_SECONDS = 2.0  # for the streams
 REPORT_SECONDS = 2.0  # for the reports of the other members
@@ -58,6 +59,7 @@ class UplinkMeter:
         self._exchange = exchange
         self._open_stream = open_stream
         self._answer_seconds: list[float] = []
+        self._round_trip = math.inf  # the quickest opening of a stream
         machine = exchange.machine
         self._model_bytes = machine.layout.spec.nbytes
         is_useful = machine.route.has_committees and self._model_bytes >= MIN_MODEL_BYTES
@@ -89,7 +91,8 @@ class UplinkMeter:
             # The first answer follows the whole probe, and is the least delayed by its receiver.
             seconds = max(LEAST_SECONDS, min(self._answer_seconds, default=math.inf))
             measured = min(short / seconds, fastest_uplink(machine.layout))
-            if probe_protocol.FAST_SECONDS < seconds < math.inf:  # too long for a mere round trip
+            latency = ROUND_TRIPS * self._round_trip + TELLING_SECONDS
+            if min(latency, probe_protocol.FAST_SECONDS) < seconds < math.inf:
                 return round(measured)
             return round(max(measured, self._model_bytes / FAST_MODEL_SECONDS))
         return await self._probe(receivers, long) or long // UNKNOWN_SLOWER
@@ -97,10 +100,12 @@ class UplinkMeter:
     async def _probe(self, receivers: Sequence[PeerId], size: int) -> int | None:
         """Return the rate at which some bytes arrive; None if no receiver has taken any."""
         streams: list[ByteStream] = []
+        began = trio.current_time()
 
         async def open_to(member: PeerId) -> None:
             with suppress(EdgeClosedError):  # it is gone
                 streams.append(await self._open_stream(member, probe_protocol.PROTOCOL_ID))
+                self._round_trip = min(self._round_trip, trio.current_time() - began)
 
         with trio.move_on_after(OPEN_SECONDS):
             async with trio.open_nursery() as nursery:
