@@ -12,15 +12,21 @@ from p2pfl_torrent.learning.program_watch import instances_of
 
 
 class FirstBatches:
-    """The inputs of the first module to be trained."""
+    """The inputs of the first module to be trained.
+
+    Attributes:
+        has_trained: whether any module has had a forward pass, even one without visible inputs.
+    """
 
     def __init__(self) -> None:
+        self.has_trained = False
         self.passes = 0
         self._entry = 0  # the module's id
         self._shape: tuple[int, ...] = ()
         self._has_tokens = False
 
     def add(self, module: nn.Module, arguments: object) -> None:
+        self.has_trained = True
         if not self._entry and (batch := next(tensors_in(arguments), None)) is not None:
             self._entry = id(module)
             self._shape = () if batch.is_nested else tuple(batch.shape[:2])
@@ -47,15 +53,20 @@ class FirstBatches:
             yield from (math.ceil(steps), math.floor(steps))
 
 
-def loader_lengths(samples: int) -> list[int]:
-    """Return the steps in a pass of each ``DataLoader`` that the program has begun to read."""
+def loader_lengths(samples: int, *, of_any_data: bool) -> list[int]:
+    """Return the steps in a pass of each ``DataLoader`` that the process has begun to read.
+
+    Args:
+        of_any_data: whether a loader counts although its data set has not ``samples`` entries. It
+            may have rows of tokens, but it may also belong to another site in this process.
+    """
     found = []
     for iterator in instances_of(_BaseDataLoaderIter):
         with suppress(AttributeError, TypeError, NotImplementedError):  # such as a stream
             batches, taken = len(iterator), iterator._num_yielded
             if 0 < taken < batches:  # more than one are accumulated, or fetched ahead
                 is_other_data = len(iterator._dataset) != samples
-                found.append(
-                    (is_other_data, [math.ceil(batches / taken), batches // taken, batches])
-                )
+                lengths = [math.ceil(batches / taken), batches // taken, batches]
+                if of_any_data or not is_other_data:
+                    found.append((is_other_data, lengths))
     return [length for _, lengths in sorted(found) for length in lengths]

@@ -85,7 +85,7 @@ class PauseWatch:
         self._batches = None
         if not samples or batches is None:
             return EpochLengths()
-        of_loaders = loader_lengths(samples)
+        of_loaders = loader_lengths(samples, of_any_data=batches.has_trained)
         of_tokens = [] if of_loaders else list(batches.token_lengths(samples, ranks))
         return EpochLengths([*of_loaders, *batches.lengths(samples, ranks)], of_tokens)
 

@@ -402,6 +402,8 @@ def test_lightning(tmp_path, tmp_path_factory, length, taken, interval, argument
             return [scheduler.optimizer], [{"scheduler": scheduler, "interval": interval}]
 
     def program(options):
+        if arguments.get("val_check_interval") == 11:  # or the rounds would end with validations
+            options = options | {"steps_per_round": length}
         saving = lightning.callbacks.ModelCheckpoint(tmp_path, "{step}", save_top_k=-1)
         by_steps = lightning.callbacks.ModelCheckpoint(
             step_folder, "{step}", save_top_k=-1, every_n_train_steps=length // parts - 1
