@@ -529,17 +529,9 @@ class ExchangeSchedule(ABC):
         self._is_reported = False
         if self.step_count >= self._round_end:
             self._end_round(loss)
-            if is_last:
-                self._finish_rounds(loss)
+            while is_last and not self.is_over:  # a repeated round or a restart has used the steps
+                self._end_round(loss)
         return self.is_over
-
-    def _finish_rounds(self, loss: Callable[[], float | None]) -> None:
-        """Exchange the rounds for which a repeated round or a restart has left no steps."""
-        while not self.is_over:
-            round = self._round
-            self._end_round(loss)
-            if self._round == round and not self.is_over:
-                self.ending = Ending.STRANDED
 
     def _end_round(self, loss: Callable[[], float | None]) -> None:
         value = loss()
@@ -558,7 +550,8 @@ class ExchangeSchedule(ABC):
         report = self.peer.exchange(samples, metrics)
         self.reports.append(report)
         if self._is_solo(report) and report.next_round == report.round:
-            self.ending = self._link.give_up_round()
+            has_steps = self.step_count < self._training.total
+            self.ending = self._link.give_up_round(can_repeat=has_steps)
         if self.ending is not None:
             warning = describe_open_round(self.ending, report.round, self._plan.rounds)
             if not self.config.storage.state_dir:  # nothing records that the round is still open

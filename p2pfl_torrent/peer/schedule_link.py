@@ -110,11 +110,17 @@ class ScheduleLink:
         """Return at every rank what a function returns at rank 0; ``kind`` is its type."""
         return self._ask("step", lambda _: function(), kind)
 
-    def give_up_round(self) -> Ending | None:
-        """Load the last aggregate if the rounds end for lack of members, and return that ending."""
+    def give_up_round(self, *, can_repeat: bool) -> Ending | None:
+        """Load the last aggregate if the rounds end for lack of members, and return that ending.
+
+        Args:
+            can_repeat: whether the program has steps left to train the open round again.
+        """
 
         def give_up(parts: SiteParts) -> Ending | None:
             member = parts.member
+            if not can_repeat:
+                member.strand()
             if member.ending is not None:
                 parts.model.end_corrections()
                 parts.model.reset(member.start_weights())

@@ -12,6 +12,7 @@ from torch.optim import SGD
 from p2pfl_torrent import PeerStoppedError
 from p2pfl_torrent.cli import main
 from p2pfl_torrent.peer.node.temporary_directories import directories
+from p2pfl_torrent.peer.outputs import error_output
 from tests.integrations.entry_points import ENTRY_POINTS, descend, federate, network, values
 from tests.integrations.test_site import together
 from tests.peer.swarms import TEST_TIMEOUT
@@ -81,6 +82,7 @@ def test_a_loop_that_has_used_its_steps_alone_gets_an_error(entry, monkeypatch, 
     error = left_alone(entry, last=2)
 
     assert "stayed away in round 2 of 3" in str(error)
+    assert "has left for good" not in " ".join(error_output._farewell)
     assert exported_after_crash(error, monkeypatch, tmp_path) == {2}
 
 

@@ -11,7 +11,12 @@ from p2pfl_torrent.core.membership.statements import Farewell
 from p2pfl_torrent.core.model.tensors import Array
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.record.keeper import RecordKeeper
-from p2pfl_torrent.core.round_report import RoundReport, with_scores_after
+from p2pfl_torrent.core.round_report import (
+    TAKEN,
+    RoundReport,
+    report_without_merging,
+    with_scores_after,
+)
 from p2pfl_torrent.core.user_events import (
     RoundFinished,
 )
@@ -54,7 +59,8 @@ class Departure:
     """The last steps of a member. ``finish`` waits for the others, and ``leave`` does not.
 
     Attributes:
-        adopted: the last round's new report, if this peer took the others' model when it left.
+        adopted: the last round's new report, if this peer took the others' model when it left, or
+            joined only after the last round.
         final_weights: the swarm's weights after ``leave``; None if nothing is exchanged.
     """
 
@@ -128,7 +134,24 @@ class Departure:
         if taken is not None and self._reports.last is not None:
             unscored = with_scores_after(self._reports.last, {})
             self.adopted = replace(unscored, model_hash=taken.base_hash.hex(), attested=True)
+        elif self._reports.last is None and not self._arrival.had_final_model:
+            self.adopted = self._report_of_latecomer()
         return handover.overdue()
+
+    def _report_of_latecomer(self) -> RoundReport:
+        """Return the report of a peer that has downloaded the final model as it joined."""
+        life = self._life
+        return report_without_merging(
+            round=life.total,
+            next_round=life.total + 1,
+            total_rounds=life.total,
+            closed_by=TAKEN,
+            members=len(life.live),
+            seconds=0.0,
+            model_hash=life.base_hash.hex(),
+            late=True,
+            is_skipped=True,
+        )
 
     async def leave(self, error: BaseException | None = None) -> None:
         """Announce that this peer leaves, and why. Takes two seconds at most."""

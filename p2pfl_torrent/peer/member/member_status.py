@@ -25,6 +25,7 @@ from p2pfl_torrent.peer.network.swarm_connection import SwarmConnection
 from p2pfl_torrent.peer.node.local_peer import LocalPeer
 from p2pfl_torrent.peer.node.refusals import Refusals
 from p2pfl_torrent.peer.outputs.departures import (
+    FINISHED_BY_OTHERS,
     Departures,
     describe_finished_run,
 )
@@ -126,9 +127,15 @@ class MemberStatus:
         """Emit the changes in the table of sites. Call this every few seconds."""
         self.sites.review()
 
-    def warn_of_finished_run(self) -> None:
-        """Warn, in the program's thread, that the run has no rounds left to train."""
-        text = describe_finished_run(self._local.config, self._life.total, self._feed.advice)
+    def warn_of_finished_run(self, *, had_result: bool) -> None:
+        """Warn, in the program's thread, that the run has no rounds left to train.
+
+        Args:
+            had_result: whether this site had finished the run before it was started.
+        """
+        text = FINISHED_BY_OTHERS
+        if had_result:
+            text = describe_finished_run(self._local.config, self._life.total, self._feed.advice)
         warn_user(self._feed.names.in_text(text))
 
     def note_activity(self) -> None:

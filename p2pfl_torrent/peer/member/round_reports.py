@@ -1,6 +1,7 @@
 """Completes the report of each round, warns of what it shows, and passes it to the user."""
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 
 import trio
 
@@ -113,7 +114,7 @@ class RoundReports:
 
     def skipped(self, report: RoundReport) -> None:
         """Report a round whose result the model does not get."""
-        self._emit(self.review(report))
+        self._emit(self.review(replace(report, is_skipped=True)))
 
     def holds(self, report: RoundReport) -> bool:
         """Whether ``finished`` keeps this report until ``release``."""

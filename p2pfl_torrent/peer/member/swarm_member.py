@@ -173,10 +173,14 @@ class SwarmMember:
         """Why the last exchange has ended the rounds and left one open; otherwise None."""
         return self._stranding.ending
 
+    def strand(self) -> None:
+        """End the rounds with the current one open, unless they have ended already."""
+        self._stranding.ending = self._stranding.ending or Ending.STRANDED
+
     def rounds(self) -> Iterator[int]:
         """Yield the number of each round to train, and warn if there were none at the start."""
         if self.arrival.was_finished:
-            self.status.warn_of_finished_run()
+            self.status.warn_of_finished_run(had_result=self.arrival.had_final_model)
         while self._has_next_round():
             before = self.exchanges
             self._places.enter(self.round, Stage.TRAINING)

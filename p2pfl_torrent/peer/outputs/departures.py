@@ -16,6 +16,10 @@ from p2pfl_torrent.core.user_events import MemberChanged, WarningIssued
 from p2pfl_torrent.wording import duration
 
 STOP_TOGETHER = "To stop early at all sites together, set federate.patience."
+FINISHED_BY_OTHERS = (
+    "The other sites have finished the run, so there is nothing to train. This site has downloaded "
+    "their result, and the model holds it."
+)
 LOST_RELAY = (
     " It may still run, but no relay connects the two sites: if the site or node that relayed has "
     "stopped, start that one again. Otherwise check this site's link."

@@ -42,7 +42,7 @@ def describe_event(event: events.PeerEvent, name_of: NameOf) -> str | None:
             name = event.names.get(event.peer, event.peer)
             return f"joined swarm {event.swarm[:8]} with {members} as {name}{choice}"
         case events.WaitingForMembers() if event.members >= event.wanted:
-            text = f"waits up to {duration(event.in_seconds)} for the other members' current model"
+            text = f"{_waits_up_to(event.in_seconds)} for the other members' current model"
             return f"{text}. {event.advice}" if event.advice else text
         case events.WaitingForMembers():
             return _describe_wait(event, name_of)
@@ -174,6 +174,10 @@ def _describe_work(event: events.WaitingForWork, name_of: NameOf) -> str:
     return f"round {event.round}: waits{limit} for {some_of(members)}; {advice}"
 
 
+def _waits_up_to(seconds: float) -> str:
+    return f"waits up to {duration(max(1.0, seconds))}"
+
+
 def _usual_time(seconds: float) -> str:
     return f"has trained for up to {duration(seconds)}" if seconds else "still training"
 
@@ -181,7 +185,7 @@ def _usual_time(seconds: float) -> str:
 def _describe_standstill(event: events.WaitingForData, name_of: NameOf) -> str:
     whom = some_of(sorted_names(map(name_of, event.members))) if event.members else "other sites"
     return (
-        f"round {event.round}: waits up to {duration(event.in_seconds)} for data from {whom}, "
+        f"round {event.round}: {_waits_up_to(event.in_seconds)} for data from {whom}, "
         f"whose output may show the cause; {event.key} can limit this wait"
     )
 
@@ -200,7 +204,7 @@ def _describe_stay(event: events.WaitingToLeave, name_of: NameOf) -> str:
 def describe_absence(event: events.WaitingForAbsent, name_of: NameOf) -> str:
     """Describe for which absent members a round waits, and for how long."""
     members = [f"{name_of(m)} ({ABSENCE_CAUSES.get(why, why)})" for m, why in event.causes.items()]
-    return f"round {event.round}: waits up to {duration(event.in_seconds)} for {some_of(members)}"
+    return f"round {event.round}: {_waits_up_to(event.in_seconds)} for {some_of(members)}"
 
 
 def _advise_on_absence(event: events.WaitingForAbsent) -> str:
@@ -226,7 +230,7 @@ def _describe_wait(event: events.WaitingForMembers, name_of: NameOf) -> str:
     if len(names) >= needed:
         whom = some_of(names) if len(names) == needed else f"{needed} of {some_of(names)}"
     here = f"{event.members} of {event.wanted} are here"
-    text = f"waits up to {duration(event.in_seconds)} for {whom}: {here}"
+    text = f"{_waits_up_to(event.in_seconds)} for {whom}: {here}"
     if 0 < len(names) < needed:  # the others are online, and still download the model
         text += f"; {some_of(names)} {'is' if len(names) == 1 else 'are'} missing"
     if downloading := list(map(name_of, event.downloading)):

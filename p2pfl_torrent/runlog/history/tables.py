@@ -123,11 +123,12 @@ def round_cells(run: RunHistory, round: RoundHistory) -> dict[str, str]:
     name, when = run.main_score()
     before = round.mean(name, when)
     after = None if round.is_solo else round.mean(name, "after")
-    slowest = max(round.reports, key=lambda label: round.reports[label].seconds)
+    seconds = _seconds_to_merge(round)
+    slowest = max(seconds, key=seconds.__getitem__)
     return {
         "round": str(round.number),
-        "to merge": f"{median(report.seconds for report in reports):.1f} s",
-        "slowest": f"{round.reports[slowest].seconds:.1f} s ({wording.printable(slowest)})",
+        "to merge": f"{median(seconds.values()):.1f} s",
+        "slowest": f"{seconds[slowest]:.1f} s ({wording.printable(slowest)})",
         "counted": counted,
         "complete": wording.percent(wording.mean(round.merges.arrived)),
         "average": average,
@@ -141,8 +142,15 @@ def round_cells(run: RunHistory, round: RoundHistory) -> dict[str, str]:
 
 def has_slow_peer(round: RoundHistory) -> bool:
     """Return whether a peer has needed notably longer to merge than the median peer."""
-    seconds = [report.seconds for report in round.reports.values()]
+    seconds = _seconds_to_merge(round).values()
     return max(seconds) - median(seconds) >= NOTABLE_DELAY
+
+
+def _seconds_to_merge(round: RoundHistory) -> dict[str, float]:
+    """Return the time of each peer whose wait ended with this round; if there is none, of all."""
+    reports = round.reports
+    ended = [label for label, report in reports.items() if not report.is_skipped]
+    return {label: reports[label].seconds for label in ended or reports}
 
 
 def _describe_counts(peers: Counter[str]) -> str:

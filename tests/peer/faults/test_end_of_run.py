@@ -14,7 +14,7 @@ from p2pfl_torrent.core.exchange.exchange_events import CloseRound
 from p2pfl_torrent.core.lifecycle import lifecycle
 from p2pfl_torrent.core.lifecycle.gathering import members_needed
 from tests.peer.faults.test_start_again import ROUNDS, Site, run_first_rounds, until_joined
-from tests.peer.swarms import TEST_TIMEOUT, Member, all_done, swarm, until
+from tests.peer.swarms import TEST_TIMEOUT, Member, all_done, config, swarm, until
 
 LAST = 2
 
@@ -93,6 +93,34 @@ async def test_an_adopted_model_is_reported_with_its_own_scores_or_none(
 
 
 @pytest.mark.thorough
+async def test_a_peer_that_joins_after_the_last_round_scores_the_final_model(skipping_clock):
+    def evaluate(model):
+        return {"loss": sum(each.sum().item() for each in model.parameters())}
+
+    async with swarm(2) as members:
+        first = members[0]
+        has_joined = trio.Event()
+
+        async def before_leaving():
+            await has_joined.wait()
+            await finish()
+
+        await until(lambda: first.node.has_member)
+        finish = first.swarm_member.departure.finish
+        first.swarm_member.departure.finish = before_leaving
+        await until(lambda: len(first.reports) == LAST)
+        late = Member(config(2, list(first.peer.addrs), "", {}), 3)
+        late.peer._model._evaluate = evaluate
+        async with late.peer as peer:
+            has_joined.set()
+            with pytest.warns(P2PFLWarning, match="The other sites have finished the run"):
+                assert [round async for round in peer.rounds()] == []
+    [event] = late.events_of(RoundFinished)
+    assert (event.report.round, event.report.model_hash) == (LAST, first.reports[-1].model_hash)
+    assert event.report.scores("after") == evaluate(first.model)
+
+
+@pytest.mark.thorough
 async def test_members_adopt_a_final_model_without_waiting_for_a_slow_one(skipping_clock) -> None:
     others_have_left = trio.Event()
 
@@ -148,7 +176,10 @@ async def test_a_restarted_finished_peer_serves_the_final_model(
             nursery.start_soon(first.take_part, late)
             await until_joined(late)
             again = second.peer([first.address], 2)
-            with pytest.warns(UserWarning, match=f"All {ROUNDS} rounds of .* stays for up to"):
+            with (
+                pytest.warns(UserWarning, match="The other sites have finished the run"),
+                pytest.warns(UserWarning, match=f"All {ROUNDS} rounds of .* stays for up to"),
+            ):
                 await second.take_part(again)
     assert (
         first.reports[-1].round == ROUNDS - 1

@@ -98,6 +98,12 @@ def test_the_time_to_merge_is_the_median_and_the_slowest_site_is_named():
     assert "<td>8.0 s</td><td>26.0 s (peer-2)</td>" in html_page(run, [])
 
 
+def test_a_site_that_has_passed_a_round_has_no_time_to_merge_in_it():
+    passed = merged(1, seconds=20.0, is_skipped=True)
+    run = run_of([merged(1, seconds=4.0), merged(1, seconds=8.0), passed])
+    assert "<td>6.0 s</td><td>8.0 s (peer-2)</td>" in html_page(run, [])
+
+
 def first_line(run):
     return drawn(header(run, 120)[0], 120)[0]
 
