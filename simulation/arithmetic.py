@@ -107,6 +107,7 @@ class Arithmetic:
         self._models: dict[PeerId, _Model] = {}
         self._states: dict[bytes, Arrays] = {}
         self._counted: dict[tuple[int, bytes], dict[int, Counted]] = {}  # by result's hash
+        self._starts: dict[bytes, bytes] = {}  # the hash of each result's start
         self._carried: dict[tuple[PeerId, int], set[int]] = {}  # chunks, by owner and round
 
     def _values(self, arrays: Arrays, chunk: int, suffix: str = "") -> Vector:
@@ -340,6 +341,8 @@ class Arithmetic:
                     what = "moments" if suffix else "weights"
                     raise WrongValues(f"the new {what} of chunk {chunk} are wrong")
         self._counted.setdefault((close.round, merged.model_hash), counted)
+        if merged.model_hash not in self._states:
+            self._starts[merged.model_hash] = merged.start_hash
         self._counts_nothing_twice(close.round, merged.start_hash, counted)
 
     def _counts_nothing_twice(
@@ -424,6 +427,8 @@ class Arithmetic:
     ) -> None:
         """A peer adds a change to its model only if the averages lack it, and then it does.
 
+        If it has trained on another chain, its change may be all by which it differs from this one.
+
         Args:
             known: the manifests that the peer has.
         """
@@ -448,8 +453,16 @@ class Arithmetic:
                     raise WrongValues(f"a peer kept a change of chunk {chunk} that it must not")
             elif added.any() or not (may_lose or self._lacks_copy(report.round, chunk, known)):
                 sent = self._sent[update]
-                if _differ(added, sent.values[chunk] - sent.base[chunk], EXACT):
+                bases = [sent.base[chunk]]
+                if not self._descends_from(state_hash, sent.base_hash):
+                    bases.append(common[chunk])
+                if all(_differ(added, sent.values[chunk] - base, EXACT) for base in bases):
                     raise WrongValues(f"a peer lost its change of chunk {chunk}")
+
+    def _descends_from(self, state_hash: bytes, ancestor: bytes) -> bool:
+        while state_hash != ancestor and state_hash in self._starts:
+            state_hash = self._starts[state_hash]
+        return state_hash == ancestor
 
     def _lacks_copy(self, round: int, chunk: int, known: UpdateRegistry) -> bool:
         """Whether a peer lacks the manifest of a copy in a total, which may have its update."""

@@ -115,6 +115,7 @@ for module, names in ((os, {os}), (socket, {socket})):
     for name in names:
         vars(module).pop(name, None)
     module.__all__ = [name for name in module.__all__ if name not in names]
+os.process_cpu_count = os.cpu_count  # as where there is no affinity
 from p2pfl_torrent.system import processes
 processes.RUNS_TESTNETS = False
 """
