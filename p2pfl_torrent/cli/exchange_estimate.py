@@ -11,6 +11,7 @@ from pathlib import Path
 from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.config.chunk_plan import plan_layout
 from p2pfl_torrent.core.adaptation.exchange_time import (
+    SENT_COPIES,
     exchange_seconds,
     least_timeout,
     round_seconds,
@@ -113,6 +114,10 @@ def estimate_exchange(
     if MODES[config.federate.mode].has_committees:
         one_way = max(update / rate, seconds / 2)
         needed = round_seconds(one_way, one_way, config.federate.collect_share)
+    elif MODES[config.federate.mode].has_common_model:
+        # The others begin a round while the slow peer still receives the last one's updates.
+        lag = seconds - update / rate
+        needed = lag + min(SENT_COPIES, updates) * update / rate
     timeout = config.bittorrent.timeout
     return ExchangeEstimate(
         updates,

@@ -54,14 +54,15 @@ def test_the_rehearsal_passes_a_good_device_and_names_a_fault(fault, states, tmp
     assert ("does not support torch.int64" if fault == "raises" else "pretended") in str(found)
 
 
-@pytest.mark.skipif(torch.cuda.is_available(), reason="this machine has a GPU")
+# As a string, the condition does not run in the process that forks the other tests.
+@pytest.mark.skipif("torch.cuda.is_available()", reason="this machine has a GPU")
 def test_a_missing_device_is_named(tmp_path):
     code, found = findings(tmp_path / "found.json", "--gpu", "cuda:3")
     assert code == 1
     assert "'cuda:3' cannot be used here" in found["GPU rounds"][1]
 
 
-@pytest.mark.skipif(torch.cuda.is_available(), reason="this machine has a GPU")
+@pytest.mark.skipif("torch.cuda.is_available()", reason="this machine has a GPU")
 @pytest.mark.parametrize("has_kernels", [True, False])
 def test_a_gpu_is_said_to_work_only_if_it_computes(monkeypatch, has_kernels):
     monkeypatch.setattr(torch.backends.mps, "is_available", lambda: True)

@@ -262,10 +262,11 @@ class Findings:
     def _slowest_trainer(self) -> str:
         """Return a sentence on the peer for which the others waited longest; "" if none waited."""
         run = self._run
-        waits: defaultdict[str, float] = defaultdict(float)
+        waits: defaultdict[str, float] = defaultdict(float)  # the key is empty for no other site
         for done in (done for peer in run.peers.values() for done in peer.rounds.values()):
-            if done.phase_seconds[1] > 0 and done.last_trainer != done.report.peer:
-                waits[done.last_trainer] += done.phase_seconds[1]
+            if done.phase_seconds[1] > 0:
+                is_own = done.last_trainer == done.report.peer  # as when its disk was full
+                waits["" if is_own else done.last_trainer] += done.phase_seconds[1]
         if not (slowest := max(waits, key=waits.__getitem__, default="")):
             return ""
         share = waits[slowest] / sum(waits.values())
