@@ -37,6 +37,7 @@ from p2pfl_torrent.protocols.state_protocol import FRAMING
 PROTOCOL_ID = "/p2pfl-torrent/pieces/1.0.0"
 PART_BYTES = 256 << 10  # read and sent at a time
 READ_BYTES = 64 << 10  # received at a time; a slow link takes seconds for this much
+SLOW_READ_BYTES = 16 << 10  # the same from the only sender, since no other could be quicker
 PART_TIMEOUT = 60.0  # seconds for one part: 256 KiB at 64 kbit/s take 33
 LEAST_HASH_RATE = 20e6  # bytes a second at which a holder reads a file for its piece list
 MAX_IDLE = 600.0  # seconds until the next request; the pieces before it may be on a slow link
@@ -276,9 +277,9 @@ async def read_offer(stream: ByteStream, pieces: PieceList) -> Sequence[int]:
     return response.indices
 
 
-async def read_bytes(stream: ByteStream, size: int) -> bytes:
-    """Read bytes that follow a message, with a time-out for each ``READ_BYTES``."""
-    return await read_in_parts(stream, size, READ_BYTES, PART_TIMEOUT)
+async def read_bytes(stream: ByteStream, size: int, part_bytes: int = READ_BYTES) -> bytes:
+    """Read bytes that follow a message, with a time-out for each part."""
+    return await read_in_parts(stream, size, part_bytes, PART_TIMEOUT)
 
 
 def _unexpected(message: Message, stream: ByteStream) -> RemoteProtocolError:

@@ -223,6 +223,8 @@ class SwarmRoute(EverybodyRoute):
             if known.manifest.round == exchange.round and known.manifest.owner != self.local
         ]
         counted = set() if files is None else files.complete_owners()
+        restarted = exchange.pace.former_keys.successors(counted, exchange.round)
+        counted |= restarted.intersection(self.registry.publishers(exchange.round))
         own = self.registry.find(self.local, exchange.round)
         lacking = awaited.union([] if own is None else [self.local]) - counted
         return replace(

@@ -151,8 +151,9 @@ def _shares(run: Run, site: Site, call: Exchange, owner: int, round: int) -> dic
 
 def _have_one_start(one: Site, other: Site, round: int) -> bool:
     """Whether two sites have begun a round with the same model. After a fork, they have not."""
-    reports = (call.report for site in (one, other) for call in site.shared_exchanges)
-    return len({each.model_hash for each in reports if each.next_round == round}) <= 1
+    logged = (event for site in (one, other) for _, event in site.history)
+    begun = (event for event in logged if isinstance(event, events.RoundStarted))
+    return len({event.model_hash for event in begun if event.round == round}) <= 1
 
 
 def _timely_chunks(site: Site, call: Exchange, owner: str, round: int) -> set[int]:
