@@ -529,9 +529,17 @@ class ExchangeSchedule(ABC):
         self._is_reported = False
         if self.step_count >= self._round_end:
             self._end_round(loss)
-            while is_last and not self.is_over:  # a repeated round or a restart has used the steps
-                self._end_round(loss)
+            if is_last:
+                self._finish_rounds(loss)
         return self.is_over
+
+    def _finish_rounds(self, loss: Callable[[], float | None]) -> None:
+        """Exchange the rounds for which a repeated round or a restart has left no steps."""
+        while not self.is_over:
+            round = self._round
+            self._end_round(loss)
+            if self._round == round and not self.is_over:
+                self.ending = Ending.STRANDED
 
     def _end_round(self, loss: Callable[[], float | None]) -> None:
         value = loss()
