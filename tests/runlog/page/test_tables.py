@@ -32,7 +32,7 @@ def test_a_warning_lists_sites_in_the_order_of_their_names():
 
 def test_sixteen_equal_rows_become_a_sentence(tmp_path):
     page = html_page(load_run(write_run(tmp_path, Written(peers=16, rounds=2))), [])
-    assert "All 16 are alike, from peer-1 to peer-16: counted in rounds 1-2." in page
+    assert "All 16 rows are alike, from peer-1 to peer-16: counted in rounds 1-2." in page
     assert not describe_equal_rows(("peer", "rounds"), [("a", "2")] * 15 + [("b", "1")])
 
 
