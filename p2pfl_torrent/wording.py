@@ -60,7 +60,8 @@ def describe_equal_rows(heads: Sequence[str], rows: Sequence[Sequence[str]]) -> 
     if len(rows) <= MAX_EQUAL_ROWS or len({tuple(row[1:]) for row in rows}) > 1:
         return ""
     cells = (f"{head} {cell}" for head, cell in zip(heads[1:], rows[0][1:], strict=True) if cell)
-    return f"All {len(rows)} rows are alike, from {rows[0][0]} to {rows[-1][0]}: {', '.join(cells)}."
+    span = f"from {rows[0][0]} to {rows[-1][0]}"
+    return f"All {len(rows)} rows are alike, {span}: {', '.join(cells)}."
 
 
 def joined(words: Sequence[str]) -> str:
