@@ -185,7 +185,9 @@ class SwarmRoute(EverybodyRoute):
         if not self._files.is_complete:
             is_gone = self.exchange.is_passed(self.exchange.round)
             return "missed" if is_gone or self._is_state_cheaper(self._files, now) else None
-        return self.sealing.sealed_decision(is_complete=not self.progress().waiting_for)
+        # This peer's own update may be lacking although the round has not waited for it.
+        is_complete = self.round_members().isdisjoint(self.progress().waiting_for)
+        return self.sealing.sealed_decision(is_complete=is_complete)
 
     def _is_state_cheaper(self, files: NamedFiles, now: float) -> bool:
         """Whether this peer lacks more bytes than the round's result has, and others have that.

@@ -90,6 +90,20 @@ def test_the_successor_of_a_dead_decider_seals_the_round(is_noticed):
     assert world.now < (2 if is_noticed else 2 + MOST_GRACE)
 
 
+def test_a_round_that_has_not_waited_for_a_member_is_complete_at_that_member_too():
+    world = sealed()
+    for name in "abcd":
+        world.feed(name, ev.RosterUpdated({"a": 1, "b": 1, "c": 1, "d": 2}, frozenset()))
+    world.begin(1)
+    for name in "abc":
+        world.publish(name)
+    close_all(world, "abc")
+    world.publish("d")
+    close_all(world, "d")
+    assert one_result(world, "abcd") == dict.fromkeys("abc", 9)
+    assert {node.closed[1].closed_by for node in world.peers} == {"complete"}
+
+
 def test_a_decider_that_is_still_training_seals_at_the_deadline_and_gets_the_same_model():
     world = sealed()
     world.begin(1)
