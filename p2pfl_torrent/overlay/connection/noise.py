@@ -140,6 +140,7 @@ class NoiseSession(BaseSession):
                 await self._wait_readable()
             elif time.monotonic() >= self._slice_end:
                 await trio.lowlevel.checkpoint()
+                self._check_readable()  # another task may have closed the session meanwhile
                 self._slice_end = time.monotonic() + TIME_SLICE
 
     async def _fill(self) -> int:
@@ -352,6 +353,7 @@ class NoiseSession(BaseSession):
 
     def close_now(self) -> None:
         """Close the socket without waiting or telling the other side."""
+        self._broken = self._broken or "the connection was closed"
         self._tcp.close_now()
 
     async def close(self) -> None:

@@ -18,6 +18,7 @@ from libp2p.stream_muxer.exceptions import (
 )
 from trio.testing import MockClock, wait_all_tasks_blocked
 
+from p2pfl_torrent.overlay.connection import noise
 from p2pfl_torrent.overlay.connection.encryptor import SessionBroken
 from p2pfl_torrent.overlay.connection.receive_budget import ReceiveBudget
 from p2pfl_torrent.overlay.connection.receive_buffer import ReceiveBuffer
@@ -737,6 +738,22 @@ async def test_error_in_sending_closes_only_this_connection(
             await near.event_closed.wait()
             await far.event_closed.wait()
     assert "sending to" in caplog.text
+
+
+async def test_frames_that_were_read_before_the_connection_closed_are_dropped(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(noise, "TIME_SLICE", 0.0)  # other tasks run after each message
+    async with sessions() as (near, far):
+        conn = YamuxConn(far, far.remote_peer, admit)
+        opening = (seal(near, data(number, b"x", SYN)) for number in range(1, 20, 2))
+        await wire(near).send_all(b"".join(opening))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(conn.start)
+            await conn.accept_stream()
+            conn.close_now()
+    assert not conn.streams
+    assert "failed" not in caplog.text
 
 
 async def test_flood_of_tiny_frames_closes_the_connection() -> None:
