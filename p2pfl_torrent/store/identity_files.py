@@ -22,10 +22,20 @@ def bind_to_key(key_file: Path, peer: PeerId) -> None:
         recorded = read_file(path).strip()
     if recorded == peer.encode():
         return
-    if recorded and has_database(key_file.parent):
+    if _is_of_another_key(recorded, peer) and has_database(key_file.parent):
         raise StoreError(
             f"{key_file} is damaged or has been replaced, since its PeerId is not that in {path}: "
             f"restore the key from a backup. To go on with it as another peer, delete {path.name}."
         )
     with suppress(StoreError):  # a restart must need no room on the disk
         replace_file(path, [f"{peer}\n".encode()])
+
+
+def _is_of_another_key(recorded: bytes, peer: PeerId) -> bool:
+    """Whether a record shows another PeerId, and is not this PeerId with damage of its own.
+
+    Any change to a key changes nearly all characters of its PeerId. A damaged record has a few
+    wrong characters, is cut short, or has bytes that no PeerId has.
+    """
+    changed = sum(old != new for old, new in zip(recorded, peer.encode(), strict=False))
+    return recorded.isalnum() and changed > len(peer) / 2
