@@ -124,7 +124,8 @@ def run_swarm(
             return newest > rounds and newest_common(peers) >= rounds
 
         wait_until(peers, ROUND_PATIENCE * rounds, step)
-        lengths = [starts[n + 1] - starts[n] for n in range(2, rounds) if n + 1 in starts]
+        timed = (n for n in range(2, rounds) if n in starts and n + 1 in starts)
+        lengths = [starts[n + 1] - starts[n] for n in timed]
         return evaluate_rounds(peers, rounds, killer.killed, median(lengths))
 
 
