@@ -24,9 +24,13 @@ model = TabularModel(
     data_config=DataConfig(target=TARGET, continuous_cols=NUMBERS, categorical_cols=TEXTS),
     model_config=CategoryEmbeddingModelConfig(task="classification", layers="32-16"),
     optimizer_config=OptimizerConfig(),
-    # With load_best, each site would end with a checkpoint of its own choice.
     trainer_config=TrainerConfig(
-        max_epochs=20, early_stopping=None, checkpoints=None, load_best=False, progress_bar="none"
+        max_epochs=20,
+        early_stopping=None,
+        checkpoints=None,
+        load_best=False,  # or each site would end with a checkpoint of its own choice
+        progress_bar="none",
+        trainer_kwargs={"default_root_dir": f"logs-{number}"},  # or two sites may share a log
     ),
     verbose=False,
 )
