@@ -11,11 +11,13 @@ import random
 import socket
 import time
 from collections.abc import Callable
+from functools import cache
 from types import SimpleNamespace
 from typing import Any, NoReturn
 
 import psutil
 import trio
+from cryptography.hazmat.primitives.asymmetric import rsa
 
 from testnet.virtual.node.sockets import os_error, socket_calls
 from tests.virtual.network import Network
@@ -82,7 +84,7 @@ class World:
 
 def _adapt_libraries(replace: Replace) -> None:
     from p2pfl_torrent.overlay import identify
-    from p2pfl_torrent.overlay.connection import ciphers
+    from p2pfl_torrent.overlay.connection import ciphers, tls_contexts, websocket_transport
     from p2pfl_torrent.overlay.connection.tcp_transport import ExactTcpStream
     from p2pfl_torrent.peer import peer_runner
 
@@ -96,10 +98,20 @@ def _adapt_libraries(replace: Replace) -> None:
     replace(peer_runner, "check_arithmetic", lambda: None)  # slow, and the same at each start
     replace(BaseTimedCache, "_background_cleanup", lambda self: None)  # py-libp2p's only thread
 
+    # OpenSSL's randomness cannot be seeded, and changes the length of an ECDSA signature, but not
+    # that of an RSA signature. Each world makes its own certificate, which draws from its entropy.
+    keys = SimpleNamespace(SECP256R1=lambda: None, generate_private_key=_rsa_key)
+    replace(tls_contexts, "ec", keys)
+    replace(websocket_transport, "server_context", cache(tls_contexts.server_context.__wrapped__))
+
     # Peers iterate over sets of these objects, whose order would depend on addresses in memory.
     numbers = itertools.count()
     for kind in (NetStream, SwarmConn, ExactTcpStream):
         replace(kind, "__hash__", lambda self: vars(self).setdefault("_hash", next(numbers)))
+
+
+def _rsa_key(curve: None) -> rsa.RSAPrivateKey:
+    return rsa.generate_private_key(public_exponent=65537, key_size=2048)
 
 
 def _interfaces() -> dict[str, list[SimpleNamespace]]:
