@@ -6,6 +6,17 @@ if it is missing.
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
 
+HOW_TO_GET = "use a Python that was built with libzstd, such as that of `uv python install`"
+
+
+def is_available() -> bool:
+    """Whether this Python has ``compression.zstd``."""
+    try:
+        from compression import zstd  # noqa: F401 - find_spec also finds it without its C module
+    except ImportError:
+        return False
+    return True
+
 
 def largest_frame(size: int) -> int:
     """Return the maximum size of a frame with ``size`` bytes of content: zstd's bound plus 64."""
