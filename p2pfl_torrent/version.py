@@ -1,8 +1,9 @@
 """Derives the version from the commit, so that every commit has its own and pip upgrades.
 
-A version is the series, the commit's time in UTC and its hash: ``0.5.20270106120000+g010c4df``.
+A version is the series, the commit's time in UTC and its hash: ``0.6.20270110120000+g010c4df``.
 Unlike a tag or a count of commits, time and hash are also known in a shallow clone and in an
-archive. Builds run this file by itself, so it imports only the standard library.
+archive. Builds run this file by itself, so it imports only the standard library. Its syntax suits
+Python 3.10, since pip finds that a Python is too old only after the build.
 """
 
 import hashlib
@@ -12,7 +13,7 @@ import time
 from functools import cache
 from pathlib import Path
 
-SERIES = "0.5"
+SERIES = "0.6"
 PACKAGE = Path(__file__).resolve().parent
 COMMIT_FILE = "commit.txt"  # filled in by builds, and by `git archive` (see .gitattributes)
 HASH_DIGITS = 7
@@ -54,7 +55,7 @@ def _checked_out_commit() -> str:
     command += ["--timestamp", "--parents", "HEAD", "--"]
     try:
         history = subprocess.run(command, capture_output=True, check=True).stdout.decode()
-    except OSError, subprocess.CalledProcessError:  # git is missing, or nothing is committed
+    except (OSError, subprocess.CalledProcessError):  # git is missing, or nothing is committed
         return ""
     times: dict[str, int] = {}
     for seconds, name, *parents in map(str.split, history.splitlines()):

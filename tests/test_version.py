@@ -49,7 +49,7 @@ def test_this_version_is_above_the_first_release() -> None:
 
 
 def test_a_version_has_the_time_and_hash_of_its_commit(clone: Path) -> None:
-    assert str(commit(clone, NOON)) == f"0.5.20261226120000+g{git(clone, 'rev-parse', 'HEAD')[:7]}"
+    assert str(commit(clone, NOON)) == f"0.6.20261226120000+g{git(clone, 'rev-parse', 'HEAD')[:7]}"
 
 
 def test_versions_rise_also_within_a_second_and_with_a_wrong_clock(clone: Path) -> None:
