@@ -149,7 +149,7 @@ def digest_of(updates: Iterable[bytes | bytearray | memoryview | Path]) -> str:
 
 
 def run_single_call(
-    work: Callable[[], None],
+    work: Callable[[], object],
     digest: Callable[[], str],
     *,
     is_right: Callable[[], bool] = lambda: True,

@@ -28,7 +28,7 @@ _sgd = partial(torch.optim.SGD, momentum=0.9, weight_decay=5e-4, fused=True)
 def whole_resnet(data: Path, rng: np.random.Generator) -> SiteTask:
     """Return cartoons, photos and sketches at three sites, for all of ImageNet's ResNet-18."""
     model = resnet.pretrained(len(CLASSES), torch.initial_seed())
-    model.to(memory_format=torch.channels_last)  # type: ignore[call-overload]
+    model.to(memory_format=torch.channels_last)
     train, test = by_style(like_imagenet(pictures(data, 32)), data, rng)
     return SiteTask(train[1:], test[1:], model, adamw(1e-3), 3, 48)
 
@@ -39,7 +39,7 @@ def half_resnet(data: Path, rng: np.random.Generator) -> SiteTask:
     stem = (whole.conv1, whole.bn1, nn.ReLU(), nn.MaxPool2d(3, 2, 1))
     stages = map(whole.get_submodule, ("layer1", "layer2"))
     model = nn.Sequential(*stem, *stages, *_head(128))
-    model.to(memory_format=torch.channels_last)  # type: ignore[call-overload]
+    model.to(memory_format=torch.channels_last)
     train, test = by_style(like_imagenet(pictures(data, 32)), data, rng)
     halves = [select(part, slice(None, None, 2)) for part in train]
     return SiteTask(halves, test, model, adamw(2e-3), 4, 32)

@@ -70,7 +70,7 @@ class RankGroup:
 
     def _largest(self, numbers: torch.Tensor) -> list[int]:
         options = dist.AllreduceOptions()
-        options.reduceOp = dist.ReduceOp.MAX  # type: ignore[assignment]
+        options.reduceOp = dist.ReduceOp.MAX
         self._run("allreduce", numbers, options)
         return numbers.tolist()
 
