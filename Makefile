@@ -8,9 +8,9 @@ VENV := .venv
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.setup-done
 DEMO_STAMP := $(VENV)/.demo-done
-INSTALL := $(BIN)/python scripts/install.py --quiet
 # Python compiles a module at its first import, which is far less work than compiling all that is
 # installed. Many container images forbid it to keep the result.
+INSTALL := $(BIN)/python -m pip install -qq --disable-pip-version-check --no-compile -c constraints.txt
 unexport PYTHONDONTWRITEBYTECODE
 # More arguments for pip when it installs torch, for example another index with CPU-only builds.
 # Such an index is no mirror of PyPI, so the dependencies of torch are installed with the rest.
@@ -40,8 +40,7 @@ $(DEMO_STAMP): pyproject.toml constraints.txt scripts/check_machine.py
 		$(PYTHON) scripts/check_machine.py && echo "Creating $(VENV)" && $(PYTHON) -m venv --clear $(VENV); \
 	fi
 	@echo "Installing torch; with CUDA, that is a download of several GB"
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile \
-		-c constraints.txt --no-deps $(TORCH_ARGS) torch
+	@$(INSTALL) --no-deps $(TORCH_ARGS) torch
 	@echo "Installing p2pfl-torrent and its dependencies"
 	@$(INSTALL) -e '.[demo,docker,plots]'
 	@touch $@
@@ -50,6 +49,7 @@ $(DEMO_STAMP): pyproject.toml constraints.txt scripts/check_machine.py
 $(STAMP): $(DEMO_STAMP)
 	@echo "Installing the packages for tests and development"
 	@$(INSTALL) -e '.[demo,dev,docker,plots,tensorboard]'
+	@cd $(VENV) && ln -sfn lib/python3*/site-packages/p2pfl_torrent_bundled bundled
 	@echo "Compiling the kernels and the tests"
 	@$(PYTEST) --collect-only -p no:cacheprovider >/dev/null 2>&1 & \
 		$(BIN)/python scripts/install_kernels.py && wait

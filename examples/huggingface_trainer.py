@@ -1,6 +1,6 @@
 """Two peers train a small GPT-2 in the Trainer of Hugging Face's transformers.
 
-python scripts/install.py -e '.[huggingface]'
+pip install -e '.[huggingface]'
 python examples/huggingface_trainer.py 1             # prints its ADDRESS
 python examples/huggingface_trainer.py 2 ADDRESS     # in another terminal
 

@@ -1,6 +1,6 @@
 """Two peers learn handwritten digits in Lightning's Trainer.
 
-python scripts/install.py -e '.[lightning,demo]'
+pip install -e '.[lightning,demo]'
 python examples/lightning_trainer.py 1             # prints its ADDRESS
 python examples/lightning_trainer.py 2 ADDRESS     # in another terminal
 """

@@ -1,10 +1,11 @@
 """Install commands for the packages of optional features.
 
 The package is not published on an index, so a command must list the packages themselves instead of
-``p2pfl-torrent[plots]``. It uses uv, since the environments that uv creates have no pip.
+``p2pfl-torrent[plots]``.
 """
 
 import sys
+from importlib.util import find_spec
 
 EXTRAS = {
     "demo": ("scikit-learn>=1.10.0",),
@@ -24,9 +25,15 @@ NEWEST_PYTHON = {"ray": (3, 14)}
 """The extras that have no wheels for later Pythons."""
 
 
+def pip_command(*arguments: str) -> str:
+    """Return ``pip install`` with these arguments, for uv if the environment has no pip."""
+    pip = "pip" if find_spec("pip") else "uv pip"
+    return " ".join((pip, "install", *arguments))
+
+
 def install_command(extra: str) -> str:
     """Return the command that installs the packages of an extra."""
-    command = f"uv pip install {' '.join(repr(package) for package in EXTRAS[extra])}"
+    command = pip_command(*map(repr, EXTRAS[extra]))
     if extra in NEWEST_PYTHON and sys.version_info[:2] > NEWEST_PYTHON[extra]:
         return "{}, with Python {}.{}".format(command, *NEWEST_PYTHON[extra])
     return command

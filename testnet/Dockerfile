@@ -13,7 +13,6 @@ FROM ${BASE_IMAGE} AS build
 ARG TORCH_INDEX=https://download.pytorch.org/whl/cpu
 COPY wheelhouse/ /tmp/wheelhouse/
 COPY requirements.txt constraints.txt /tmp/
-# pip cannot install the requirements of libp2p, so requirements.txt has those that peers need.
 # Compile all modules now, on all cores: otherwise a peer takes three times as long to start.
 RUN python3 -m venv /opt/venv; \
     install="/opt/venv/bin/python -m pip install --no-cache-dir --no-compile"; \
@@ -22,7 +21,7 @@ RUN python3 -m venv /opt/venv; \
         install="$install --no-index --find-links /tmp/wheelhouse"; \
     else \
         $install --no-deps --index-url "$TORCH_INDEX" torch; \
-    fi && $install --requirement /tmp/requirements.txt && $install --no-deps libp2p \
+    fi && $install --requirement /tmp/requirements.txt \
     && { /opt/venv/bin/python -m compileall -q -j 0 /opt/venv/lib >/dev/null || true; }
 
 FROM ${BASE_IMAGE}

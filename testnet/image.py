@@ -14,7 +14,7 @@ import tarfile
 import tempfile
 from collections.abc import Generator, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from importlib import metadata
+from importlib import import_module, metadata
 from pathlib import Path
 from typing import IO, Any
 
@@ -22,8 +22,8 @@ from rich.console import Console
 from rich.markup import escape
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 
-import p2pfl_torrent
 import testnet
+from p2pfl_torrent.overlay import bundled_libp2p
 from p2pfl_torrent.version import COMMIT_FILE, current_commit, current_version
 from testnet.engine import connect, engine_errors
 from testnet.testnet_errors import BackendError, Unavailable
@@ -31,9 +31,8 @@ from testnet.testnet_errors import BackendError, Unavailable
 NAME = "p2pfl-torrent"
 SOURCES_LABEL = "org.p2pfl.testnet.sources"
 DISTRIBUTION = "p2pfl-torrent"
+PACKAGES = ("p2pfl_torrent", bundled_libp2p.PACKAGE, "testnet")  # all that its wheel has
 EXTRAS = ("demo",)  # scikit-learn, for the digits
-OVERRIDES = {"fastecdsa": "fastecdsa>=4", "coincurve": "", "lru-dict": "", "miniupnpc": ""}
-"""What replaces these requirements of libp2p, as in scripts/overrides.txt."""
 CUDA_INDEX = "https://pypi.org/simple"  # its torch for Linux has CUDA
 CUDA_ARGUMENTS = {"TORCH_INDEX": CUDA_INDEX, "CUDA": "yes"}  # of the Dockerfiles
 WARNING = "Warning: this image"  # begins a line of the Dockerfile's that must stay visible
@@ -200,8 +199,8 @@ def _texts() -> Mapping[str, bytes]:
         "requirements.txt": _requirements(),
         "constraints.txt": _constraints(),
     }
-    for package in (p2pfl_torrent, testnet):
-        root = Path(next(iter(package.__path__)))
+    for package in PACKAGES:
+        root = Path(next(iter(import_module(package).__path__)))
         for path in root.rglob("*"):
             if path.is_file() and "__pycache__" not in path.parts and path.suffix != ".md":
                 files[f"packages/{root.name}/{path.relative_to(root)}"] = path.read_bytes()
@@ -220,20 +219,16 @@ def _package_texts(packages: Sequence[str]) -> Mapping[str, bytes]:
 
 
 def _requirements() -> bytes:
-    """Return what the image needs beside libp2p, which pip installs without its requirements."""
-    listed = [*_requirements_of(DISTRIBUTION, EXTRAS), *_requirements_of("libp2p")]
-    lines = [OVERRIDES.get(_name(line), line) for line in listed if _name(line) != "libp2p"]
-    return "".join(f"{line}\n" for line in lines if line).encode()
-
-
-def _requirements_of(distribution: str, extras: Sequence[str] = ()) -> Iterator[str]:
-    for requirement in metadata.requires(distribution) or ():
+    """Return the requirements of this package, and of the extras that the image has."""
+    lines = []
+    for requirement in metadata.requires(DISTRIBUTION) or ():
         wanted, _, marker = requirement.partition(";")
         extra = re.search(r"extra\s*==\s*['\"]([\w-]+)['\"]", marker)
         if extra is None:
-            yield requirement  # keep markers, since the image may have another Python
-        elif extra[1] in extras:
-            yield wanted.strip()
+            lines.append(requirement)  # keep markers, since the image may have another Python
+        elif extra[1] in EXTRAS:
+            lines.append(wanted.strip())
+    return "".join(f"{line}\n" for line in lines).encode()
 
 
 def _name(requirement: str) -> str:
@@ -246,7 +241,7 @@ def _constraints() -> bytes:
     if (file.parent / "pyproject.toml").exists() and file.exists():
         return file.read_bytes()
     lines = []
-    for name in sorted({"libp2p", *map(_name, _requirements().decode().splitlines())}):
+    for name in sorted(map(_name, _requirements().decode().splitlines())):
         try:
             lines.append(f"{name}=={metadata.version(name).partition('+')[0]}\n")
         except metadata.PackageNotFoundError:  # only other versions of Python need it

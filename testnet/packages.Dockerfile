@@ -10,7 +10,7 @@ COPY packages.txt /tmp/
 RUN pip="python -m pip --disable-pip-version-check --no-cache-dir"; \
     from="--extra-index-url $TORCH_INDEX"; \
     if ls /tmp/wheelhouse/*.whl >/dev/null 2>&1; then from="--no-index --find-links /tmp/wheelhouse"; fi; \
-    $pip list --format freeze | grep -E '^(torch|libp2p)==' >/tmp/kept.txt \
+    $pip list --format freeze | grep '^torch==' >/tmp/kept.txt \
     && $pip install $from --constraint /tmp/kept.txt --requirement /tmp/packages.txt \
     && rm -r /tmp/wheelhouse
 USER 10001:10001

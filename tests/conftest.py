@@ -14,7 +14,7 @@ from collections.abc import Generator
 import pytest
 from hypothesis import HealthCheck, settings
 
-import p2pfl_torrent.overlay  # noqa: F401 - on Python 3.14, libp2p cannot be imported before it
+import p2pfl_torrent.overlay  # noqa: F401 - libp2p cannot be imported before it
 from p2pfl_torrent.system.exit_code import unfinished_loops
 from tests.example_counts import scaled
 from tests.skipping_clock import SkippingClock

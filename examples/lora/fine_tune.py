@@ -1,6 +1,6 @@
 """Two sites fine-tune a pretrained text encoder with LoRA, in a loop with a `Peer`.
 
-python scripts/install.py -e '.[huggingface]' peft
+pip install -e '.[huggingface]' peft
 python examples/lora/fine_tune.py north              # prints its ADDRESS
 python examples/lora/fine_tune.py south ADDRESS      # in another terminal
 p2pfl-torrent export north/state north/adapter/adapter_model.safetensors

@@ -1,6 +1,6 @@
 """Three sites fine-tune SmolLM2-135M with LoRA in TRL, to route support tickets to teams.
 
-python scripts/install.py -e '.[huggingface]' peft trl
+pip install -e '.[huggingface]' peft trl
 python examples/lora/train.py 1                                # prints its ADDRESS
 torchrun --standalone --nproc-per-node 2 examples/lora/train.py 2 ADDRESS   # a site of two ranks
 python examples/lora/train.py 3 ADDRESS

@@ -4,6 +4,7 @@ import sys
 from dataclasses import dataclass
 
 from p2pfl_torrent.core.errors import ConfigError
+from p2pfl_torrent.extras import pip_command
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,8 +32,9 @@ def find_torch() -> TorchInstallation:
     try:
         import torch
     except (ImportError, OSError) as error:  # OSError: one of its shared libraries does not load
+        cause = str(error).splitlines()[0]
         raise ConfigError(
-            f"torch cannot be imported ({str(error).splitlines()[0]}): run 'uv pip install torch'."
+            f"torch cannot be imported ({cause}): run '{pip_command('torch')}'."
         ) from error
     kinds = ("cuda", "mps", "xpu", torch._C._get_privateuse1_backend_name())
     modules = {kind: getattr(torch, kind, None) for kind in kinds} | {"mps": torch.backends.mps}

@@ -6,6 +6,7 @@ from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 
+from p2pfl_torrent.overlay.bundled_libp2p import choose_libp2p
 from p2pfl_torrent.overlay.missing_packages import spec_with_placeholder
 
 
@@ -26,4 +27,5 @@ class _Libp2pImportHook(MetaPathFinder):
         return spec_with_placeholder(fullname, path)
 
 
-sys.meta_path.insert(0, _Libp2pImportHook())
+choose_libp2p()
+sys.meta_path.insert(0, _Libp2pImportHook())  # before the finder of the bundled libp2p

@@ -1,7 +1,7 @@
-"""Lets libp2p be imported without coincurve and miniupnpc, which have no wheels for Python 3.14.
+"""Lets libp2p be imported without coincurve, fastecdsa and miniupnpc, which lack wheels.
 
 Peers have Ed25519 keys, so they need coincurve only to read another node's secp256k1 key. They
-never use libp2p's module for UPnP.
+never use libp2p's SECIO handshake, which needs fastecdsa, or its module for UPnP.
 """
 
 import sys
@@ -9,19 +9,20 @@ from collections.abc import Sequence
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from importlib.util import find_spec
 from types import ModuleType
+from typing import NoReturn, Self
 
-PACKAGE_BY_IMPORTER = {
-    "libp2p.crypto.ecc": "coincurve",  # on Windows
-    "libp2p.crypto.secp256k1": "coincurve",
-    "libp2p.discovery.upnp.upnp": "miniupnpc",
+IMPORTS = {
+    "libp2p.crypto.ecc": ("coincurve", "fastecdsa", "fastecdsa.encoding.sec1"),
+    "libp2p.crypto.key_exchange": ("fastecdsa.encoding",),
+    "libp2p.crypto.secp256k1": ("coincurve",),
+    "libp2p.discovery.upnp.upnp": ("miniupnpc",),
 }
-CLASSES = {"coincurve": ("PrivateKey", "PublicKey"), "miniupnpc": ("UPnP",)}
+"""The modules of libp2p that import these packages on some system, and what they import."""
 
 
 def spec_with_placeholder(name: str, path: Sequence[str] | None) -> ModuleSpec | None:
     """Return the spec of a libp2p module that imports a missing package; None for other modules."""
-    package = PACKAGE_BY_IMPORTER.get(name)
-    if package is None or find_spec(package) is not None:
+    if not _missing_imports(name):
         return None
     spec = PathFinder.find_spec(name, path)
     if spec is not None and spec.origin is not None:
@@ -29,25 +30,35 @@ def spec_with_placeholder(name: str, path: Sequence[str] | None) -> ModuleSpec |
     return spec
 
 
+def _missing_imports(importer: str) -> list[str]:
+    return [name for name in IMPORTS.get(importer, ()) if find_spec(_package_of(name)) is None]
+
+
+def _package_of(module: str) -> str:
+    return module.partition(".")[0]
+
+
 class _PlaceholderLoader(SourceFileLoader):
-    """Gives the placeholder to one module only, since other libraries may test for the package."""
+    """Gives placeholders to one module only, since other libraries may test for the packages."""
 
     def exec_module(self, module: ModuleType) -> None:
-        package = PACKAGE_BY_IMPORTER[self.name]
-        sys.modules[package] = _make_placeholder(package)
+        missing = _missing_imports(self.name)
+        sys.modules.update({name: _Placeholder(name) for name in missing})
         try:
             super().exec_module(module)
         finally:
-            del sys.modules[package]
+            for name in missing:
+                del sys.modules[name]
 
 
-def _make_placeholder(package: str) -> ModuleType:
-    class Unavailable:
-        def __init__(self, *arguments: object) -> None:
-            # coincurve raises ValueError for an invalid key, so libp2p refuses the key as usual.
-            raise ValueError(f"the package {package} is not installed")
+class _Placeholder(ModuleType):
+    """Stands for a missing module and for everything in it, and raises when it is called."""
 
-    placeholder = ModuleType(package)
-    for name in CLASSES[package]:
-        setattr(placeholder, name, Unavailable)
-    return placeholder
+    def __getattr__(self, name: str) -> Self:
+        if name.startswith("_"):  # Python and inspecting tools ask for these
+            raise AttributeError(name)
+        return self
+
+    def __call__(self, *arguments: object, **options: object) -> NoReturn:
+        # coincurve raises ValueError for an invalid key, so libp2p refuses the key as usual.
+        raise ValueError(f"the package {_package_of(self.__name__)} is not installed")

@@ -9,6 +9,7 @@ from dataclasses import replace
 from importlib import metadata
 from pathlib import Path
 
+from p2pfl_torrent.extras import pip_command
 from testnet.backends.containers import USER
 from testnet.plans.plan import Plan
 from testnet.programs.link_targets import link_targets
@@ -82,7 +83,7 @@ def check_installed(packages: Sequence[str]) -> None:
         except metadata.PackageNotFoundError:
             raise Unavailable(
                 f"The fleet needs {package}, and its peers use this Python: run "
-                f"`uv pip install '{package}'`."
+                f"`{pip_command(repr(package))}`."
             ) from None
 
 

@@ -21,7 +21,7 @@ from testnet.programs import inputs
 from testnet.programs.program_sources import program_source
 from testnet.programs.workload import Workload
 
-PACKAGES = ("torch", "numpy", "trio", "libp2p")
+PACKAGES = ("torch", "numpy", "trio")
 MAX_FILES = 50_000  # of one folder, so that a large data set delays a run by seconds at most
 MAX_READ_BYTES = 64_000_000  # likewise; the files beyond them count by size and date
 GENERATED = ("__pycache__", "comparison")  # folders that Python and a sweep write

@@ -1,7 +1,7 @@
 """Builds the environments in which ``make test-environments`` runs tests, and keeps them for later.
 
-Their Pythons come from conda-forge by micromamba, and their packages from PyPI by uv. None has this
-package installed: each imports it from the clone.
+Their Pythons come from conda-forge by micromamba, and their packages from PyPI by uv, which can
+install for another system. Each imports this package from the clone that runs the tests.
 """
 
 import fcntl
@@ -32,7 +32,6 @@ TEST_TOOLS = ("hypothesis", "pytest", "pytest-timeout", "pytest-trio")
 ARM_LIBRARIES = Path("/usr/aarch64-linux-gnu")
 MINGW = "x86_64-w64-mingw32-gcc"
 CONSTRAINTS = ROOT / "constraints.txt"
-OVERRIDES = ROOT / "scripts" / "overrides.txt"
 RECIPE_PACKAGES = HERE / "recipes.txt"
 FRAMEWORK_PACKAGES = HERE / "frameworks.txt"
 INPUTS = (
@@ -41,7 +40,7 @@ INPUTS = (
     RECIPE_PACKAGES,
     FRAMEWORK_PACKAGES,
     ROOT / "pyproject.toml",
-    OVERRIDES,
+    ROOT / "scripts" / "build_hook.py",
     HERE / "wine" / "random_bytes.c",
     HERE / "wine" / "sitecustomize.py",
 )
@@ -167,11 +166,10 @@ def _uv(*arguments: object) -> None:
 
 
 def _install_pinned(
-    *arguments: object, extras: tuple[str, ...] = ("zstd",), constraints: Path = CONSTRAINTS
+    *arguments: object, extras: tuple[str, ...] = (), constraints: Path = CONSTRAINTS
 ) -> None:
-    """Install this package's dependencies and the test tools, at the versions of .venv."""
-    wanted = ("-r", "pyproject.toml", *(f"--extra={extra}" for extra in extras), *TEST_TOOLS)
-    _uv(*wanted, "-c", constraints, "--override", OVERRIDES, *arguments)
+    """Install this package, its dependencies and the test tools, at the versions of .venv."""
+    _uv("--editable", f".[{','.join(extras)}]", *TEST_TOOLS, "-c", constraints, *arguments)
 
 
 def _native(folder: Path) -> Environment:
@@ -182,7 +180,7 @@ def _build_python315(folder: Path) -> None:
     """The Python that most users have, with every extra that exists for it."""
     _conda(folder, "linux-64", "python=3.15")
     extras = tuple(extra for extra in EXTRAS if extra not in NEWEST_PYTHON)
-    tools = ("build", "hatchling", "pyte")
+    tools = ("build", "hatchling", "pip", "pyte")
     _install_pinned("--python", folder / "bin" / "python", *tools, extras=extras)
 
 
@@ -220,7 +218,7 @@ def _build_windows(folder: Path) -> None:
     _conda(folder / "python", "win-64", f"python={FOREIGN_PYTHON}")
     packages = folder / "python" / "Lib" / "site-packages"
     target = ("--python-platform", "windows", "--python-version", FOREIGN_PYTHON)
-    _install_pinned("--target", packages, *target, extras=("demo", "tensorboard", "zstd"))
+    _install_pinned("--target", packages, *target, extras=("demo", "tensorboard"))
     shutil.copy(HERE / "wine" / "sitecustomize.py", packages)
     tcp = r"HKLM\SYSTEM\CurrentControlSet\Services\Tcpip\Parameters"  # dnspython needs these keys
     for command in (

@@ -33,7 +33,7 @@ SYSTEM = (
 )
 
 LIBRARIES = (
-    "tests/core/model/test_compression.py",  # numpy, zstandard
+    "tests/core/model/test_compression.py",  # numpy, Python's zstd
     "tests/kernels/test_replacements.py",  # numba
     "tests/overlay/connection/test_ciphers.py",  # cryptography
     "tests/overlay/connection/test_websocket.py",  # wsproto, h11

@@ -1,4 +1,4 @@
-"""Without coincurve and miniupnpc, as on Python 3.14, only secp256k1 keys and UPnP are refused."""
+"""Without coincurve, fastecdsa and miniupnpc, only secp256k1 keys and UPnP are refused."""
 
 import importlib
 import sys
@@ -28,12 +28,19 @@ def import_without(monkeypatch, name, package):
 
 
 @pytest.mark.parametrize(
-    ("name", "package"),
-    [("libp2p.crypto.secp256k1", "coincurve"), ("libp2p.discovery.upnp.upnp", "miniupnpc")],
+    ("name", "package", "imported"),
+    [
+        ("libp2p.crypto.secp256k1", "coincurve", "coincurve"),
+        ("libp2p.discovery.upnp.upnp", "miniupnpc", "miniupnpc"),
+        ("libp2p.crypto.ecc", "fastecdsa", "SEC1Encoder"),
+        ("libp2p.crypto.key_exchange", "fastecdsa", "int_bytelen"),
+    ],
 )
-def test_other_libraries_do_not_get_the_placeholder(monkeypatch, name, package):
-    assert hasattr(import_without(monkeypatch, name, package), package)
-    assert package not in sys.modules
+def test_other_libraries_do_not_get_the_placeholder(monkeypatch, name, package, imported):
+    placeholder = getattr(import_without(monkeypatch, name, package), imported)
+    with pytest.raises(ValueError, match=f"{package} is not installed"):
+        placeholder()
+    assert not [key for key, module in sys.modules.items() if module and key.startswith(package)]
 
 
 async def test_a_secp256k1_key_ends_only_its_own_connection(monkeypatch):

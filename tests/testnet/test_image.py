@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from packaging.requirements import Requirement
 
 import testnet
 from p2pfl_torrent import __version__
@@ -47,14 +46,12 @@ def test_the_context_has_the_package_and_its_requirements() -> None:
     assert str(ROOT) not in "".join(files[name] for name in files if "/" not in name)
 
 
-def test_the_requirements_of_libp2p_are_overridden_as_in_any_installation() -> None:
-    lines = (ROOT / "scripts/overrides.txt").read_text(encoding="utf-8").splitlines()
-    overrides = [Requirement(line) for line in lines if not line.startswith("#")]
-    assert {each.name for each in overrides} == set(image.OVERRIDES)
-    wanted = {f"{each.name}{each.specifier}" for each in overrides if each.marker.evaluate()}
-    listed = context()["requirements.txt"].splitlines()
-    assert {line for line in listed if line.startswith(("libp2p", *image.OVERRIDES))} == wanted
-    assert any(line.startswith("noiseprotocol") for line in listed)
+def test_the_context_has_the_bundled_libp2p_and_does_not_require_another() -> None:
+    files = context()
+    assert files["packages/p2pfl_torrent_bundled/libp2p/__init__.py"]
+    assert [name for name in files if re.search(r"bundled/libp2p-.*/METADATA$", name)]
+    assert "noiseprotocol" in files["requirements.txt"]
+    assert "libp2p" not in files["requirements.txt"]
 
 
 def test_the_context_for_cuda_asks_for_its_torch_and_a_compiler() -> None:
@@ -88,7 +85,7 @@ def test_without_sources_the_installed_versions_are_required(
     monkeypatch.setattr(testnet, "__path__", [str(tmp_path / "testnet")])
     lines = image._constraints().decode().splitlines()
     assert any(line.startswith("trio==") for line in lines)
-    assert any(line.startswith("libp2p==") for line in lines)
+    assert any(line.startswith("noiseprotocol==") for line in lines)
     assert not [line for line in lines if "+" in line]
 
 

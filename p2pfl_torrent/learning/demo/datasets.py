@@ -24,6 +24,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pfl_torrent.core.errors import ConfigError
+from p2pfl_torrent.extras import pip_command
 from p2pfl_torrent.system.signatures import signature_of
 
 DATA_VARIABLE = "P2PFL_TORRENT_DATA"
@@ -327,7 +328,7 @@ def _explain_import_errors(package: str) -> Iterator[None]:
         yield
     except ImportError as error:
         raise ConfigError(
-            f"This data set needs {package}, which is not installed: uv pip install {package}."
+            f"This data set needs {package}, which is not installed: {pip_command(package)}."
         ) from error
     except (RuntimeError, OSError) as error:  # a compiled part was built for another torch or numpy
         raise ConfigError(

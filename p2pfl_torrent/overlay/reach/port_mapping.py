@@ -9,6 +9,7 @@ from typing import Any
 import trio
 
 from p2pfl_torrent.core.errors import P2PFLError, quoted
+from p2pfl_torrent.extras import pip_command
 from p2pfl_torrent.overlay.connection_path import Endpoint
 
 LEASE_SECONDS = 3600  # after which the router closes the port of a peer that was killed
@@ -90,7 +91,7 @@ class PortMapping:
             import miniupnpc
         except ImportError:
             raise PortMappingError(
-                "miniupnpc is missing (`uv pip install miniupnpc` builds it with a C compiler)"
+                f"miniupnpc is missing (`{pip_command('miniupnpc')}` builds it with a C compiler)"
             ) from None
         interface = next(iter(self._ports)) if len(self._ports) == 1 else None  # else the default
         router = miniupnpc.UPnP(multicastif=interface, discoverdelay=DISCOVERY_MILLISECONDS)

@@ -109,7 +109,7 @@ def test_a_missing_matplotlib_is_an_error(tmp_path: Path) -> None:
     assert ended.returncode == 1
     assert ended.stderr == (
         "p2pfl-torrent: Reports need matplotlib: install it with "
-        "`uv pip install 'matplotlib>=3.11.2'`.\n"
+        "`pip install 'matplotlib>=3.11.2'`.\n"
     )
 
 

@@ -26,7 +26,7 @@ def test_an_unknown_back_end_is_an_error() -> None:
 
 def test_the_error_for_a_missing_package_names_the_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "testnet.backends.docker", None)
-    with pytest.raises(Unavailable, match=r"back end docker needs .*: uv pip install 'docker"):
+    with pytest.raises(Unavailable, match=r"back end docker needs .*: pip install 'docker"):
         open_backend(a_plan(1, backend="docker"), Path())
 
 
