@@ -279,6 +279,17 @@ class BoundedSwarm(Swarm):
         muxed = cast(YamuxStream, cast("NetStream", stream).muxed_stream)
         muxed.count_in(self.traffic.protocols[str(stream.get_protocol())])
 
+    def remove_closed_streams(self, peer_id: ID) -> None:
+        """Remove the streams with a peer that are closed in both directions.
+
+        py-libp2p keeps a stream that only the other side has reset, with its unread data, until the
+        connection closes. The receive budget no longer counts that data.
+        """
+        for conn in self.open_connections(peer_id):
+            for stream in conn.get_streams():
+                if cast(YamuxStream, stream.muxed_stream).closed:
+                    conn.remove_stream(stream)
+
     def _is_stream_allowed(self, peer_id: ID) -> bool:
         open_now = sum(
             cast(YamuxConn, conn.muxed_conn).num_inbound_streams()
@@ -314,3 +325,6 @@ class _NoAutoConnector(AutoConnector):
 
     async def start(self) -> None:
         pass
+
+    def record_disconnect(self, peer_id: ID) -> None:
+        """Do nothing. py-libp2p's entries expire only while the class runs."""

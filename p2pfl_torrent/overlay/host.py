@@ -19,10 +19,12 @@ from libp2p.abc import INetConn, INetStream, INetwork, INotifee
 from libp2p.custom_types import TProtocol
 from libp2p.exceptions import BaseLibp2pError
 from libp2p.host.basic_host import BasicHost
+from libp2p.host.ping import ID as PING
+from libp2p.host.ping import PingService
 from libp2p.identity.identify.identify import ID as IDENTIFY
 from libp2p.network.stream.net_stream import NetStream
 from libp2p.peer.id import ID
-from libp2p.protocol_muxer.multiselect import Multiselect
+from libp2p.protocol_muxer.multiselect import DEFAULT_NEGOTIATE_TIMEOUT, Multiselect
 from libp2p.tools.anyio_service import background_trio_service
 from multiaddr import Multiaddr
 
@@ -93,8 +95,7 @@ class Host:
         self.on_circuit: Callable[[YamuxConn], None] = lambda conn: None
         self._public_protocols = Multiselect()
         self.network = BoundedSwarm(identity, limits, traffic)
-        self.libp2p = _Libp2pHost(self.network, disable_identify_address_discovery=True)
-        self.libp2p.set_stream_handler(IDENTIFY, partial(answer_identify, self.libp2p))
+        self.libp2p = _Libp2pHost(self.network)
         self.network.set_stream_handler(self._serve_stream)
         self._connection_listener = ConnectionListener(self.network)
         self.network.register_notifee(self._connection_listener)
@@ -305,28 +306,15 @@ class Host:
             with trio.fail_after(timeout):
                 if not is_public:
                     await self.access_policy.authorize(peer_id, protocol)
-                return await self._open_stream_on(conn, protocol)
+                net = await conn.new_stream()
+                await self.libp2p.negotiate(net, [TProtocol(protocol)])
+                return Stream(net, protocol)
         except trio.TooSlowError:
             raise StreamBroken(
                 f"{peer_id} did not answer for {protocol} within {timeout:g} s"
             ) from None
         except BaseLibp2pError as error:
             raise StreamBroken(f"{peer_id} broke off the stream for {protocol}") from error
-
-    async def _open_stream_on(self, conn: SwarmConn, protocol: str) -> Stream:
-        net = await conn.new_stream()
-        agreed = False
-        try:
-            agreed = await select_protocol(StreamPipe(net), [TProtocol(protocol)]) is not None
-        finally:
-            if not agreed:
-                with trio.CancelScope(shield=True), trio.move_on_after(DISCONNECT_TIMEOUT):
-                    await net.reset()
-        if not agreed:
-            raise ProtocolRefused(f"{conn.muxed_conn.peer_id} does not speak {protocol}")
-        net.set_protocol(TProtocol(protocol))
-        self.network.count_stream(net)
-        return Stream(net, protocol)
 
     async def _serve_stream(self, net: INetStream) -> None:
         """Serve one inbound stream. Never raises, since an exception would end the process."""
@@ -431,20 +419,65 @@ def _silence_library() -> None:
 
 
 class _Libp2pHost(BasicHost):
-    """Answers identify requests and sends none.
+    """Answers identify and ping, requests neither, and negotiates its streams within limits.
 
     py-libp2p would open a stream each way on every new connection, to learn addresses and protocols
-    that this library does not need. That took two fifths of a connection's cost.
+    that this library does not need. That took two fifths of a connection's cost. It would also
+    accept identify/push, and keep up to 1 GiB of the addresses in such messages.
     """
+
+    def __init__(self, network: BoundedSwarm) -> None:
+        super().__init__(network, disable_identify_address_discovery=True)
+        self._swarm = network
+        self.multiselect = Multiselect()  # without py-libp2p's default protocols
+        self.set_stream_handler(IDENTIFY, partial(answer_identify, self))
+        self.set_stream_handler(PING, _PingService(self).handle_ping)
 
     def _schedule_identify(self, peer_id: ID, *, reason: str) -> None:
         pass
 
     async def new_stream(self, peer_id: ID, protocol_ids: Sequence[TProtocol]) -> INetStream:
-        """Open a stream for py-libp2p's gossip, and count its data."""
-        stream = await super().new_stream(peer_id, protocol_ids)
-        cast(BoundedSwarm, self.get_network()).count_stream(stream)
-        return stream
+        """Open a stream for py-libp2p's gossip."""
+        net = cast(NetStream, await self._swarm.new_stream(peer_id))
+        timeout = self._swarm.connection_config.outbound_stream_protocol_negotiation_timeout
+        await self.negotiate(net, protocol_ids, timeout)
+        return net
+
+    async def negotiate(
+        self,
+        net: NetStream,
+        protocols: Sequence[TProtocol],
+        timeout: float = DEFAULT_NEGOTIATE_TIMEOUT,
+    ) -> None:
+        """Agree on the protocol of a stream that this side has opened, or else reset the stream.
+
+        Raises:
+            ProtocolRefused: the other peer accepts none of the protocols.
+            MultiselectCommunicatorError: it broke off, sent something invalid, or took too long.
+        """
+        try:
+            self._swarm.remove_closed_streams(net.muxed_conn.peer_id)
+            protocol = await select_protocol(StreamPipe(net), protocols, timeout)
+            if protocol is None:
+                names = " or ".join(protocols)
+                raise ProtocolRefused(f"{net.muxed_conn.peer_id} does not speak {names}")
+        except BaseException:
+            await _reset(net)
+            raise
+        net.set_protocol(protocol)
+        self._swarm.count_stream(net)
+
+
+class _PingService(PingService):
+    """Answers pings. py-libp2p's class keeps an entry for every peer that has ever sent one."""
+
+    async def handle_ping(self, stream: INetStream) -> None:
+        peer_id = stream.muxed_conn.peer_id
+        try:
+            await super().handle_ping(stream)
+        finally:
+            if not self._inbound_streams.get(peer_id):
+                self._inbound_streams.pop(peer_id, None)
 
 
 async def _reset(net: INetStream) -> None:

@@ -8,15 +8,20 @@ the socket reads.
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable
+from collections.abc import Awaitable, Iterable
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
 import trio
 from cryptography.exceptions import InvalidTag
+from libp2p.crypto.pb import crypto_pb2
+from libp2p.exceptions import BaseLibp2pError
 from libp2p.network.connection.raw_connection import RawConnection
 from libp2p.security.base_session import BaseSession
+from libp2p.security.exceptions import HandshakeFailure
 from libp2p.security.noise.patterns import IPattern, PatternXX
+from libp2p.security.noise.pb import noise_pb2
 from libp2p.security.noise.transport import Transport as StockNoiseTransport
+from noise.connection import Keypair, NoiseConnection
 
 from p2pfl_torrent.overlay.connection.encryptor import (
     LENGTH_BYTES,
@@ -391,21 +396,60 @@ class NoiseTransport(StockNoiseTransport):
         self._noise_name = noise_name
 
     def get_pattern(self) -> IPattern:
-        pattern = cast(PatternXX, super().get_pattern())
+        pattern = _Pattern(self.local_peer, self.libp2p_privkey, self.noise_privkey)
         if self._noise_name is not None:
             pattern.protocol_name = self._noise_name
         return pattern
 
     async def secure_inbound(self, conn: IRawConnection) -> ISecureConn:
-        return self._replace_session(await super().secure_inbound(conn), conn)
+        return await self._finish_handshake(super().secure_inbound(conn), conn)
 
     async def secure_outbound(self, conn: IRawConnection, peer_id: ID) -> ISecureConn:
-        return self._replace_session(await super().secure_outbound(conn, peer_id), conn)
+        return await self._finish_handshake(super().secure_outbound(conn, peer_id), conn)
 
-    def _replace_session(self, libp2p_session: ISecureConn, conn: IRawConnection) -> ISecureConn:
+    async def _finish_handshake(
+        self, handshake: Awaitable[ISecureConn], conn: IRawConnection
+    ) -> ISecureConn:
+        """Wait for py-libp2p's handshake, and take over its session.
+
+        Raises:
+            BaseLibp2pError: the handshake failed, whatever the other side has sent.
+        """
+        try:
+            session = await handshake
+        except BaseLibp2pError:
+            raise
+        except Exception as error:  # Noise, the ciphers and protobuf have no common error class
+            reason = str(error) or type(error).__name__
+            raise HandshakeFailure(f"an invalid handshake message ({reason})") from error
         return NoiseSession(
-            cast("SecureSession", libp2p_session), cast(RawConnection, conn), self._buffers
+            cast("SecureSession", session), cast(RawConnection, conn), self._buffers
         )
+
+
+class _Pattern(PatternXX):
+    """libp2p's handshake, with :class:`_Ed25519Handshake` as its state."""
+
+    def create_noise_state(self, prologue: bytes | None = None) -> NoiseConnection:
+        state = _Ed25519Handshake.from_name(self.protocol_name)
+        state.set_keypair_from_private_bytes(Keypair.STATIC, self.noise_static_key.to_bytes())
+        state.set_prologue(prologue or b"")
+        return state
+
+
+class _Ed25519Handshake(NoiseConnection):
+    """Refuses other kinds of identity keys before py-libp2p parses them.
+
+    py-libp2p checks the size of an RSA key only after it has tested the primes in it. A stranger's
+    key of 3 kB would block the event loop for seconds.
+    """
+
+    def read_message(self, data: bytes) -> bytearray:
+        payload: bytearray = super().read_message(data)
+        if key := noise_pb2.NoiseHandshakePayload.FromString(bytes(payload)).identity_key:
+            if crypto_pb2.PublicKey.FromString(key).key_type != crypto_pb2.Ed25519:
+                raise HandshakeFailure("what answers there has no Ed25519 key")
+        return payload
 
 
 class _Collector:

@@ -25,7 +25,7 @@ from libp2p.peer.id import ID
 from libp2p.pubsub.pb import rpc_pb2
 from libp2p.pubsub.pubsub import Pubsub
 from libp2p.pubsub.rpc_queue import RpcQueue
-from libp2p.tools.anyio_service import background_trio_service
+from libp2p.tools.anyio_service import TrioManager, background_trio_service
 
 from p2pfl_torrent.core.errors import LocalProtocolError
 from p2pfl_torrent.overlay.connection.yamux_stream import YamuxStream
@@ -296,6 +296,17 @@ class _BoundedPubsub(Pubsub):
         )
         self._entry_rate = TokenBuckets(limits.entries_per_second, limits.entry_burst)
 
+    async def run(self) -> None:
+        """Run the service, with tasks that do not depend on each other.
+
+        py-libp2p keeps a task until all that it has started have ended. The task of a broken stream
+        starts that of the next one, so a neighbour that resets 500 streams would nest the tasks
+        beyond Python's recursion limit.
+        """
+        manager = cast(TrioManager, self.manager)
+        vars(manager)["_find_parent_task"] = lambda trio_task: None
+        await super().run()
+
     def add_peer(self, peer_id: ID) -> None:
         """Open a gossip stream to a peer, unless there is one or one is being opened."""
         stream = self.peers.get(peer_id)
@@ -352,8 +363,8 @@ class _BoundedPubsub(Pubsub):
     async def _receive_subscription(self, peer_id: ID, subscription: rpc_pb2.RPC.SubOpts) -> None:
         """Note that a neighbour's subscription has begun or ended.
 
-        py-libp2p's ``handle_subscription`` starts three tasks, and searches all of its tasks for
-        the parent of each. Our router only queues packets, so it needs no task.
+        py-libp2p's ``handle_subscription`` starts three tasks. Our router only queues packets, so
+        it needs no task.
         """
         topic = subscription.topicid
         count = self._peer_subscription_count.get(peer_id, 0)

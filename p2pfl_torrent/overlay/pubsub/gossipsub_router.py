@@ -67,6 +67,8 @@ class GossipsubRouter(GossipSub):
             # It would accept GRAFTs above the maximum for the sake of new IP addresses.
             eclipse_protection_enabled=False,
         )
+        # No decision depends on a score, and the scorer keeps entries for the topic of every GRAFT.
+        self.scorer = None
 
         self.unforwarded_topics: set[str] = set()
         self.broadcast_topics: set[str] = set()
@@ -183,7 +185,7 @@ class GossipsubRouter(GossipSub):
         }
         self.mcache.shift()
         self._told = {mid: told for mid, told in self._told.items() if self.mcache.get(mid)}
-        self._prune_idontwant_entries()
+        self.dont_send_message_ids.clear()  # py-libp2p would keep an empty set for each sender
         self._periodic_security_cleanup()
         self._remove_expired_back_offs()
 

@@ -7,7 +7,8 @@ from libp2p.utils import encode_varint_prefixed
 from trio.testing import MockClock
 
 from p2pfl_torrent.overlay.libp2p_messages import MAX_MESSAGE, read_message, write_message
-from p2pfl_torrent.overlay.reach.circuits import RelayRefusedError
+from p2pfl_torrent.overlay.peer_ids import libp2p_id
+from p2pfl_torrent.overlay.reach.circuits import RelayRefusedError, request_from_relay
 from p2pfl_torrent.overlay.reach.relay_server import CIRCUIT_WINDOW, HOP, FairRate, RelayLimits
 from p2pfl_torrent.overlay.stream import Stream, StreamBroken, StreamTimeout
 from tests.overlay.hosts import PATIENCE, until
@@ -51,6 +52,16 @@ async def test_a_member_displaces_the_reservation_of_a_stranger() -> None:
         with pytest.raises(RelayRefusedError, match="not connected to it"):
             await relay.circuit(member, other)
         await relay.circuit(other, member)
+
+
+async def test_a_reservation_is_made_for_its_sender_whichever_peer_it_names() -> None:
+    async with a_relay() as relay:
+        sender = await relay.client()
+        named = await relay.client()
+        peer = pb.PeerId(id=libp2p_id(named.peer_id).to_bytes())
+        request = pb.HopMessage(type=pb.HopMessage.RESERVE, peer=peer)
+        await request_from_relay(sender, relay.host.peer_id, request)
+        assert relay.server.served_peers() == {sender.peer_id}
 
 
 async def test_an_idle_circuit_ends() -> None:
