@@ -4,7 +4,6 @@ import random
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
-from importlib.util import find_spec
 from itertools import islice, product
 
 from p2pfl_torrent.config import PeerConfig
@@ -19,6 +18,7 @@ from p2pfl_torrent.config.open_keys import Settings as Settings
 from p2pfl_torrent.config.sections import Origin
 from p2pfl_torrent.config.stages import check_stages
 from p2pfl_torrent.core.errors import ConfigError
+from p2pfl_torrent.core.model import zstd_frames
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.codecs import CODECS
 from p2pfl_torrent.core.routes import MODES
@@ -42,7 +42,7 @@ _ROUTES: Sequence[Settings] = (  # a further entry would change what all recorde
 _CHOICES: Sequence[Sequence[Settings]] = (
     [{}, *({"chunk.compression": name} for name in CODECS), *_SHARES],
     [{}, {}, {"chunk.delta": True}],
-    [{}, {}, {}, {"chunk.zstd_level": 1} if find_spec("zstandard") else {}],
+    [{}, {}, {}, {"chunk.zstd_level": 1} if zstd_frames.is_available() else {}],
     [{}, {}, {"federate.overlap": True}],
     [{}, {}, {}, _NOISE],
     [

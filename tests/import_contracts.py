@@ -11,10 +11,10 @@ PACKAGE = "p2pfl_torrent"
 # The parts of the standard library without files, clocks, randomness and logging.
 PURE_STDLIB = frozenset(
     """
-    __future__ abc array base64 binascii bisect collections contextlib contextvars copy dataclasses
-    decimal difflib enum fractions functools graphlib hashlib heapq hmac io ipaddress itertools json
-    math numbers operator random re statistics string struct sys textwrap types typing unicodedata
-    weakref zlib
+    __future__ abc array base64 binascii bisect collections compression contextlib contextvars copy
+    dataclasses decimal difflib enum fractions functools graphlib hashlib heapq hmac io ipaddress
+    itertools json math numbers operator random re statistics string struct sys textwrap types
+    typing unicodedata weakref zlib
     """.split()
 )
 PURE_LOCK = (f"{PACKAGE}.core.decoding", "threading")  # it starts no thread and decides nothing

@@ -21,6 +21,7 @@ PURE_NUMPY_RANDOM = frozenset(
     {"BitGenerator", "Generator", "PCG64", "Philox", "SeedSequence", "default_rng"}
 )
 FILE_FUNCTIONS_OF = {
+    "compression.zstd": {"ZstdFile", "open"},
     "io": {"FileIO", "open", "open_code"},
     "networkx": {"read_*", "write_*"},
     "numpy": {"fromfile", "genfromtxt", "load", "loadtxt", "save*"},

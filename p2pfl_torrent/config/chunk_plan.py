@@ -2,13 +2,13 @@
 
 import math
 from dataclasses import replace
-from importlib.util import find_spec
 
 from p2pfl_torrent.config.config_schema import ChunkSection
 from p2pfl_torrent.config.open_keys import TIMING_KEYS, is_given
 from p2pfl_torrent.config.sections import Sections
 from p2pfl_torrent.config.stages import ADAM_KEY, DRIFT_KEY, is_in_force
 from p2pfl_torrent.core.errors import ConfigError
+from p2pfl_torrent.core.model import zstd_frames
 from p2pfl_torrent.core.model.adam_correction import with_sizes
 from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunking import (
@@ -35,7 +35,6 @@ from p2pfl_torrent.core.routes.reduce.committees import (
     most_chunks,
 )
 from p2pfl_torrent.core.terms.run_rules import COARSE_CUTS, NEW_RUN, RunRules
-from p2pfl_torrent.extras import install_command
 
 CHUNKS_OF_A_ROUND = 32  # of all small updates together; in the mode swarm, a peer handles each
 
@@ -104,12 +103,12 @@ def with_stages(config: Sections, cut: Layout, rules: RunRules = NEW_RUN) -> Lay
 
 
 def compression_of(config: Sections) -> Compression:
-    """Return how chunks are coded; ConfigError if that needs a missing package."""
+    """Return how chunks are coded; ConfigError if this Python cannot code them so."""
     chunk = config.chunk
-    if chunk.zstd_level and find_spec("zstandard") is None:
+    if chunk.zstd_level and not zstd_frames.is_available():
         raise ConfigError(
-            f"chunk.zstd_level is {chunk.zstd_level}, which needs a missing package: "
-            f"{install_command('zstd')}, or set it to 0 at every peer."
+            f"chunk.zstd_level is {chunk.zstd_level}, but this Python lacks compression.zstd: "
+            f"{zstd_frames.HOW_TO_GET}, or set the key to 0 at every peer."
         )
     delta = chunk.delta and not config.federate.secure_sums  # masked updates are changes already
     return Compression(

@@ -18,6 +18,7 @@ from p2pfl_torrent.config import PeerConfig
 from p2pfl_torrent.config.swarm_terms import swarm_terms
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.exchange.sampling import draw_members
+from p2pfl_torrent.core.model import zstd_frames
 from p2pfl_torrent.core.model.aggregation import staleness_factor
 from p2pfl_torrent.core.model.averaging import average_slice
 from p2pfl_torrent.core.model.chunk_files import decode_chunk_file, encode_chunk_file
@@ -226,6 +227,11 @@ def test_a_compressed_chunk_is_this_file_and_has_these_bits(case: dict[str, Any]
         layout.chunks[0].slices, decode_chunk_file(layout, 0, file, base), strict=True
     ):
         assert array.tobytes().hex() == case["decoded"][spec.tensors[part.tensor].name]
+
+
+def test_the_canonical_frame_has_these_bytes() -> None:
+    case = COMPRESSION["canonical_frame"]
+    assert zstd_frames.pack_canonically(bytes.fromhex(case["content"])).hex() == case["frame"]
 
 
 def test_a_long_vector_has_a_scale_for_each_256_values() -> None:

@@ -22,7 +22,8 @@ def test_a_whole_run_has_the_recorded_hash(name: str) -> None:
     assert hash_of_run(name) == json.loads(RECORD.read_bytes()).get(name), ADVICE
 
 
-def test_zstd_packs_the_same_bytes() -> None:
+def test_an_average_is_packed_to_the_same_bytes() -> None:
     """The members that average a chunk in the mode ``reduce`` compare their packed files."""
     content = bytes(byte & 0x1F for byte in blake3().digest(150_000)) + bytes(range(256)) * 600
-    assert blake3(zstd_frames.pack(content, 3)).hexdigest(8) == "c69addf8eb568959"
+    frame = zstd_frames.pack_canonically(content + bytes(150_000))
+    assert blake3(frame).hexdigest(8) == "b158211d6a2b980e"

@@ -5,6 +5,7 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 
 from p2pfl_torrent.core.errors import LocalProtocolError, RemoteProtocolError
+from p2pfl_torrent.core.model import zstd_frames
 from p2pfl_torrent.core.model.chunking import Layout, slice_of
 from p2pfl_torrent.core.model.compression import decode_slice, encode_slice
 from p2pfl_torrent.core.model.depths import EXACT
@@ -34,7 +35,7 @@ def encode_chunk_file(
     unsent: Arrays | None = None,
     write_unsent: UnsentWriter | None = None,
 ) -> Iterator[bytes | memoryview]:
-    """Return the parts of a chunk's file. Uncompressed values are not copied.
+    """Return the parts of a chunk's file in an update. Uncompressed values are not copied.
 
     Args:
         base: the model that ``arrays`` were trained from, if the compression needs it.
@@ -55,7 +56,10 @@ def encode_chunk_file(
             )
         slices.append(slice_of(array, part))
     bases = base_slices(layout, index, base)
-    return iter(encode_fields(layout, index, slices, bases, unsent, write_unsent))
+    parts = encode_fields(layout, index, slices, bases, unsent, write_unsent)
+    if level := layout.compression.zstd_level:
+        parts = [zstd_frames.pack(b"".join(parts), level)]
+    return iter(parts)
 
 
 def encode_average(

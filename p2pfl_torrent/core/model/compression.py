@@ -34,7 +34,8 @@ class Compression:
         codec: a key of ``CODECS``.
         delta: whether floats are sent as the change since the update's base.
         topk_share: share of a slice's changes that ``topk`` sends.
-        zstd_level: level at which files are packed by zstd; 0 for none.
+        zstd_level: level at which updates are packed by zstd; 0 for none. With any other, averages
+            are canonical frames.
         one_scale: whether ``int8`` uses a single scale for a vector of any length. Swarms that
             version 0.1.0 started do; their genesis has ``int8`` without a number.
         names_base: whether a file ends with a hash of the values that it changes. Then only the

@@ -36,8 +36,11 @@ class SliceFiles:
         self._parts = layout.chunks[index].slices
 
     def encode_average(self, slices: Sequence[Array], bases: Bases, depth: int) -> bytes:
-        """Return the file of an average."""
-        return self._encode_fields(slices, bases)
+        """Return the file of an average. All members that compute it must get the same bytes."""
+        content = self._encode_fields(slices, bases)
+        if self.layout.compression.zstd_level:
+            return zstd_frames.pack_canonically(content)
+        return content
 
     def _encode_fields(self, slices: Sequence[Array], bases: Bases) -> bytes:
         """Return the safetensors file. Changes of a mean are coded unrounded: readers round."""
@@ -53,7 +56,7 @@ class SliceFiles:
         file_format = self.layout.chunk_format(self.index)
         view = memoryview(data).cast("B").toreadonly()
         if self.layout.compression.zstd_level:
-            view = memoryview(zstd_frames.unpack(view, file_format.size))
+            view = zstd_frames.unpack(view, file_format.size)
         if len(view) != file_format.size:
             raise RemoteProtocolError(f"{len(view)} bytes in place of {file_format.size}")
         if view[: len(file_format.header)] != file_format.header:
@@ -96,7 +99,7 @@ def encode_fields(
     unsent: Arrays | None = None,
     write_unsent: UnsentWriter | None = None,
 ) -> list[bytes | memoryview]:
-    """Return the parts of a chunk's safetensors file; as ``encode_chunk_file``."""
+    """Return the parts of a chunk's safetensors file, before zstd; as ``encode_chunk_file``."""
     file_format, compression = layout.chunk_format(index), layout.compression
     arrays: dict[tuple[int, str], Array] = {}
     for position, part in enumerate(layout.chunks[index].slices):
@@ -121,8 +124,6 @@ def encode_fields(
     parts += [array_bytes(arrays[place, field.suffix]) for place, field, _ in file_format.fields]
     if compression.names_base:
         parts.append(_base_hash(bases))
-    if compression.zstd_level:
-        return [zstd_frames.pack(b"".join(parts), compression.zstd_level)]
     return parts
 
 

@@ -5,7 +5,6 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-import zstandard
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -27,6 +26,7 @@ from p2pfl_torrent.core.model.compression import (
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, TensorSpec
 from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
+from tests.core.model.zstd_forgery import zeros
 from tests.core.small_models import finite_arrays, same_bits, specs
 from tests.example_counts import scaled
 
@@ -373,23 +373,26 @@ class TestZstd:
             tracemalloc.stop()
 
     def test_frame_that_declares_too_much_is_refused_before_unpacking(self) -> None:
-        bomb = zstandard.ZstdCompressor().compress(bytes(1 << 28))
+        bomb = zeros(1 << 28, declared=1 << 28)
         assert len(bomb) < self.layout.file_bounds(0)[1]  # the manifest allows this size
         self.refuse(bomb, "chunk 0 has a zstd frame of 268435456 bytes in place of")
 
     def test_frame_that_contains_more_than_it_declares_is_refused(self) -> None:
-        bomb = bytearray(zstandard.ZstdCompressor().compress(bytes(1 << 24)))
-        honest = zstandard.ZstdCompressor().compress(bytes(self.size))
-        frame = honest[: zstandard.frame_header_size(honest)]
-        frame += bytes(bomb[zstandard.frame_header_size(bytes(bomb)) :])
-        assert zstandard.get_frame_parameters(frame).content_size == self.size
-        self.refuse(frame, "a damaged zstd frame")
+        self.refuse(zeros(1 << 24, declared=self.size), "a damaged zstd frame")
+        self.refuse(zeros(self.size + 1, declared=self.size), "a damaged zstd frame")
+
+    def test_frame_that_contains_less_than_it_declares_is_refused(self) -> None:
+        self.refuse(zeros(self.size - 1, declared=self.size), "a damaged zstd frame")
 
     def test_frame_without_a_declared_size_is_refused(self) -> None:
-        content = bytes(self.size)
-        self.refuse(
-            zstandard.ZstdCompressor(write_content_size=False).compress(content), "in place of"
-        )
+        self.refuse(zeros(self.size, declared=None), "in place of")
+
+    def test_frame_with_too_large_a_window_is_refused(self) -> None:
+        self.refuse(zeros(self.size, declared=self.size, window_log=32), "a damaged zstd frame")
+
+    def test_frame_after_a_skippable_one_is_refused(self) -> None:
+        good = file_of(self.layout, 0, finite_arrays(self.layout.spec, 1))
+        self.refuse(bytes.fromhex("502a4d1800000000") + good, "a damaged zstd frame")
 
     def test_truncated_or_extended_frame_is_refused(self) -> None:
         arrays = finite_arrays(self.layout.spec, 1)

@@ -2,12 +2,12 @@
 
 import re
 from collections.abc import Callable
+from compression import zstd
 from typing import Any
 
 import numpy as np
 import pytest
 import trio
-import zstandard
 
 from p2pfl_torrent.core.model.chunk_files import encode_chunk_file
 from p2pfl_torrent.core.model.chunking import Layout
@@ -23,6 +23,7 @@ from p2pfl_torrent.core.transfer.manifest import (
     make_manifest,
 )
 from p2pfl_torrent.core.user_events import PeerDropped, UpdateRefused
+from tests.core.model.zstd_forgery import zeros
 from tests.peer.swarms import NUM_CHUNKS, Member, all_done, swarm, until
 
 HOSTILE = 2
@@ -37,17 +38,12 @@ def poison(value: float) -> Callable[[bytes], bytes]:
 
 def bomb(file: bytes) -> bytes:
     """Return a few hundred bytes that unpack to 16 MiB."""
-    return zstandard.ZstdCompressor().compress(bytes(1 << 24))
+    return zstd.compress(bytes(1 << 24))
 
 
 def lying_bomb(file: bytes) -> bytes:
     """The same, with a frame header that declares the agreed size."""
-    size = zstandard.get_frame_parameters(file).content_size
-    head = zstandard.ZstdCompressor().compress(bytes(size))
-    content = bomb(file)
-    return (
-        head[: zstandard.frame_header_size(head)] + content[zstandard.frame_header_size(content) :]
-    )
+    return zeros(1 << 24, declared=zstd.get_frame_info(file).decompressed_size)
 
 
 FILES: dict[str, tuple[dict[str, Any], Callable[[bytes], bytes], str]] = {
