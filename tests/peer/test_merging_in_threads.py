@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 from functools import partial
+from threading import Event, current_thread
 
 import numpy as np
 import pytest
@@ -29,6 +30,39 @@ def test_threads_run_only_a_few_chunks_ahead_of_the_reader():
         assert max(begun) <= taken + 3
 
     assert sorted(begun) == list(range(20))
+
+
+def test_results_are_in_order_although_a_later_one_is_ready_first():
+    has_third_begun = Event()  # only the thread that has finished the second is free
+
+    def work(item):
+        if item == 0:
+            has_third_begun.wait()
+        if item == 2:
+            has_third_begun.set()
+        return item
+
+    assert list(map_in_threads(work, range(5), 2)) == list(range(5))
+
+
+def test_an_error_is_raised_in_its_place_and_leaves_no_thread():
+    threads = set()
+    results = map_in_threads(lambda item: threads.add(current_thread()) or 1 / item, [1, 0, 2], 2)
+
+    assert next(results) == 1
+    with pytest.raises(ZeroDivisionError):
+        next(results)
+    assert not any(thread.is_alive() for thread in threads)
+
+
+def test_a_reader_that_stops_leaves_no_thread_and_no_further_work():
+    threads = {}
+
+    for _ in map_in_threads(lambda item: threads.update({item: current_thread()}), range(20), 3):
+        break
+
+    assert max(threads) <= 3
+    assert not any(thread.is_alive() for thread in threads.values())
 
 
 @pytest.mark.parametrize("aggregator", ["fedavg", "nesterov"])

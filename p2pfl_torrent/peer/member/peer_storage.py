@@ -1,7 +1,7 @@
 """The state directory and the worker threads, as the stages of a round use them."""
 
 import os
-from collections import defaultdict, deque
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -226,12 +226,7 @@ def map_in_threads[Item, T](
 ) -> Iterator[T]:
     """Yield a function's results in order. At most ``threads`` further ones are begun meanwhile."""
     with ThreadPoolExecutor(threads, "p2pfl-torrent coding") as pool:
-        begun = deque(pool.submit(function, item) for item in items[:threads])
-        for item in items[threads:]:
-            begun.append(pool.submit(function, item))
-            yield begun.popleft().result()
-        while begun:
-            yield begun.popleft().result()
+        yield from pool.map(function, items, buffersize=threads)
 
 
 def _encode_some(
