@@ -87,10 +87,9 @@ class _CompiledCalls:
 
 
 def _swap_guard_hook(hook: _GuardHook | None) -> _GuardHook | None:
-    """Set torch's only hook for compiled calls, and return the last. Older versions have none."""
-    frames = getattr(getattr(torch._C, "_dynamo", None), "eval_frame", None)
-    set_hook = getattr(frames, "set_guard_complete_hook", None)
-    return None if set_hook is None else set_hook(hook)
+    """Set torch's only hook for compiled calls, and return the last."""
+    set_hook: Callable[..., _GuardHook | None] = torch._C._dynamo.eval_frame.set_guard_complete_hook
+    return set_hook(hook)
 
 
 _compiled_calls = _CompiledCalls()

@@ -125,7 +125,6 @@ def _attributes() -> dict[type, list[str]]:
         getattr(nn, name): attributes.split()
         for names, attributes in SETTINGS.items()
         for name in names.split()
-        if hasattr(nn, name)
     }
 
 

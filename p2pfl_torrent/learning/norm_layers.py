@@ -26,7 +26,7 @@ NormPolicy = Literal["average", "local", "recalibrate", "restate", "auto"]
 RUNNING_STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
 
 # Matched with class names, which finds norm layers of other libraries (LlamaRMSNorm, T5LayerNorm,
-# FrozenBatchNorm2d), and those of torch that its older versions lack.
+# FrozenBatchNorm2d).
 _NORM_KINDS = ("BatchNorm", "LayerNorm", "GroupNorm", "InstanceNorm", "RMSNorm")
 
 Batch = torch.Tensor | tuple[torch.Tensor, ...] | list[torch.Tensor]

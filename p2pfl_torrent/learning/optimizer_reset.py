@@ -58,7 +58,7 @@ def _resets_in_place(optimizer: Any) -> bool:
 
 def _has_known_state(optimizer: Any) -> bool:
     kind = type(optimizer)
-    if kind.__name__ not in KNOWN or kind is not getattr(optim, kind.__name__, None):
+    if kind.__name__ not in KNOWN or kind is not getattr(optim, kind.__name__):
         return False
     # SGD does not dampen the step that creates its momentum.
     return not any(group.get("dampening") for group in optimizer.param_groups)

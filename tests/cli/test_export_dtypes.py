@@ -6,22 +6,13 @@ from pathlib import Path
 import pytest
 import torch
 import trio
-from safetensors.torch import load_file, save, save_file
+from safetensors.torch import load_file, save_file
 from torch import nn
 
 import p2pfl_torrent.cli
 from p2pfl_torrent import GradientStats, Scaffold
 from p2pfl_torrent.cli import main
 from tests.peer.sites import Sites
-
-
-def stored(name):
-    """Return a dtype of torch, or skip if the installed libraries cannot store it."""
-    try:
-        save({"": torch.zeros(1).to(getattr(torch, name))})
-    except Exception:  # noqa: BLE001 - each version has its own error
-        pytest.skip(f"safetensors cannot store {name}")
-    return getattr(torch, name)
 
 
 def bits(state):
@@ -38,7 +29,9 @@ async def export_and_verify(sites, *options):
 @pytest.mark.parametrize("dtype", ["float8_e4m3fn", "float8_e5m2", "uint16", "uint64", "complex64"])
 async def test_a_base_of_a_dtype_that_is_not_exchanged_is_exported(dtype, tmp_path):
     model = nn.Linear(2, 2)
-    model.base = nn.Parameter(torch.tensor([1.0, 2.0]).to(stored(dtype)), requires_grad=False)
+    model.base = nn.Parameter(
+        torch.tensor([1.0, 2.0]).to(getattr(torch, dtype)), requires_grad=False
+    )
     save_file(model.state_dict(), tmp_path / "base.safetensors")
     sites = Sites(tmp_path, 2, {"chunk": {"frozen": "compare"}})
     first, _ = await sites.run(model)
@@ -83,7 +76,6 @@ async def test_complex_weights_are_averaged_and_exported(settings, tmp_path):
     sites = Sites(tmp_path, 2, settings)
     first, second = await sites.run(fourier(), train, options=options)
     assert first.model.modes.tolist() == second.model.modes.tolist() == [2 + 4j] * 3
-    stored("complex64")
     assert bits(await export_and_verify(sites)) == bits(first.final)
 
 

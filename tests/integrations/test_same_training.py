@@ -42,8 +42,7 @@ def hooks(*owners):
     everywhere = (nn.modules.module, sys.modules["torch.optim.optimizer"], *owners)
     tables = (value for each in everywhere for name, value in vars(each).items() if "hooks" in name)
     count = sum(len(table) for table in tables if isinstance(table, dict))
-    if set_hook := getattr(torch._C._dynamo.eval_frame, "set_guard_complete_hook", None):
-        count += set_hook(None) is not None
+    count += torch._C._dynamo.eval_frame.set_guard_complete_hook(None) is not None
     return count + len(torch._dynamo.callback_handler.start_callbacks)
 
 
@@ -225,7 +224,6 @@ def test_watching_where_a_loop_validates_compiles_nothing_more(kind):
 
 
 @pytest.mark.first_level
-@pytest.mark.skipif(torch.__version__ < "2.9", reason="only processor time shows such work there")
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("first_watched", [0, 1])
 def test_the_search_for_signs_of_work_changes_nothing(kind, first_watched):

@@ -18,7 +18,6 @@ def test_it_notices_a_forward_pass_once_and_leaves_no_hook():
 
 
 @pytest.mark.slow  # imports torch's compiler
-@pytest.mark.skipif(torch.__version__ < "2.9", reason="only processor time shows such work there")
 @pytest.mark.parametrize("compiled", ["function", "module"])
 def test_it_notices_compiled_code_without_a_warning_or_another_compilation(compiled):
     model, graphs, sensor = torch.nn.Linear(1, 1), [], ForwardSensor()

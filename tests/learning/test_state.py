@@ -283,7 +283,6 @@ def test_tensor_that_cannot_be_exchanged_is_named(tensor: torch.Tensor, message:
     assert mismatch.startswith("Tensor 'w' must be F32[2], but it ")
 
 
-@pytest.mark.filterwarnings("ignore:Lazy modules")  # torch 2.3 warns of them
 def test_lazy_layer_needs_a_forward_pass() -> None:
     model = nn.Sequential(nn.Linear(2, 2), nn.LazyLinear(3))
     with pytest.raises(ConfigError, match="one forward pass"):

@@ -39,7 +39,7 @@ def is_interrupted_at(call: int) -> bool:
     calls = itertools.count()
 
     def interrupt(frame, event, function) -> None:
-        if sys.version_info >= (3, 14) and frame.f_globals["__name__"].startswith("trio."):
+        if frame.f_globals["__name__"].startswith("trio."):
             return  # Ctrl-C can leave any `with lock` held there (docs/reference/platforms.md)
         names = ("acquire", "release", "__enter__")
         if event == "c_return" and function.__name__ in names and next(calls) == call:

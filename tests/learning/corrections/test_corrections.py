@@ -175,7 +175,6 @@ def test_a_compiled_step_is_corrected_and_not_compiled_again_in_each_round():
     assert len(set(counts)) == 1
 
 
-@pytest.mark.skipif(torch.__version__ < "2.4", reason="no fused optimizers on a CPU")
 @pytest.mark.parametrize("unscales", [False, True])
 @pytest.mark.parametrize("fused", [False, True])
 def test_scaled_gradients_count_unscaled_and_skipped_steps_not_at_all(fused, unscales):
