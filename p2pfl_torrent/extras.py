@@ -17,7 +17,6 @@ EXTRAS = {
     "ray": ("ray>=2.61.0",),
     "tensorboard": ("tensorboard>=2.22.0",),
     "vision": ("torchvision>=0.28.0",),
-    "zstd": ("zstandard>=0.26.0",),
 }
 """The extras in pyproject.toml that messages to users mention."""
 

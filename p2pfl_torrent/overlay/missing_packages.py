@@ -1,7 +1,7 @@
 """Lets libp2p be imported without coincurve, fastecdsa and miniupnpc, which lack wheels.
 
-Peers have Ed25519 keys, so they need coincurve only to read another node's secp256k1 key. They
-never use libp2p's SECIO handshake, which needs fastecdsa, or its module for UPnP.
+libp2p needs them for secp256k1 keys, for the SECIO handshake and for its own UPnP. Peers use none
+of these.
 """
 
 import sys
@@ -60,5 +60,5 @@ class _Placeholder(ModuleType):
         return self
 
     def __call__(self, *arguments: object, **options: object) -> NoReturn:
-        # coincurve raises ValueError for an invalid key, so libp2p refuses the key as usual.
+        # As coincurve does for an invalid key, which libp2p then refuses as usual.
         raise ValueError(f"the package {_package_of(self.__name__)} is not installed")
