@@ -1,7 +1,7 @@
 # `make demo` and `make test` are all that a fresh clone needs; each installs what it needs into .venv.
 
 # The Python of .python-version, or else another supported one. If there is none, check_machine.py says how to get one.
-SUITS := -c 'import sys; sys.exit(not (3, 14) <= sys.version_info[:2] <= (3, 15))'
+SUITS := -c 'import sys; sys.exit(not (3, 14) <= sys.version_info[:2] <= (3, 15) or sys.version_info[:3] == (3, 14, 1))'
 PYTHON ?= $(shell for one in python3.14 python3 python3.15; do \
 	$$one $(SUITS) 2>/dev/null && echo $$one && exit; done; echo python3)
 VENV := .venv

@@ -4,6 +4,7 @@ Hatchling calls it with the settings in pyproject.toml. docs/adr/tools.md says w
 contains py-libp2p.
 """
 
+import os
 import runpy
 import subprocess
 import sys
@@ -56,13 +57,15 @@ class BuildHook(BuildHookInterface):  # type: ignore[type-arg]  # the parameters
         command += ["--dest", str(folder)]
         if (included := Path(self.root, SDIST_FOLDER)).is_dir():
             command += ["--no-index", "--find-links", included.as_uri()]
-        if subprocess.run(command).returncode:
+        variables = {**os.environ, "PIP_CONSTRAINT": os.devnull}  # it may pin a user's own libp2p
+        if subprocess.run(command, env=variables).returncode:
             sys.exit(
                 f"pip could not download {wanted}, which becomes a part of p2pfl-torrent. This "
                 "download follows pip's configuration file and environment variables, but not the "
                 "options of your command, or the settings of uv or poetry. Set PIP_INDEX_URL for "
                 "a private index, HTTPS_PROXY for a proxy, PIP_CERT for its certificate, or "
-                "PIP_FIND_LINKS for a folder with the wheel, and repeat your command."
+                "PIP_FIND_LINKS for a folder with the wheel, and repeat your command. Paths must "
+                "be absolute."
             )
         [wheel] = folder.glob("*.whl")
         return wheel

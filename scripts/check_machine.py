@@ -9,12 +9,12 @@ import sys
 
 def what_is_missing() -> "str | None":
     """Return a sentence that says what to do, or None if nothing is missing."""
-    version = "{}.{}".format(*sys.version_info[:2])
-    if not (3, 14) <= sys.version_info[:2] <= (3, 15):
+    version = "{}.{}.{}".format(*sys.version_info[:3])
+    if not (3, 14) <= sys.version_info[:2] <= (3, 15) or version == "3.14.1":
         return (
-            f"p2pfl_torrent needs Python 3.14 or 3.15, but {sys.executable} is {version}: "
-            "get one, for example with `uv python install 3.14`, and run make again. If it is not "
-            "on the PATH, name it: `make setup PYTHON=/path/to/python`."
+            f"p2pfl_torrent needs Python 3.14 or 3.15, except 3.14.1, but {sys.executable} is "
+            f"{version}: get one, for example with `uv python install 3.14`, and run make again. "
+            "If it is not on the PATH, name it: `make setup PYTHON=/path/to/python`."
         )
     if importlib.util.find_spec("ensurepip") is None:
         return (

@@ -57,7 +57,9 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     assert done.returncode == 0, done.stdout
     name = f"p2pfl_torrent-{__version__}"
     shutil.unpack_archive(folder / f"{name}.tar.gz", folder)
-    done = build("--wheel", folder / name, folder, PIP_CONFIG_FILE=os.devnull, PIP_NO_INDEX="1")
+    (folder / "pins.txt").write_text("libp2p==0.7.0")  # for a user's own libp2p
+    settings = {"PIP_CONFIG_FILE": os.devnull, "PIP_CONSTRAINT": str(folder / "pins.txt")}
+    done = build("--wheel", folder / name, folder, PIP_NO_INDEX="1", **settings)
     assert done.returncode == 0, done.stdout
     [built] = folder.glob("*.whl")
     return built

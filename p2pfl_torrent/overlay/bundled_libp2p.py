@@ -7,10 +7,12 @@ package with missing requirements. docs/adr/tools.md says why it exists.
 import sys
 import warnings
 from collections.abc import Iterable, Sequence
-from importlib import metadata
+from importlib import metadata, resources
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import find_spec
+from pathlib import Path
 from types import ModuleType
+from typing import cast
 
 from p2pfl_torrent.core.errors import P2PFLWarning
 
@@ -22,11 +24,12 @@ def choose_libp2p() -> None:
 
     A process can hold only one libp2p, so a program that has imported its own keeps that.
     """
-    folder = _bundle_folder()
-    if folder is None:
+    spec = find_spec(PACKAGE)
+    if spec is None:  # sources that were never installed
         return
-    tested = _version_in([folder])
-    installed = _version_in(sys.path)
+    bundle = _BundleFinder(spec)
+    tested = bundle.distribution.version
+    installed = next((each.version for each in metadata.distributions(name="libp2p")), None)
     if installed == tested:
         return
     if "libp2p" in sys.modules:
@@ -37,7 +40,7 @@ def choose_libp2p() -> None:
             stacklevel=1,
         )
         return
-    sys.meta_path.insert(0, _BundleFinder(folder))
+    sys.meta_path.insert(0, bundle)
     if installed is not None:
         warnings.warn(
             f"p2pfl_torrent was not tested with the installed libp2p {installed}, so this process "
@@ -47,22 +50,14 @@ def choose_libp2p() -> None:
         )
 
 
-def _bundle_folder() -> str | None:
-    """Return the folder with libp2p and its metadata; None for sources that were not installed."""
-    spec = find_spec(PACKAGE)
-    return next(iter(spec.submodule_search_locations or ()), None) if spec else None
-
-
-def _version_in(folders: list[str]) -> str | None:
-    found = metadata.distributions(name="libp2p", path=folders)
-    return next((distribution.version for distribution in found), None)
-
-
 class _BundleFinder(metadata.DistributionFinder):
     """Finds the bundled libp2p, and its metadata, from which libp2p reads its own version."""
 
-    def __init__(self, folder: str) -> None:
-        self._path = [folder]
+    def __init__(self, package: ModuleSpec) -> None:
+        self._path = package.submodule_search_locations
+        entries = resources.files(package.name).iterdir()
+        about = next(entry for entry in entries if entry.name.endswith(".dist-info"))
+        self.distribution = metadata.PathDistribution(cast(Path, about))  # or a path in a zip file
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
@@ -73,6 +68,4 @@ class _BundleFinder(metadata.DistributionFinder):
         self,
         context: metadata.DistributionFinder.Context = metadata.DistributionFinder.Context(),  # noqa: B008 - as in the base class
     ) -> Iterable[metadata.Distribution]:
-        if context.name != "libp2p":
-            return ()
-        return PathFinder.find_distributions(self.Context(name=context.name, path=self._path))
+        return [self.distribution] if context.name == "libp2p" else []

@@ -6,7 +6,8 @@ of these.
 
 import sys
 from collections.abc import Sequence
-from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from importlib.abc import Loader
+from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import find_spec
 from types import ModuleType
 from typing import NoReturn, Self
@@ -22,32 +23,32 @@ IMPORTS = {
 
 def spec_with_placeholder(name: str, path: Sequence[str] | None) -> ModuleSpec | None:
     """Return the spec of a libp2p module that imports a missing package; None for other modules."""
-    if not _missing_imports(name):
+    missing = [each for each in IMPORTS.get(name, ()) if find_spec(_package_of(each)) is None]
+    if not missing:
         return None
     spec = PathFinder.find_spec(name, path)
-    if spec is not None and spec.origin is not None:
-        spec.loader = _PlaceholderLoader(name, spec.origin)
+    if spec is not None and spec.loader is not None:
+        spec.loader = _PlaceholderLoader(spec.loader, missing)
     return spec
-
-
-def _missing_imports(importer: str) -> list[str]:
-    return [name for name in IMPORTS.get(importer, ()) if find_spec(_package_of(name)) is None]
 
 
 def _package_of(module: str) -> str:
     return module.partition(".")[0]
 
 
-class _PlaceholderLoader(SourceFileLoader):
+class _PlaceholderLoader(Loader):
     """Gives placeholders to one module only, since other libraries may test for the packages."""
 
+    def __init__(self, loader: Loader, missing: Sequence[str]) -> None:
+        self._loader = loader
+        self._missing = missing
+
     def exec_module(self, module: ModuleType) -> None:
-        missing = _missing_imports(self.name)
-        sys.modules.update({name: _Placeholder(name) for name in missing})
+        sys.modules.update({name: _Placeholder(name) for name in self._missing})
         try:
-            super().exec_module(module)
+            self._loader.exec_module(module)
         finally:
-            for name in missing:
+            for name in self._missing:
                 del sys.modules[name]
 
 

@@ -1,11 +1,14 @@
 """Peers use the user's own libp2p if it is the tested version, and otherwise the bundled one."""
 
 import os
+import shutil
 import subprocess
 import sys
-from importlib import metadata
+from importlib import metadata, resources
 
 import pytest
+
+from p2pfl_torrent.overlay.bundled_libp2p import PACKAGE
 
 TESTED = metadata.version("libp2p")
 PROGRAM = """
@@ -57,3 +60,16 @@ def test_a_program_that_has_imported_another_version_keeps_it(tmp_path):
 def test_a_folder_named_libp2p_is_no_installation(tmp_path):
     (tmp_path / "libp2p").mkdir()
     assert run(f"{PROGRAM}assert libp2p.new_host", tmp_path) == (f"False {TESTED}", [])
+
+
+def test_the_backport_of_importlib_metadata_does_no_harm(tmp_path):
+    """It removes methods from Python's own finder."""
+    program = f"import importlib_metadata{PROGRAM}print(importlib_metadata.version('libp2p'))"
+    assert run(program, tmp_path) == (f"False {TESTED}\n{TESTED}", [])
+
+
+def test_the_bundle_works_in_a_zip_file(tmp_path):
+    packages = next(resources.files(PACKAGE).iterdir()).parents[1]
+    archive = shutil.make_archive(str(tmp_path / "app"), "zip", packages, PACKAGE)
+    program = f"{PROGRAM}assert 'app.zip' in libp2p.__file__"
+    assert run(program, tmp_path / archive) == (f"False {TESTED}", [])

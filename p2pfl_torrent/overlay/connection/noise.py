@@ -437,7 +437,7 @@ class _Pattern(PatternXX):
         return state
 
 
-class _Ed25519Handshake(NoiseConnection):
+class _Ed25519Handshake(NoiseConnection):  # type: ignore[misc]  # noiseprotocol has no types
     """Refuses other kinds of identity keys before py-libp2p parses them.
 
     py-libp2p checks the size of an RSA key only after it has tested the primes in it. A stranger's
