@@ -1,6 +1,7 @@
 """Connects the record, the sums of values and the absences to the host and the state directory."""
 
 import secrets
+from collections.abc import Mapping
 from contextlib import ExitStack, closing, suppress
 
 import trio
@@ -101,39 +102,51 @@ def start_absences(local: LocalPeer, swarm: bytes, life: Lifecycle, nursery: tri
 async def _keep(local: LocalPeer, swarm: bytes, life: Lifecycle) -> None:
     absences = life.pace.absences
     saved = absences.save(trio.current_time())
-    has_deadline = life.round_terms.has_deadline
-    sites = SiteNames(local.config).by_id
-    take_go_on(local.state_dir, sites)  # an old file would apply to all members
-    while True:
-        if life.phase == "training":  # so there is no wait to end, unless a member is away
-            await local.host.checks.next_check(INTERVAL)
-        else:
-            await trio.sleep(INTERVAL)
-        request = take_go_on(local.state_dir, sites)
-        if request is not None and request.unknown:
-            message = (
-                f"The file go-on was ignored: {quoted(' '.join(request.unknown))} is no site. "
-                f"Create it again, empty or with some of: {shorten(', '.join(sites.values()))}."
-            )
-            local.feed.emit(WarningIssued(message, message), is_urgent=True)
-        elif request is not None and has_deadline and not life.pace.has_too_few:
-            message = (
-                f"In round {life.round}, the file go-on was ignored. With a deadline, it only ends "
-                "the rounds of a site that is left with too few others."
-            )
-            local.feed.emit(WarningIssued(message, message), is_urgent=True)
-        elif request is not None:
-            if life.pace.full:
-                _warn_if_full_sites_are_needed(local, life)
-            elif request.members is None and life.pace.reasons == {Reason.TRAINING}:
-                _warn_that_none_is_away(local, life)
-            life.pace.go_on(request.members)
-            life.runtime.feed(Tick())
+
+    async def save_changes() -> None:
+        nonlocal saved
         current = absences.save(trio.current_time())
-        if current != saved and not has_deadline:
+        if current != saved and not life.round_terms.has_deadline:
             with suppress(StoreError):  # such as a full disk; the other members know them too
                 await trio.to_thread.run_sync(save_absences, local.state_dir, swarm, current)
                 saved = current
+
+    sites = SiteNames(local.config).by_id
+    take_go_on(local.state_dir, sites)  # an old file would apply to all members
+    try:
+        while True:
+            if life.phase == "training":  # so there is no wait to end, unless a member is away
+                await local.host.checks.next_check(INTERVAL)
+            else:
+                await trio.sleep(INTERVAL)
+            _follow_go_on_file(local, life, sites)
+            await save_changes()
+    finally:  # or a restart would wait for a member that has left just before this peer
+        with trio.CancelScope(shield=True):
+            await save_changes()
+
+
+def _follow_go_on_file(local: LocalPeer, life: Lifecycle, sites: Mapping[str, str]) -> None:
+    request = take_go_on(local.state_dir, sites)
+    if request is not None and request.unknown:
+        message = (
+            f"The file go-on was ignored: {quoted(' '.join(request.unknown))} is no site. "
+            f"Create it again, empty or with some of: {shorten(', '.join(sites.values()))}."
+        )
+        local.feed.emit(WarningIssued(message, message), is_urgent=True)
+    elif request is not None and life.round_terms.has_deadline and not life.pace.has_too_few:
+        message = (
+            f"In round {life.round}, the file go-on was ignored. With a deadline, it only ends "
+            "the rounds of a site that is left with too few others."
+        )
+        local.feed.emit(WarningIssued(message, message), is_urgent=True)
+    elif request is not None:
+        if life.pace.full:
+            _warn_if_full_sites_are_needed(local, life)
+        elif request.members is None and life.pace.reasons == {Reason.TRAINING}:
+            _warn_that_none_is_away(local, life)
+        life.pace.go_on(request.members)
+        life.runtime.feed(Tick())
 
 
 def _warn_that_none_is_away(local: LocalPeer, life: Lifecycle) -> None:

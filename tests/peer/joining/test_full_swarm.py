@@ -7,7 +7,7 @@ import trio
 
 from p2pfl_torrent.core.errors import JoinError
 from p2pfl_torrent.core.membership import member_table
-from p2pfl_torrent.core.user_events import WarningIssued
+from p2pfl_torrent.core.user_events import MemberChanged, WaitingForAbsent, WarningIssued
 from tests.peer.swarms import Member, config, swarm, until
 
 LONG = {"federate": {"total_round_num": 10_000}}
@@ -47,3 +47,19 @@ async def test_a_new_key_is_refused_until_all_have_restarted(tmp_path, monkeypat
         await until(lambda: bool(first.reports))
         assert first.reports[0].round > reached
         await visit(first)
+
+
+@pytest.mark.seeds(4)
+async def test_a_key_that_left_just_before_the_restart_is_not_awaited(tmp_path):
+    def has_seen_it_leave(member):
+        return any(each.change == "left" for each in member.events_of(MemberChanged))
+
+    async with swarm(2, state_dirs=tmp_path, before_exchange=slowly, **LONG) as members:
+        await until(lambda: bool(members[0].reports))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(visit, members[0])
+            await until(lambda: all(map(has_seen_it_leave, members)))
+            nursery.cancel_scope.cancel()
+    async with swarm(2, state_dirs=tmp_path, before_exchange=slowly, **LONG) as [first, _]:
+        await until(lambda: bool(first.reports or first.events_of(WaitingForAbsent)))
+        assert not first.events_of(WaitingForAbsent)
