@@ -222,6 +222,7 @@ class ExchangeMachine:
         state.start = event.start
         state.phase = "training"
         state.opened_at = now
+        state.is_caught_up = event.caught_up
         self.merges_missed_round = False
         state.clock = RoundClock(self.round_terms, state.round, now, state.terms.least_updates())
         state.pace.begin_round(state.round, now, is_caught_up=event.caught_up)

@@ -251,7 +251,7 @@ class RoundState:
         owners = set(map(self.registry.owner_of, average.sources))
         if self.registry.owner_of(update) in self.former_keys.successors(owners, self.round):
             return False
-        if self.clock.opened_at <= self.exchange.opened_at:
+        if self.exchange.is_caught_up or self.clock.opened_at <= self.exchange.opened_at:
             return False  # this peer began the round late, so the lead's time may have been over
         is_too_soon = self._watched_since <= average.seen_at < self.early_until
         involved = {self.registry.owner_of(update), *average.signatures} - {None}
