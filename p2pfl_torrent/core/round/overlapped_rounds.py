@@ -59,7 +59,7 @@ class OverlappedRounds:
 
     @property
     def round(self) -> int:
-        """The round that the user trains. Changes only during calls of ``exchange``."""
+        """The round that the user trains. Changes only during a call by the user."""
         return self._rounds.round if self._background is None else self._training
 
     @property
@@ -107,6 +107,20 @@ class OverlappedRounds:
             if solo is None:
                 return await self._rounds.close(metrics)
             return replace(solo, weights=solo.weights or new_weights)
+
+    async def catch_up_model(self) -> ExchangeResult | None:
+        """Wait for the exchange in the background, and return its result; None if there is none.
+
+        The model must not have been trained since the last call of ``run``, and must get the
+        result's weights: the next call publishes the model as it is, as the first one does.
+        A cancelled call may be repeated.
+        """
+        with self._rounds.exclusive_call(num_samples=0):
+            self._trained_from = None if self._background is None else self._background.start
+            result = await self._previous_result()
+            self._background = None
+            self._trained_from = None
+            return result
 
     def on_last_aggregate(self, trained: Arrays) -> Arrays:
         """Add the progress of a call that has left its round open to the last aggregate."""

@@ -150,6 +150,22 @@ class MemberRounds:
             self.stranding.ending = Ending.STRANDED if is_behind else Ending.DESERTED
         return result
 
+    async def catch_up_model(self) -> ExchangeResult | None:
+        """As ``OverlappedRounds.catch_up_model``.
+
+        Returns:
+            None without overlap, and also if this peer is stranded meanwhile. ``is_cancelled``
+            is then true, as after ``run``.
+        """
+        if not isinstance(self._user_rounds, OverlappedRounds) or self.is_cancelled:
+            return None
+        with self._status.exchanging(), self.stranding.watching() as scope:
+            result = await self._user_rounds.catch_up_model()
+        if scope.cancelled_caught:
+            return None
+        self.stranding.ending = None
+        return result
+
     async def give_up(self, metrics: Mapping[str, float], started_at: float) -> ExchangeResult:
         """Return the result of a round in which this peer is stranded.
 

@@ -7,6 +7,8 @@ import torch
 import trio
 
 from p2pfl_torrent.core.user_events import RoundFinished, RoundStarted
+from tests.peer import sites
+from tests.peer.sites import Site, Sites, nudge
 from tests.peer.swarms import Member, all_done, swarm, until
 
 ROUNDS = 4
@@ -100,6 +102,30 @@ async def test_a_slow_trainer_does_not_delay_the_exchange() -> None:
         await all_done(members)
     assert finished == [[]]  # its model did not contain the aggregate yet
     assert_same_reports(members)
+
+
+async def test_a_program_can_wait_for_the_common_model_between_rounds(tmp_path) -> None:
+    async def program(site: Site) -> None:
+        rounds = site.peer._member.member_rounds
+        assert await rounds.catch_up_model() is None
+        for round in range(1, 4):
+            await nudge(site, round)
+            site.trained[round] = sites.weights(site.model)
+            site.reports[round] = await site.peer.exchange(10)
+            if (result := await rounds.catch_up_model()) is not None:
+                assert site.reports[round].underway
+                site.reports[round] = site.peer._apply_result(result, {}, lambda report: None)
+            assert await rounds.catch_up_model() is None
+            assert rounds.round == round + 1
+            site.after[round] = sites.weights(site.model)
+
+    two = Sites(tmp_path, 2, sites.OVERLAP, {"federate": {"total_round_num": 3}})
+    a, b = await two.run(torch.nn.Linear(3, 2), program=program)
+    for round in range(1, 4):
+        assert (a.reports[round].round, a.reports[round].closed_by) == (round, "complete")
+        assert sites.are_equal(a.after[round], b.after[round])
+        for name, expected in sites.mean([a.trained[round], b.trained[round]], [1, 1]).items():
+            assert torch.allclose(a.after[round][name].double(), expected)
 
 
 def has_begun(member: Member, round: int) -> bool:
