@@ -164,13 +164,36 @@ class ExchangeSchedule(ABC):
 
     def _place_ends(self) -> None:
         """Let rounds end at ``_known_stops``, or where they did before a restart."""
-        plan = replace(self._plan, ends=())
+        plan = self._plan
         stored = None if self._stored is None else self._stored.current
-        if stored is not None and (stored.total, stored.rounds) == (plan.total, plan.rounds):
-            self._plan = replace(plan, ends=() if plan.steps_per_round else stored.ends)
-        elif plan.steps_per_round is None:
-            stops = list(self._known_stops())
-            self._plan = plan.with_stops(stops) if stops or plan.total < plan.rounds else plan
+        if stored is not None and replace(stored, samples=plan.samples, epoch=plan.epoch) == plan:
+            self._plan = replace(stored, samples=plan.samples, epoch=plan.epoch)
+        else:
+            self._plan = self._stated_plan()
+
+    def _stated_plan(self) -> StepPlan:
+        """Return the plan that follows from what the program has stated, with no end moved."""
+        plan = replace(self._plan, ends=(), pauses=(), has_spare=False)
+        stops = list(self._known_stops())
+        is_uneven = bool(stops) or plan.total < plan.rounds
+        return plan.with_stops(stops) if is_uneven and plan.steps_per_round is None else plan
+
+    def end_round_at(self, step: int) -> bool:
+        """Let the current round end with this step, unless no round would be left for the rest.
+
+        Args:
+            step: the last one that was counted, or the next. All ranks must pass the same.
+        """
+        if self._plan.round_of(step) == self._round and not self._plan.ends_round(step):
+            stops = set(self._known_stops())
+            if (plan := self._plan.with_end(step, stops)) is None:
+                return False
+            self._plan = plan.with_spare_round(self._round, stops)
+            self._restart.save_plans(self._history)
+        elif self._round == self._plan.rounds and step < self._round_end:
+            return False
+        self._round_end = step
+        return True
 
     @property
     def _is_at_planned_start(self) -> bool:

@@ -2,8 +2,8 @@
 
 from collections.abc import Callable
 
-from p2pfl_torrent.core.program.pauses import Forecast, Stops, guess_epoch
-from p2pfl_torrent.core.program.step_plan import StepPlan
+from p2pfl_torrent.core.program.pauses import Forecast, guess_epoch
+from p2pfl_torrent.core.program.step_plan import StepPlan, Stops
 from p2pfl_torrent.learning.pause_watch import PauseWatch
 from p2pfl_torrent.learning.ranks.rank_group import count_ranks
 from p2pfl_torrent.learning.state import Module

@@ -9,8 +9,8 @@ from p2pfl_torrent.config.open_keys import proposes_rounds
 from p2pfl_torrent.core.errors import ConfigError, P2PFLError
 from p2pfl_torrent.core.lifecycle.ending import Ending
 from p2pfl_torrent.core.program.advice import Advice
-from p2pfl_torrent.core.program.pauses import Forecast, Stops, epoch_ends, steps_of
-from p2pfl_torrent.core.program.step_plan import StepPlan
+from p2pfl_torrent.core.program.pauses import Forecast, epoch_ends, steps_of
+from p2pfl_torrent.core.program.step_plan import StepPlan, Stops
 from p2pfl_torrent.core.value_sums.origins import TrainerPhase
 from p2pfl_torrent.integrations.caller_advice import advice_for_loop
 from p2pfl_torrent.integrations.exchange_schedule import ExchangeSchedule

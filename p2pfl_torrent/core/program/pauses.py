@@ -8,10 +8,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from p2pfl_torrent.core.program.step_plan import StepPlan
-
-Stops = tuple[tuple[int, int], ...]
-"""Pairs of a step, and the period with which it repeats; 0 if it does not."""
+from p2pfl_torrent.core.program.step_plan import StepPlan, Stops
 
 
 class Pause(Enum):

@@ -3,11 +3,15 @@
 import math
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 
 LEAST_STEPS = 2  # of a round; BatchNorm is corrected only from the second on
+LONGEST_ROUND = 3  # usual lengths, which the round after a moved end may have
+
+Stops = tuple[tuple[int, int], ...]
+"""Pairs of a step, and the period with which it repeats; 0 if it does not."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,7 +23,9 @@ class StepPlan:
         steps_per_round: None if the steps are divided evenly. The last round may have fewer.
         samples: the site's training samples.
         epoch: the steps of an epoch, if the length of the training is known to be in epochs.
-        ends: the last step of each round, if ``with_stops`` has moved them.
+        ends: the last step of each round, if they have been moved.
+        pauses: where a loop is expected to validate or save, if ``ends`` follows that.
+        has_spare: whether ``with_spare_round`` has been applied.
     """
 
     total: int
@@ -28,6 +34,8 @@ class StepPlan:
     samples: int
     epoch: int | None = None
     ends: tuple[int, ...] = field(default=(), compare=False)
+    pauses: Stops = field(default=(), compare=False)
+    has_spare: bool = field(default=False, compare=False)
 
     def end_of(self, round: int) -> int:
         """Return the steps of all rounds up to and including this one."""
@@ -74,6 +82,61 @@ class StepPlan:
             latest = -(-(round + 1) * total // rounds) - 1
             ends.append(choices[0] if choices else max(even, min(last + LEAST_STEPS, latest)))
         return replace(self, ends=(*ends, total))
+
+    def with_end(self, step: int, stops: Collection[int]) -> StepPlan | None:
+        """Return the plan in which a round ends at this step; None if no round is left for that.
+
+        The step takes the place of the next end that is no stop. All later ends stay, so a site
+        that has missed such a step, or has made none, still ends the same rounds as the others.
+        """
+        if self.ends_round(step):
+            return self
+        ends = self._all_ends()
+        round = self.round_of(step)
+        free = next((i for i in range(round - 1, self.rounds - 1) if ends[i] not in stops), None)
+        if free is None:
+            return None
+        del ends[free]
+        ends.insert(round - 1, step)
+        plan = replace(self, ends=tuple(ends))
+        if (ends[round] - step) * self.rounds <= LONGEST_ROUND * self.total:
+            return plan
+        kept = {*stops, self.total - self.has_spare, self.total}
+        return plan.shared(round + 1, step, next(end for end in ends[round:] if end in kept))
+
+    def shared(self, first_round: int, step: int, stop: int) -> StepPlan:
+        """Return the plan in which the rounds from this one on share the steps up to a stop.
+
+        Args:
+            step: the one after which the first round begins.
+            stop: a step that ends that round or a later one.
+        """
+        ends = self._all_ends()
+        count = self.round_of(stop) - first_round + 1
+        before = [min(end, step) for end in ends[: first_round - 1]]
+        within = [step + number * (stop - step) // count for number in range(1, count + 1)]
+        return replace(self, ends=(*before, *within, *ends[first_round - 1 + count :]))
+
+    def with_spare_round(self, round: int, stops: Collection[int]) -> StepPlan:
+        """Return the plan whose last round is one step, so that ``with_end`` finds an end to move.
+
+        Args:
+            round: this one and the earlier rounds keep their ends, as do those up to the last stop.
+        """
+        start = max(stops, default=0)
+        first = self.round_of(start)
+        count = self.rounds - 1 - first
+        steps = self.total - start
+        if self.has_spare or self.steps_per_round or not 0 < count < steps:
+            return self
+        ends = self._all_ends()
+        for later in range(max(round, first) + 1, self.rounds):
+            end = min(start + (later - first) * steps // count, self.total - 1)
+            ends[later - 1] = max(end, ends[later - 1])
+        return replace(self, ends=tuple(ends), has_spare=True)
+
+    def _all_ends(self) -> list[int]:
+        return [self.end_of(round) for round in range(1, self.rounds + 1)]
 
     def can_follow(self, period: int) -> bool:
         """Whether there are enough rounds to end one every ``period`` steps."""
