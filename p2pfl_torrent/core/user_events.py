@@ -3,8 +3,8 @@
 The logs, the metrics and all views of a run are made from events, round reports and statistics.
 """
 
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field, replace
 
 from p2pfl_torrent.core.peer_statistics import SiteTable
 from p2pfl_torrent.core.peers import PeerId
@@ -54,6 +54,7 @@ class WaitingForMembers:
         missing: the peers in ``swarm.sites`` or ``security.allow`` that are not here.
         refused: the peers that have tried to join and were refused, as ``JoinRefused`` reported.
         downloading: the peers that download the model from this one, before they count as here.
+        names: for each PeerId in this event, its site name, or else its end.
     """
 
     members: int
@@ -63,6 +64,7 @@ class WaitingForMembers:
     missing: tuple[PeerId, ...] = ()
     refused: tuple[PeerId, ...] = ()
     downloading: tuple[PeerId, ...] = ()
+    names: Mapping[str, str] = field(default_factory=dict, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,6 +82,7 @@ class WaitingForWork:
         are_needed: whether they are that late, but secure sums cannot do without them.
         advises_min_work: whether ``federate.min_work`` fits the swarm's settings, and is not set at
             this peer.
+        names: for each PeerId in this event, its site name, or else its end.
     """
 
     round: int
@@ -89,6 +92,7 @@ class WaitingForWork:
     go_on_file: str = ""
     are_needed: bool = False
     advises_min_work: bool = False
+    names: Mapping[str, str] = field(default_factory=dict, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,6 +109,7 @@ class WaitingForAbsent:
             members would remain.
         end_file: if too few would remain, the path of a file that ends this peer's rounds when it
             is created.
+        names: for each PeerId in this event, its site name, or else its end.
     """
 
     round: int
@@ -112,6 +117,7 @@ class WaitingForAbsent:
     in_seconds: float
     go_on_file: str = ""
     end_file: str = ""
+    names: Mapping[str, str] = field(default_factory=dict, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,12 +129,14 @@ class WaitingForData:
         members: those whose part is missing, as far as this peer knows.
         in_seconds: until this peer stops waiting, unless members work or are lost meanwhile.
         key: the configuration key that limits the wait.
+        names: for each PeerId in this event, its site name, or else its end.
     """
 
     round: int
     members: tuple[PeerId, ...]
     in_seconds: float
     key: str
+    names: Mapping[str, str] = field(default_factory=dict, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,11 +147,13 @@ class WaitingToLeave:
         members: those of them that it knows.
         in_seconds: until it leaves, unless they make progress.
         go_on_file: the path of a file that ends the wait when it is created; empty with a deadline.
+        names: for each PeerId in this event, its site name, or else its end.
     """
 
     members: tuple[PeerId, ...]
     in_seconds: float
     go_on_file: str = ""
+    names: Mapping[str, str] = field(default_factory=dict, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,10 +163,12 @@ class JoinRefused:
     Attributes:
         peer: the other peer.
         reason: why, and who must do what; "here" is this peer.
+        name: the peer's site name, or else the end of its PeerId.
     """
 
     peer: PeerId
     reason: str
+    name: str = field(default="", compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,12 +180,14 @@ class MemberChanged:
         change: "joined", "suspected", "dead", "left" or "returned".
         witnesses: if it is suspected or dead, the members that could not reach it.
         is_revoked: whether it counts as dead because its invitation was revoked or has ended.
+        name: the member's site name, or else the end of its PeerId.
     """
 
     member: PeerId
     change: str
     witnesses: tuple[PeerId, ...] = ()
     is_revoked: bool = False
+    name: str = field(default="", compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,6 +201,7 @@ class EdgeChanged:
         reason: why the connection was refused or the member is unreachable, "" otherwise.
         seconds: from the first dial until it was open; None if it was closed.
         via: the address of the relay that carries an open connection; "" if it is direct.
+        name: the neighbour's site name, or else the end of its PeerId.
     """
 
     neighbour: PeerId
@@ -194,6 +209,7 @@ class EdgeChanged:
     reason: str = ""
     seconds: float | None = None
     via: str = ""
+    name: str = field(default="", compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -344,6 +360,7 @@ class BlockRefused:
         round: the round of the update.
         chunk: the chunk to which it should have belonged.
         block: its number in the chunk, from 0.
+        name: the sender's site name, or else the end of its PeerId.
     """
 
     sender: PeerId
@@ -351,6 +368,7 @@ class BlockRefused:
     round: int
     chunk: int
     block: int
+    name: str = field(default="", compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -362,12 +380,14 @@ class UpdateRefused:
         round: the round that was averaged.
         chunks: the number of excluded chunks.
         reason: why the first one was excluded.
+        name: the owner's site name, or else the end of its PeerId.
     """
 
     owner: PeerId
     round: int
     chunks: int
     reason: str
+    name: str = field(default="", compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -380,6 +400,7 @@ class AverageRejected:
         chunks: the number of chunks.
         reason: what was wrong with them.
         used: whether they went into the model nevertheless, as in a swarm of two.
+        name: the member's site name, or else the end of its PeerId.
     """
 
     member: PeerId
@@ -387,6 +408,7 @@ class AverageRejected:
     chunks: int
     reason: str
     used: bool = False
+    name: str = field(default="", compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -397,11 +419,13 @@ class PeerDropped:
         peer: the peer.
         reason: what it did.
         seconds: how long it is ignored.
+        name: the peer's site name, or else the end of its PeerId.
     """
 
     peer: PeerId
     reason: str
     seconds: float
+    name: str = field(default="", compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -497,11 +521,13 @@ class ScoresShown:
         member: the member, which may be this peer.
         round: the last round before that sum; 0 for a sum before the rounds.
         scores: the finite ones, by name.
+        name: the member's site name, or else the end of its PeerId.
     """
 
     member: PeerId
     round: int
     scores: Mapping[str, float] = field(hash=False)
+    name: str = field(default="", compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -551,12 +577,14 @@ class SlowTraining:
         rounds, seconds: since this peer was started.
         waited: the seconds for which that member has trained after half of the members had
             finished.
+        name: the member's site name, or else the end of its PeerId.
     """
 
     member: PeerId
     rounds: int
     seconds: float
     waited: float
+    name: str = field(default="", compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -575,6 +603,7 @@ class Participation:
         advice: what would help these members; "" if there are none.
         unknown: the number of further rounds, whose entries the record lacks, as after a power cut.
         never_joined: the number of expected sites that ``counted`` lacks, since they never joined.
+        names: for each PeerId in this event, its site name, or else its end.
     """
 
     rounds: int
@@ -585,6 +614,7 @@ class Participation:
     advice: str = ""
     unknown: int = 0
     never_joined: int = 0
+    names: Mapping[str, str] = field(default_factory=dict, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -637,3 +667,34 @@ PeerEvent = (
     | Left
 )
 """All events that a peer reports. ``events.jsonl`` has one per line, with its type as ``event``."""
+
+
+def with_site_names(event: PeerEvent, name_of: Callable[[str], str]) -> PeerEvent:
+    """Return an event about members with their ``name`` or ``names``, and any other unchanged."""
+
+    def names(*groups: Iterable[PeerId]) -> dict[str, str]:
+        return {peer: name_of(peer) for group in groups for peer in group}
+
+    match event:
+        case MemberChanged() | AverageRejected() | ScoresShown() | SlowTraining():
+            return replace(event, name=name_of(event.member))
+        case JoinRefused() | PeerDropped():
+            return replace(event, name=name_of(event.peer))
+        case EdgeChanged():
+            return replace(event, name=name_of(event.neighbour))
+        case BlockRefused():
+            return replace(event, name=name_of(event.sender))
+        case UpdateRefused():
+            return replace(event, name=name_of(event.owner))
+        case WaitingForMembers():
+            return replace(event, names=names(event.missing, event.refused, event.downloading))
+        case WaitingForWork():
+            return replace(event, names=names(event.usual_seconds))
+        case WaitingForAbsent():
+            return replace(event, names=names(event.causes))
+        case WaitingForData() | WaitingToLeave():
+            return replace(event, names=names(event.members))
+        case Participation():
+            affected = (event.from_other_model, event.cut_off, event.silent)
+            return replace(event, names=names(event.counted, *affected))
+    return event

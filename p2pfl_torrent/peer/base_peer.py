@@ -158,6 +158,10 @@ class BasePeer(ABC):
         """
         return self._feed.subscribe(backlog)
 
+    def name_of(self, peer_id: str) -> str:
+        """Return the site name for a PeerId in a report or an event, or else the end of that id."""
+        return self._feed.names.shown(peer_id)
+
     # --- the steps that use the model --------------------------------------------------------
 
     def _load_start(self) -> None:

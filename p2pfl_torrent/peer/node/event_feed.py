@@ -11,7 +11,13 @@ from dataclasses import replace
 
 from p2pfl_torrent.config import PeerConfig, SiteNames
 from p2pfl_torrent.core.program.advice import FOR_ROUNDS, Advice
-from p2pfl_torrent.core.user_events import PeerEvent, RoundStarted, StorageChanged, WarningIssued
+from p2pfl_torrent.core.user_events import (
+    PeerEvent,
+    RoundStarted,
+    StorageChanged,
+    WarningIssued,
+    with_site_names,
+)
 from p2pfl_torrent.peer.outputs.event_logging import log_event
 from p2pfl_torrent.peer.outputs.user_warnings import UserWarnings
 from p2pfl_torrent.wording import joined, name_order
@@ -90,7 +96,8 @@ class EventFeed:
     """Delivers each event to all subscriptions.
 
     Args:
-        names: replace the PeerIds in warnings and in Python's logging.
+        names: are added to events about members, and replace the PeerIds in warnings and in
+            Python's logging.
 
     Attributes:
         warnings: keeps the events `WarningIssued` until the user's thread issues them.
@@ -143,6 +150,7 @@ class EventFeed:
 
     def deliver(self, event: PeerEvent, t: float | None = None) -> None:
         """As ``emit``, but a warning is not issued: the user has already seen it."""
+        event = with_site_names(event, self.names.shown)
         log_event(event, self._with_names, are_rounds_printed=self.are_rounds_printed)
         t = time.time() if t is None else t
         for subscription in self._subscriptions:
