@@ -33,9 +33,10 @@ class OwnerReport:
             live), "dead" (its owner died first), "dropped" (too old to count), "refused" (its
             values could not be averaged), "another base" (only in logs of earlier versions),
             "absent" (its owner did not take part in the round: it was disconnected, stopped without
-            leaving, returned too late, or had no data), "left" (its owner left, and no other member
-            has replaced it) or "repeated" (its owner has a new key, and the update of the key that
-            it takes for its former one has counted instead).
+            leaving, or returned too late), "excused" (its owner had no data, and passed 0 samples),
+            "left" (its owner left, and no other member has replaced it) or "repeated" (its owner
+            has a new key, and the update of the key that it takes for its former one has counted
+            instead).
         critical: share of its critical chunks that had arrived when the round closed, 0-1. These
             are the chunks that its owner ranked highest; ``bittorrent.critical_share`` sets how
             many.
@@ -79,7 +80,7 @@ class Outcome(Enum):
     TOO_LATE = "did not arrive in time"
     LEFT = "had left"
     AWAY = "took no part"
-    EXCUSED = "owed no update"  # it was not drawn, or was no member in that round
+    EXCUSED = "owed no update"  # it had no data, was not drawn, or was no member in that round
     UNKNOWN = "unknown"
 
 
@@ -90,7 +91,7 @@ _BY_STATUS = {
     "complete": Outcome.COUNTED, "partial": Outcome.IN_PART, "dead": Outcome.IN_PART,
     "missing": Outcome.TOO_LATE, "dropped": Outcome.TOO_LATE, "repeated": Outcome.REPEATED,
     "refused": Outcome.UNUSABLE, "another base": Outcome.UNUSABLE, "absent": Outcome.AWAY,
-    "left": Outcome.LEFT,
+    "left": Outcome.LEFT, "excused": Outcome.EXCUSED,
 }  # fmt: skip
 
 
@@ -177,6 +178,9 @@ def from_owners(
     current = [own for own in owners if own.trained_round == round]
     outcomes: dict[str, Outcome] = {own.owner: _outcome(own, untouched) for own in current}
     others = [own for own in current if own.owner != site and own.status != "repeated"]
+    if others and all(own.status == "excused" for own in others) and expected == len(current):
+        return RoundAccount(round, outcomes, expected, group, arrived=1.0)  # nothing was to arrive
+    others = [own for own in others if own.status != "excused"]
     shares = [1.0 if own.status == "complete" else own.completeness for own in others if own.merged]
     owed = len(others) + max(0, expected - len(current))
     arrived = sum(shares) / owed if owed else completeness

@@ -11,13 +11,14 @@ class Absentees:
     """Members that had no part in a round.
 
     Attributes:
-        absent: members that were declared dead, returned too late for this round, had no data for
-            it, or were excluded because they signed two updates.
+        absent: members that were declared dead, returned too late for this round, or were excluded
+            because they signed two updates.
         left: members that have left, if fewer than ``client_num`` remain.
         never_joined: number of members by which the swarm never reached ``client_num``.
         expected: number of members that the round should have had: all that have not left, but at
             least ``client_num``.
         repeated: newcomers whose updates were left out, because they claim a key that has counted.
+        excused: members that had no data for this round; see `DataGaps`.
     """
 
     absent: tuple[PeerId, ...] = ()
@@ -25,6 +26,7 @@ class Absentees:
     never_joined: int = 0
     expected: int = 0
     repeated: tuple[PeerId, ...] = ()
+    excused: tuple[PeerId, ...] = ()
 
 
 class Attendance:
@@ -84,3 +86,61 @@ class Attendance:
             never_joined=max(0, configured - len(remaining | self._left)),
             expected=max(configured, len(remaining)),
         )
+
+
+class DataGaps:
+    """Distinguishes the members that have no data for a round from those that were away.
+
+    Both announce that they are awaited only from a later round on. A member that has kept up with
+    the rounds has no other reason for that than a lack of data. Only reports depend on this, so
+    peers need not agree, and a doubtful case counts as away.
+    """
+
+    def __init__(self) -> None:
+        self._live: Mapping[PeerId, int] = {}
+        self._keeping_up: set[PeerId] = set()
+        self._interrupted: set[PeerId] = set()  # since the last round
+        self._has_closed_round = False
+
+    def update(self, live: Mapping[PeerId, int], round: int) -> None:
+        """Record the live members, each with the round from which it takes part."""
+        self._interrupted.update(self._live.keys() - live.keys())
+        self._live = live
+        self._note_first_members(max(1, round))
+
+    def open_round(self, round: int) -> None:
+        """Record that a round begins."""
+        self._note_first_members(round)
+
+    def _note_first_members(self, round: int) -> None:
+        if not self._has_closed_round:
+            self._keeping_up.update(peer for peer, first in self._live.items() if first <= round)
+
+    def close_round(
+        self,
+        round: int,
+        lacking: Set[PeerId],
+        publishers: Set[PeerId],
+        *,
+        decider: str,
+        awaits_absent: bool,
+    ) -> set[PeerId]:
+        """Return the members that had no data for a round.
+
+        Args:
+            lacking: the members whose updates the round lacks.
+            publishers: the members that have published an update for it.
+            decider: the signer of the round's seal, which may arrive before that announcement.
+            awaits_absent: whether a member that is interrupted can still count in its round.
+        """
+        steady = self._keeping_up if awaits_absent else self._keeping_up - self._interrupted
+        resting = {peer for peer, first in self._live.items() if first > round or peer == decider}
+        excused = (steady & resting & lacking) - publishers
+        self._keeping_up = excused | {
+            peer
+            for peer, first in self._live.items()
+            if first == round + 1 or (peer not in lacking and (first <= round or peer in steady))
+        }
+        self._interrupted = set()
+        self._has_closed_round = True
+        return excused

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from p2pfl_torrent.core.errors import LocalProtocolError, RemoteProtocolError
 from p2pfl_torrent.core.exchange import exchange_events as ev
-from p2pfl_torrent.core.exchange.attendance import Absentees
+from p2pfl_torrent.core.exchange.attendance import Absentees, DataGaps
 from p2pfl_torrent.core.exchange.exchange_events import ExchangeEffect, ExchangeEvent
 from p2pfl_torrent.core.exchange.exchange_state import ExchangePolicy, ExchangeState
 from p2pfl_torrent.core.exchange.inbox import Inbox
@@ -102,6 +102,7 @@ class ExchangeMachine:
         self.picker, self.downloader, self.uploader = state.picker, state.downloader, state.uploader
         self.inbox = Inbox(state, self.route)
         self._roster = ev.RosterUpdated(dict(state.live), frozenset())
+        self._data_gaps = DataGaps()
         self.merges_missed_round = False  # instead of downloading the others' average
         self._handlers: Handlers = {
             **self.inbox.handlers,
@@ -170,6 +171,7 @@ class ExchangeMachine:
     def _members_now(self, event: ev.RosterUpdated, now: float) -> list[TransferEffect]:
         state = self.state
         self._roster, state.joined = event, MappingProxyType(dict(event.live))
+        self._data_gaps.update(state.joined, state.round)
         if state.draw is not None:
             if not self.round_terms.has_deadline:
                 state.draw = state.draw.with_returned(state.terms, event.live)
@@ -228,6 +230,7 @@ class ExchangeMachine:
         state.pace.begin_round(state.round, now, is_caught_up=event.caught_up)
         self.announcer.start_round(now)
         self.picker.start_round(state.round)
+        self._data_gaps.open_round(state.round)
         effects: list[TransferEffect] = []
         for update in event.removed:
             known = self.registry.get(update)
@@ -558,9 +561,22 @@ class ExchangeMachine:
         else:
             return Absentees()
         claimants = former_keys.successors(present, state.round) - listed
-        repeated = claimants.intersection(self.registry.publishers(state.round))
-        absent = tuple(member for member in found.absent if member not in repeated)
-        return dataclasses.replace(found, absent=absent, repeated=tuple(sorted(repeated)))
+        publishers = set(self.registry.publishers(state.round))
+        repeated = claimants.intersection(publishers)
+        signed = None if self._sealing is None else self._sealing.followed
+        excused = self._data_gaps.close_round(
+            state.round,
+            {*found.absent, *missing},
+            publishers,
+            decider="" if signed is None else signed.seal.decider,
+            awaits_absent=state.pace.patience_seconds > 0 and state.terms.secure_sums is None,
+        )
+        return dataclasses.replace(
+            found,
+            absent=tuple(sorted(set(found.absent) - repeated - excused)),
+            repeated=tuple(sorted(repeated)),
+            excused=tuple(sorted(excused)),
+        )
 
     def _close_missed_round(self, event: ev.CloseMissedRound, now: float) -> list[ExchangeEffect]:
         state = self.state

@@ -178,6 +178,7 @@ def owner_reports(
     reports += [
         OwnerReport(member, close.round, 0, 0.0, 0, 0, total, "missing", 0.0)
         for member in close.missing
+        if member not in close.absentees.excused
     ]
     reports += [
         OwnerReport(owner, round, 0, 0.0, 0, 0, total, "dropped", 0.0)
@@ -186,6 +187,7 @@ def owner_reports(
     absentees = close.absentees
     for status, members in (
         ("absent", absentees.absent),
+        ("excused", absentees.excused),
         ("left", absentees.left),
         ("repeated", absentees.repeated),
     ):

@@ -142,7 +142,7 @@ def _problems(
 
 def _lacking_data(report: RoundReport, terms: Terms, live: Mapping[PeerId, int]) -> list[PeerId]:
     """Return the members that have sat the round out, if the others were too few without them."""
-    expected = {each.owner for each in report.owners if each.status != "absent"}
+    expected = {each.owner for each in report.owners if each.status not in ("absent", "excused")}
     resting = [peer for peer in sorted(live) if live[peer] > report.round and peer not in expected]
     return resting if len(live) - len(resting) < terms.least_updates() <= len(live) else []
 

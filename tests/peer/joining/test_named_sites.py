@@ -146,7 +146,7 @@ async def test_a_new_site_replaces_one_and_all_go_on_from_the_last_model():
 
 
 @pytest.mark.thorough
-async def test_a_site_without_data_is_absent_and_not_one_that_never_joined():
+async def test_a_site_without_data_is_excused_and_not_one_that_never_joined():
     init("north", "south", "east")
     members = [site(name) for name in ("north", "south", "east")]
     members[2].num_samples = 0
@@ -154,7 +154,7 @@ async def test_a_site_without_data_is_absent_and_not_one_that_never_joined():
         await all_done(members)
     for member in members:
         [report] = member.reports
-        assert (report.never_joined, report.lacking, report.expected) == (0, (members[2].id,), 3)
+        assert (report.never_joined, report.excused, report.expected) == (0, (members[2].id,), 3)
 
 
 @pytest.mark.slow
