@@ -1,5 +1,6 @@
 """Serves a peer's metrics to Prometheus: its current snapshot and its last round report."""
 
+import math
 import threading
 from collections.abc import Callable, Iterator
 from typing import get_args
@@ -17,6 +18,7 @@ from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.core.lifecycle.phases import PeerPhase
 from p2pfl_torrent.core.peer_statistics import BytesByPurpose, PeerStatistics, SiteTable
 from p2pfl_torrent.core.round_report import RoundReport
+from p2pfl_torrent.core.run_length import is_unlimited
 from p2pfl_torrent.core.user_events import PeerEvent
 from p2pfl_torrent.runlog.history.own_site import OwnSite
 from p2pfl_torrent.system.sockets import keep_from_children
@@ -88,7 +90,8 @@ def _snapshot_metrics(now: PeerStatistics) -> Iterator[Metric]:
         return GaugeMetricFamily(f"{PREFIX}_{name}", what, value)
 
     yield gauge("round", "Current round", now.round)
-    yield gauge("rounds_planned", "Rounds of the run", now.total_rounds)
+    planned = math.inf if is_unlimited(now.total_rounds) else now.total_rounds
+    yield gauge("rounds_planned", "Rounds of the run", planned)
     yield gauge("members", "Live members, this peer included", len(now.members))
     yield gauge("neighbours", "Neighbours with an open edge", len(now.neighbours))
     yield gauge("completeness_ratio", "Share of the announced bytes that arrived", now.completeness)

@@ -11,6 +11,7 @@ from p2pfl_torrent.cli.argument_parser import CommandParser
 from p2pfl_torrent.core.errors import quoted
 from p2pfl_torrent.core.parsing.quantities import RATE, SIZE, TIME, parse_quantity
 from p2pfl_torrent.core.parsing.user_input import parse_float, parse_int, restore_address
+from p2pfl_torrent.core.run_length import UNLIMITED, UNLIMITED_ROUNDS
 from p2pfl_torrent.core.terms.topology_names import BUILT_IN
 from p2pfl_torrent.learning.demo.recipes import RECIPES
 
@@ -168,8 +169,8 @@ def _init(commands: Any) -> None:
     add("--authority", metavar="DIR",
         help="admit only peers invited with the key in DIR; it is created if needed")  # fmt: skip
     _add_consortium_options(command)
-    add("--rounds", type=whole_number(1), metavar="R",
-        help="number of rounds (as many as suit the program's steps)")  # fmt: skip
+    add("--rounds", type=_rounds, metavar="R",
+        help="number of rounds, or unlimited (as many as suit the program's steps)")  # fmt: skip
     add("--drift-correction", action="store_true",
         help="for sites with very different classes, as federate.drift_correction")  # fmt: skip
     add("--uplink", type=_megabits, metavar="MBIT",
@@ -206,7 +207,8 @@ def _next(commands: Any) -> None:
     add("--add", action="append", metavar="SITE",
         help="a new site, or a site's new address, as in `init --site`; repeatable")  # fmt: skip
     add("--drop", action="append", metavar="NAME", help="a site that leaves, repeatable")
-    add("--rounds", type=whole_number(1), metavar="R", help="number of rounds (as in this run)")
+    add("--rounds", type=_rounds, metavar="R",
+        help="number of rounds, or unlimited (as in this run)")  # fmt: skip
     add("--before-round", type=whole_number(1), metavar="N",
         help="start from the model before round N, which was far out of line")  # fmt: skip
     add("--fresh", action="store_true",
@@ -469,6 +471,10 @@ def whole_number(least: int, most: int = 1 << 31) -> Callable[[str], int]:
         return value
 
     return count
+
+
+def _rounds(text: str) -> int:
+    return UNLIMITED_ROUNDS if text.lower() == UNLIMITED else whole_number(1)(text)
 
 
 def _number_of_sites(text: str) -> int:

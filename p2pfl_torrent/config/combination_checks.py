@@ -6,6 +6,7 @@ from operator import attrgetter
 
 from p2pfl_torrent.config.config_schema import iterate_keys
 from p2pfl_torrent.config.metric_settings import check_metrics
+from p2pfl_torrent.config.open_keys import advise_on_key
 from p2pfl_torrent.config.privacy_settings import check_privacy
 from p2pfl_torrent.config.sections import Sections, aggregation_terms
 from p2pfl_torrent.config.site_settings import check_sites, missing_members
@@ -110,7 +111,8 @@ def _check_bounds(config: Sections) -> None:
                 unit = "characters" if isinstance(value, str) else "entries"
                 raise ConfigError(f"{path} has {len(value)} {unit}: it may have {bounds}.")
         elif not bounds.contains(value):
-            raise ConfigError(f"{path} is {quoted(value)}: it must be {bounds}.")
+            advice = advise_on_key(path)
+            raise ConfigError(f"{path} is {quoted(value)}: it must be {bounds}{advice}.")
 
 
 def _check_num_updates(config: Sections, aggregator: Aggregator) -> None:

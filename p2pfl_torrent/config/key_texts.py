@@ -13,6 +13,7 @@ from p2pfl_torrent.config.open_keys import (
     AUTO,
     MODE,
     PACE_KEYS,
+    ROUNDS,
     Settings,
     is_auto,
     is_given,
@@ -21,6 +22,7 @@ from p2pfl_torrent.config.open_keys import (
 )
 from p2pfl_torrent.config.peer_config import PeerConfig
 from p2pfl_torrent.config.plain_names import PLAIN_NAME_OF
+from p2pfl_torrent.core.run_length import rounds_as_written
 
 GENESIS, LOCAL = "genesis", "local"  # the scopes of keys
 
@@ -59,6 +61,7 @@ def written_keys(config: PeerConfig, keys: Collection[str]) -> dict[str, Any]:
     as_written = _as_written(config)
     filled = dict(config._origin.filled).keys() - {MODE}
     values = {path: attrgetter(path)(as_written) for path, _, _ in iterate_keys(PeerConfig)}
+    values[ROUNDS] = rounds_as_written(config.rounds)
     return {
         path: value
         for path, value in values.items()

@@ -1,5 +1,6 @@
 """Converts the values of a configuration to the types of their keys, and words the errors."""
 
+import math
 import os
 import re
 from collections.abc import Mapping
@@ -8,7 +9,13 @@ from datetime import timedelta
 from typing import Any, cast, get_args, get_origin
 
 from p2pfl_torrent.config.config_schema import iterate_keys, key_types
-from p2pfl_torrent.config.open_keys import PACE_KEYS, means_unset, without_unset
+from p2pfl_torrent.config.open_keys import (
+    PACE_KEYS,
+    ROUNDS,
+    advise_on_key,
+    means_unset,
+    without_unset,
+)
 from p2pfl_torrent.config.plain_names import PLAIN_NAMES, plain_entries
 from p2pfl_torrent.config.site_settings import name_arguments
 from p2pfl_torrent.config.unknown_keys import refuse_unknown_keys
@@ -16,6 +23,7 @@ from p2pfl_torrent.core.errors import ConfigError, quoted
 from p2pfl_torrent.core.parsing.number_conversion import as_float, as_int
 from p2pfl_torrent.core.parsing.quantities import TIME, QuantityKind, parse_quantity, parts_of_time
 from p2pfl_torrent.core.parsing.user_input import is_sequence, match_word, parse_float, parse_int
+from p2pfl_torrent.core.run_length import UNLIMITED, UNLIMITED_ROUNDS
 
 _WITH_UNIT = re.compile(r"\s*[0-9.]+\s*[A-Za-zµμ%/]+\s*")
 
@@ -104,6 +112,8 @@ def flatten(kind: type[Any], data: Mapping[str, Any]) -> dict[str, Any]:
 def _converted(path: str, value: object, hint: Any, metadata: Mapping[str, Any]) -> object:
     if path in PACE_KEYS and means_unset(value):
         return None
+    if path == ROUNDS and _means_unlimited(value):
+        return UNLIMITED_ROUNDS
     if hint is int and isinstance(value, str) and _GROUPED_DIGITS.fullmatch(value):
         digits = value.strip().replace(".", "")
         raise ConfigError(
@@ -125,6 +135,12 @@ def _converted(path: str, value: object, hint: Any, metadata: Mapping[str, Any])
         return normal(value)
     entries = [normal(each) if isinstance(each, str) else [each] for each in value]
     return [entry for several in entries for entry in several]
+
+
+def _means_unlimited(value: object) -> bool:
+    if isinstance(value, str):
+        return value.strip().lower() == UNLIMITED
+    return isinstance(value, float) and value == math.inf
 
 
 def _without_unit(path: str, value: object, kind: QuantityKind | None) -> object:
@@ -175,9 +191,9 @@ def readable_error(root: type[Any], message: str, data: Mapping[str, Any]) -> st
     wanted, _, got = what.partition(", got ")
     found = None if path == "security.secret" else _look_up(data, path)
     if got == "nothing":
-        return f"{path} has no value: give it one, or leave the key out."
+        return f"{path} has no value: give it one, or leave the key out{advise_on_key(path)}."
     wanted = wanted.replace("Expected ", "must be ", 1)
-    hint = ""
+    hint = advise_on_key(path)
     if "number" in wanted and isinstance(found, str) and re.fullmatch(r"\s*-?\d+,\d+\s*", found):
         hint = ": write decimals with a point, and thousands without a separator"
     return f"{path} {wanted}, not {got if found is None else quoted(found)}{hint}."

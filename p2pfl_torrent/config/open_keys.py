@@ -14,6 +14,7 @@ from p2pfl_torrent.config.sections import Origin, Sections
 from p2pfl_torrent.core.exchange.waiting import Patience
 from p2pfl_torrent.core.model.aggregators import defaults_of
 from p2pfl_torrent.core.parsing.user_input import is_sequence
+from p2pfl_torrent.core.run_length import UNLIMITED
 from p2pfl_torrent.core.terms.genesis import TIMING_DEFAULTS, Timing
 
 MODE, AUTO = "federate.mode", "auto"
@@ -67,6 +68,11 @@ def means_unset(value: object) -> bool:
     if isinstance(value, str):
         return value.strip().lower() in ("none", "automatic")
     return value is None
+
+
+def advise_on_key(path: str) -> str:
+    """Return what to add to the error for a key's wrong value, before the final point."""
+    return f". For a run without a last round, write {UNLIMITED}" if path == ROUNDS else ""
 
 
 def without_removed(data: Mapping[str, Any]) -> dict[str, Any]:

@@ -53,6 +53,7 @@ from p2pfl_torrent.core.membership.overlay_topology import (
 )
 from p2pfl_torrent.core.membership.registered_topologies import is_registered
 from p2pfl_torrent.core.model.aggregators import make_aggregator
+from p2pfl_torrent.core.run_length import UNLIMITED, is_unlimited
 
 OVERRIDES_VARIABLE = "P2PFL_TORRENT_OVERRIDES"
 """Names a YAML file whose keys replace those of every configuration; ``p2pfl-torrent run`` sets it
@@ -96,7 +97,7 @@ class PeerConfig(Sections):
 
     @property
     def rounds(self) -> int:
-        """The number of rounds: ``federate.total_round_num``."""
+        """The number of rounds: ``federate.total_round_num``; 2**31 for ``unlimited``."""
         return self.federate.total_round_num
 
     @property
@@ -164,7 +165,10 @@ class PeerConfig(Sections):
 
     def to_yaml(self) -> str:
         """Return YAML text, which ``load`` reads."""
-        return yaml.safe_dump(without_unset(self.to_mapping()), sort_keys=False)
+        data = self.to_mapping()
+        if is_unlimited(self.rounds):
+            data["federate"]["total_round_num"] = UNLIMITED
+        return yaml.safe_dump(without_unset(data), sort_keys=False)
 
     def validated(self) -> PeerConfig:
         """Return this configuration if it is valid, else raise ConfigError.

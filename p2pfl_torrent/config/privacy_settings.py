@@ -6,6 +6,7 @@ from p2pfl_torrent.config.sections import Sections
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.membership.credentials import merkle_root
 from p2pfl_torrent.core.privacy.private_change import PrivacyTerms
+from p2pfl_torrent.core.run_length import is_unlimited
 from p2pfl_torrent.core.secure_sums.sum_group import (
     MAX_SUM_CHUNKS,
     MAX_SUM_MEMBERS,
@@ -104,6 +105,12 @@ def privacy_warnings(config: Sections) -> Iterator[str]:
         yield (
             "The privacy account is lost when this peer stops, so after a restart the reported "
             "epsilon would be too low: set storage.state_dir."
+        )
+    has_no_budget = config.privacy.noise_multiplier and not config.privacy.max_epsilon
+    if has_no_budget and is_unlimited(config.federate.total_round_num):
+        yield (
+            "The run has no last round, so epsilon grows without limit, and the noise will protect "
+            "ever less: set privacy.max_epsilon."
         )
     if config.privacy.clip_norm and not config.bittorrent.enable:
         yield (

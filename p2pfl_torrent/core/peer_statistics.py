@@ -173,7 +173,7 @@ class PeerStatistics:
         peer: this peer's id.
         swarm: the swarm's id in hex.
         round: the current round; total_rounds + 1 when all are done.
-        total_rounds: number of rounds in the run.
+        total_rounds: number of rounds in the run; 2**31 if it has no last round.
         phase: "joining", "training", "exchanging", "aggregating", "seeding" or "stopped".
         deadline_in: seconds until the round's current deadline; None if none is set.
         members: live members, this peer included.

@@ -12,6 +12,7 @@ from p2pfl_torrent.core.errors import PeerStoppedError
 from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.round.round_runner import ExchangeResult
 from p2pfl_torrent.core.round_report import RoundReport
+from p2pfl_torrent.core.run_length import rounds_in_view
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.learning.corrections.scaffold import Scaffold
 from p2pfl_torrent.learning.gradient_stats import GradientStats
@@ -206,7 +207,8 @@ class BasePeer(ABC):
         arrays = model.arrays()
         is_shared = samples > 0 and member.is_drawn
         if is_shared and not member.has_published:
-            model.check_program(arrays, round=member.round, rounds=member.total_rounds)
+            rounds = rounds_in_view(member.total_rounds, member.round)
+            model.check_program(arrays, round=member.round, rounds=rounds)
             self._output.check_training(partial(model.is_as_loaded, arrays))
         arrays = self._restart.add_stored_controls(arrays)  # usually there are none
         if is_shared:

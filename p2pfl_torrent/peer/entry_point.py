@@ -5,7 +5,7 @@ import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from types import EllipsisType
-from typing import Any
+from typing import Any, Literal
 
 from p2pfl_torrent.config import ConfigSource, ConfigSources, PeerConfig, combine_sources
 from p2pfl_torrent.config.open_keys import as_proposal
@@ -39,7 +39,7 @@ def join(
     address: Addresses | None = None,
     *,
     peers: int | None = None,
-    rounds: int | None = None,
+    rounds: int | Literal["unlimited"] | None = None,
     topology: str | None = None,
     importance: str | None = None,
     deadline: Deadline = ...,
@@ -61,7 +61,8 @@ def join(
         address: what another peer of the swarm has printed, or a list of such addresses. Without
             one, and without ``network.bootstrap``, this peer starts the swarm.
         peers: how many peers round 1 waits for: ``federate.client_num``, by default 2.
-        rounds: ``federate.total_round_num``, by default 10.
+        rounds: ``federate.total_round_num``, by default 10. With ``"unlimited"``, the run has no
+            last round.
         topology: who is whose neighbour, such as ``"ring"``: ``topology.type``.
         importance: how chunks are ranked, such as ``"snip"``: ``chunk.importance_method``.
         deadline: how long a round's exchange may take, in seconds or as in ``"10 min"``:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.round_report import RoundReport
+from p2pfl_torrent.core.run_length import rounds_in_view
 from p2pfl_torrent.core.user_events import PeerEvent, RoundFinished, WaitingForMembers
 from p2pfl_torrent.peer.member.swarm_member import SwarmMember
 from p2pfl_torrent.peer.outputs.error_output import repeat_at_exit
@@ -135,7 +136,7 @@ class ProgressOutput:
         self._idle_rounds += 1
         if (
             not self._has_reported_idling
-            and self._idle_rounds >= self._runner.config.rounds // IDLE
+            and self._idle_rounds >= rounds_in_view(self._runner.config.rounds) // IDLE
         ):
             self._has_reported_idling = True
             self.print(UNTRAINED.format(self._member.round))

@@ -18,6 +18,7 @@ from p2pfl_torrent.core.errors import LocalProtocolError, RemoteProtocolError
 from p2pfl_torrent.core.model.aggregators import DEFAULT_TERMS, AggregationTerms, make_aggregator
 from p2pfl_torrent.core.model.shared_metrics import MetricTerms
 from p2pfl_torrent.core.privacy.private_change import PrivacyTerms
+from p2pfl_torrent.core.run_length import rounds_as_written
 from p2pfl_torrent.core.secure_sums.sum_group import SecureSumTerms
 from p2pfl_torrent.core.terms.admission_terms import OPEN_ADMISSION, AdmissionTerms
 
@@ -79,7 +80,7 @@ class RoundTerms(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_d
     """The deadlines of a round, and the rule by which it ends.
 
     Attributes:
-        total: number of rounds in the run.
+        total: number of rounds in the run; ``UNLIMITED_ROUNDS`` if it has no last round.
         client_num: members for which round 1 waits.
         min_members: with fewer members than this, a round is solo.
         join_timeout: seconds after which round 1 starts with at least min_members.
@@ -383,7 +384,12 @@ def differences(ours: Terms, theirs: Terms) -> dict[str, str]:
         elif a != b:
             found[path] = f"{_abbreviate(a)} here and {_abbreviate(b)} there"
 
-    compare("", _to_mapping(ours), _to_mapping(theirs))
+    def written(terms: Terms) -> Any:
+        mapping = _to_mapping(terms)
+        mapping["rounds"]["total"] = rounds_as_written(terms.rounds.total)
+        return mapping
+
+    compare("", written(ours), written(theirs))
     return found
 
 

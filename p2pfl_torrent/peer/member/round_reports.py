@@ -10,6 +10,7 @@ from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.round.plan import Plan
 from p2pfl_torrent.core.round_report import RoundReport, with_context
+from p2pfl_torrent.core.run_length import rounds_in_view
 from p2pfl_torrent.core.user_events import (
     RoundFinished,
     WarningIssued,
@@ -73,7 +74,8 @@ class RoundReports:
         """Say what would shorten the rounds, given an exchange that has just ended."""
         for event in self._slow_trainings.review(report, self._life.total):
             self._feed.emit(event)
-        if advice := self._kernel_advice.review(started_at, trio.current_time(), self._life.total):
+        rounds = rounds_in_view(self._life.total, report.round)
+        if advice := self._kernel_advice.review(started_at, trio.current_time(), rounds):
             self._feed.emit(WarningIssued("kernels", advice))
 
     def review(self, report: RoundReport) -> RoundReport:

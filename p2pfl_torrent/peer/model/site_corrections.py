@@ -14,6 +14,7 @@ from p2pfl_torrent.config.stages import (
 )
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec
+from p2pfl_torrent.core.run_length import rounds_in_view
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.learning.corrections.corrected_steps import CorrectedSteps
 from p2pfl_torrent.learning.corrections.round_corrections import FEW_STEPS, Corrections
@@ -158,7 +159,7 @@ class SiteCorrections:
         if cause == FEW_STEPS and corrections.is_resumed:
             return  # the round's steps may have been taken before a restart
         self._short_rounds = self._short_rounds + 1 if cause == FEW_STEPS else 0
-        if 0 < self._short_rounds < self._config.rounds // SHORT_PART:
+        if 0 < self._short_rounds < rounds_in_view(self._config.rounds) // SHORT_PART:
             return
         if cause:
             is_masked = self._config.federate.secure_sums

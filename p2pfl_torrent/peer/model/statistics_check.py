@@ -11,6 +11,7 @@ from p2pfl_torrent.config.open_keys import NORM_KEY
 from p2pfl_torrent.config.stages import conflicting_setting
 from p2pfl_torrent.core.model.restated_norms import STATISTICS, NormValues, statistics_gap
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, is_changed
+from p2pfl_torrent.core.run_length import rounds_in_view
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.learning.norm_layers import exchanged_norms
 from p2pfl_torrent.learning.state import Module
@@ -47,7 +48,7 @@ class StatisticsCheck:
             if (f"{prefix}weight" in spec.frozen) == (f"{prefix}bias" in spec.frozen)
         ]
         self._trainable = {each for each in self._restatable if f"{each}bias" not in spec.frozen}
-        self._patience = max(LASTING, config.rounds // TURNS)
+        self._patience = max(LASTING, rounds_in_view(config.rounds) // TURNS)
         self._trained: deque[set[str]] = deque(maxlen=self._patience)  # layers, by round
         self._steps: deque[int] = deque(maxlen=self._patience)
         self._own: dict[str, Array] = {}

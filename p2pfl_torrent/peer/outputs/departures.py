@@ -12,6 +12,7 @@ from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.membership.statements import Farewell, read_farewell
 from p2pfl_torrent.core.peers import PeerId, is_hidden, lacks_relay
 from p2pfl_torrent.core.program.advice import FOR_ROUNDS, Advice
+from p2pfl_torrent.core.run_length import round_of
 from p2pfl_torrent.core.user_events import MemberChanged, WarningIssued
 from p2pfl_torrent.wording import duration
 
@@ -57,7 +58,7 @@ def describe_open_round(ending: Ending, round: int, total: int) -> str:
     """Say that this site ends its rounds, because too few members are left in this one."""
     model = f"the model of round {round - 1}, which may lack their updates"
     effect = (
-        f"this site ends its rounds. It leaves round {round} of {total} open, and holds "
+        f"this site ends its rounds. It leaves round {round_of(round, total)} open, and holds "
         f"{model if round > 1 else 'the start weights'}."
     )
     advice = "To go on, start all sites again."

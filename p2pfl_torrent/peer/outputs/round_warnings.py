@@ -9,6 +9,7 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round_account import Outcome
 from p2pfl_torrent.core.round_report import TAKEN, RoundReport, account_of
 from p2pfl_torrent.core.routes import MODES
+from p2pfl_torrent.core.run_length import is_unlimited
 from p2pfl_torrent.core.secure_sums.fixed_point import Rounding
 from p2pfl_torrent.core.terms.genesis import RoundTerms, Terms
 from p2pfl_torrent.core.user_events import WarningIssued
@@ -95,6 +96,8 @@ def _problems(
     num_chunks: int,
     keeps_training: bool,
 ) -> Iterator[tuple[str, str]]:
+    if report.is_idle and is_unlimited(report.total_rounds):
+        return  # a service cannot choose when its data arrive
     if report.solo:
         advice = (
             "Start the others, or raise federate.wait_timeout to wait longer for them. To end with "

@@ -18,6 +18,7 @@ from p2pfl_torrent.core.peer_statistics import SiteRow, SiteTable
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.record.record import Record
 from p2pfl_torrent.core.round_report import RoundReport
+from p2pfl_torrent.core.run_length import is_unlimited
 from p2pfl_torrent.core.user_events import PeerEvent, SitesChanged
 from p2pfl_torrent.peer.outputs.participation import RoundCounts
 from p2pfl_torrent.wording import mean
@@ -107,6 +108,8 @@ class SiteTracker:
 
     def seconds_for(self, rounds_left: int, elapsed: float = 0.0) -> float | None:
         """Return ``work_left`` for the recent rounds. Any thread may call this."""
+        if is_unlimited(self._life.total):
+            return None
         return work_left(tuple(self._durations), rounds_left, elapsed, self._exact_seconds)
 
     def report(self) -> None:

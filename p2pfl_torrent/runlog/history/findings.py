@@ -10,6 +10,7 @@ from p2pfl_torrent import wording
 from p2pfl_torrent.core.membership.site_table import FAULT_STATES
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round_account import Outcome, RoundAccount
+from p2pfl_torrent.core.run_length import is_unlimited
 from p2pfl_torrent.runlog.history import conditions
 from p2pfl_torrent.runlog.history.fleet import describe_congestion
 from p2pfl_torrent.runlog.history.round_costs import phase_seconds
@@ -198,7 +199,7 @@ class Findings:
                 else f"{peers}, and no round was finished."
             )
         which = counted(len(accounts), "round")
-        if len(accounts) < run.total_rounds:
+        if len(accounts) < run.total_rounds and not is_unlimited(run.total_rounds):
             which = f"{len(accounts)} of {run.total_rounds} rounds"
         parts = [f"{which} by {peers}"]
         lacking = self._attendance()

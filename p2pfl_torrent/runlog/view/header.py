@@ -6,6 +6,7 @@ from collections import Counter, defaultdict
 from p2pfl_torrent import wording
 from p2pfl_torrent.core.membership.site_table import FAULT_STATES
 from p2pfl_torrent.core.peer_statistics import SiteTable
+from p2pfl_torrent.core.run_length import is_unlimited, round_of
 from p2pfl_torrent.runlog.history.live_run import LiveRun
 from p2pfl_torrent.runlog.history.peer_history import PeerHistory
 from p2pfl_torrent.runlog.history.tables import describe_wait, describe_work_left
@@ -103,11 +104,14 @@ def _time_of_day(when: float, now: float) -> str:
 
 
 def _round(run: LiveRun) -> str:
-    if run.current_round == 0 or run.total_rounds == 0:
-        return wording.counted(run.total_rounds, "round") if run.total_rounds else ""
+    if run.total_rounds == 0:
+        return ""
+    if run.current_round == 0:
+        has_no_end = is_unlimited(run.total_rounds)
+        return "unlimited rounds" if has_no_end else wording.counted(run.total_rounds, "round")
     current = min(run.current_round, run.total_rounds)
     behind = sum(peer.shown_round < current for peer in run.running_peers)
-    return f"round {current} of {run.total_rounds}{f' ({behind} behind)' if behind else ''}"
+    return f"round {round_of(current, run.total_rounds)}{f' ({behind} behind)' if behind else ''}"
 
 
 def _last_round(run: LiveRun) -> str:
