@@ -7,8 +7,15 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 
+from p2pfl_torrent.core.errors import ConfigError
+from p2pfl_torrent.core.run_length import is_unlimited
+
 LEAST_STEPS = 2  # of a round; BatchNorm is corrected only from the second on
 LONGEST_ROUND = 3  # usual lengths, which the round after a moved end may have
+NEEDS_LAST_ROUND = (
+    "The run has no last round, but attach and the callbacks divide a training of known length "
+    "into rounds: set a number of rounds at every site, or loop over peer.rounds() of join or Peer."
+)
 
 Stops = tuple[tuple[int, int], ...]
 """Pairs of a step, and the period with which it repeats; 0 if it does not."""
@@ -36,6 +43,10 @@ class StepPlan:
     ends: tuple[int, ...] = field(default=(), compare=False)
     pauses: Stops = field(default=(), compare=False)
     has_spare: bool = field(default=False, compare=False)
+
+    def __post_init__(self) -> None:
+        if is_unlimited(self.rounds):
+            raise ConfigError(NEEDS_LAST_ROUND)
 
     def end_of(self, round: int) -> int:
         """Return the steps of all rounds up to and including this one."""

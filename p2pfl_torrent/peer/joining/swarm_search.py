@@ -30,7 +30,9 @@ from p2pfl_torrent.core.membership.member_messages import (
 )
 from p2pfl_torrent.core.model.tensors import ModelSpec
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.program.step_plan import NEEDS_LAST_ROUND
 from p2pfl_torrent.core.round.plan import frozen_bits
+from p2pfl_torrent.core.run_length import is_unlimited
 from p2pfl_torrent.core.terms.genesis import (
     Genesis,
     PreviousRun,
@@ -330,6 +332,8 @@ class SwarmSearch:
 
     def _adopt_rounds(self, total: int) -> None:
         if proposes_rounds(self._config):
+            if is_unlimited(total):  # before joining, or the members would wait for this site
+                raise JoinError(NEEDS_LAST_ROUND)
             self._config = with_rounds(self._config, total)
             self.setup = dataclasses.replace(
                 self.setup,
