@@ -27,6 +27,7 @@ GROUPS = {
         "PeerConfig",
         "SumResult",
     ),
+    "In a service": ("CommonWeights", "read_common_weights"),
     "In a trainer of another library": ("HuggingFaceCallback", "LightningCallback"),
     "Your own methods": (
         "GradientStats",

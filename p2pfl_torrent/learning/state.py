@@ -344,6 +344,11 @@ def tensor_to_array(tensor: torch.Tensor) -> Array | None:
     return None if _unsupported(tensor) else _to_array(_on_cpu(tensor))
 
 
+def array_to_tensor(array: Array) -> torch.Tensor:
+    """Return a tensor with a copy of the values of one of the swarm's arrays."""
+    return _to_tensor(array.copy())
+
+
 def array_checksum(array: Array) -> str:
     """Return the ``checksum`` of the tensor with an array's values."""
     return checksum(_to_tensor(array))

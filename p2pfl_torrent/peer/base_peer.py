@@ -18,13 +18,20 @@ from p2pfl_torrent.learning.corrections.scaffold import Scaffold
 from p2pfl_torrent.learning.gradient_stats import GradientStats
 from p2pfl_torrent.learning.optimizers import Optimizers
 from p2pfl_torrent.learning.state import Module
+from p2pfl_torrent.learning.state_dicts import outline_of
 from p2pfl_torrent.peer.call_origins import CallOrigins
+from p2pfl_torrent.peer.export.common_weights import (
+    CommonWeights,
+    read_common_weights,
+    weights_of_result,
+)
 from p2pfl_torrent.peer.member.inputs import (
     explains_settings,
     read_config,
 )
 from p2pfl_torrent.peer.member.swarm_member import SwarmMember
 from p2pfl_torrent.peer.model.local_model import Evaluate, LocalModel
+from p2pfl_torrent.peer.model.model_setup import exchanged_module
 from p2pfl_torrent.peer.model.network_thread import free_ended_peers
 from p2pfl_torrent.peer.model.program_sensor import ProgramSensor
 from p2pfl_torrent.peer.model.weak_calls import weakly
@@ -81,6 +88,7 @@ class BasePeer(ABC):
             same=same,
             emit=feed.emit,
         )
+        self._outline = outline_of(exchanged_module(config, model))
         self._gradients = gradients  # the runner has only a weak reference: see `_release`
         self._runner = PeerRunner(
             config,
@@ -158,6 +166,25 @@ class BasePeer(ABC):
         Its method ``drain`` never blocks.
         """
         return self._feed.subscribe(backlog)
+
+    def common_weights(self) -> CommonWeights | None:
+        """Return the weights with which the last round has ended; None if there are none yet.
+
+        Any thread may call this at any time, also while the model trains. It neither waits for the
+        peer nor touches the model. Until the peer has begun a round, the weights come from
+        ``storage.state_dir``, as with `read_common_weights`. After that, a call costs next to
+        nothing, since only ``state_dict`` reads the values.
+
+        Raises:
+            P2PFLError: the state directory is damaged.
+        """
+        if self._runner.has_member:
+            member = self._member
+            checkpoints = member.stored.checkpoints
+            if (result := checkpoints.last_result) is not None:
+                return weights_of_result(result, member.genesis, self._outline)
+        state_dir = self.config.storage.state_dir
+        return read_common_weights(state_dir) if state_dir else None
 
     def name_of(self, peer_id: str) -> str:
         """Return the site name for a PeerId in a report or an event, or else the end of that id."""

@@ -158,6 +158,20 @@ class MappedWeights:
             raise StoreError(f"{self.path} holds other weights than were saved: {REMEDY}")
 
 
+@dataclass(frozen=True, slots=True)
+class RoundResult:
+    """The weights with which a round has ended, for readers in other threads.
+
+    Attributes:
+        is_solo: whether the round had too few members, so that these are a site's own weights.
+    """
+
+    round: int
+    model_hash: bytes
+    weights: MappedWeights
+    is_solo: bool
+
+
 class Checkpoints:
     """The checkpoints in one state directory.
 
@@ -168,6 +182,8 @@ class Checkpoints:
     Attributes:
         directory: contains their files.
         best_round: a round whose checkpoint is never deleted.
+        last_result: set by ``share_result``. It is replaced and never changed, so that any thread
+            may read it.
 
     Raises:
         StoreError: the directory cannot be written.
@@ -182,6 +198,7 @@ class Checkpoints:
         is_durable: bool = True,
     ) -> None:
         self.best_round: int | None = None
+        self.last_result: RoundResult | None = None
         self._saves_space = saves_space
         self._is_durable = is_durable
         self.directory = state_dir / "checkpoints"
@@ -262,6 +279,12 @@ class Checkpoints:
         """
         return _map(self.path(round), self._layout, self._hashes.get(round))
 
+    def share_result(self, round: int, model_hash: bytes, *, is_solo: bool) -> None:
+        """Make a finished round's checkpoint the ``last_result``, unless it cannot be read."""
+        with suppress(StoreError):  # the next round finds and reports a damaged checkpoint
+            weights = _map(self.path(round), self._layout, model_hash)
+            self.last_result = RoundResult(round, model_hash, weights, is_solo)
+
     def prune(self, keep: int) -> None:
         """Delete all checkpoints but the ``keep`` newest, and that of the best round."""
         rounds = self.rounds()
@@ -296,6 +319,11 @@ def read_checkpoint(path: Path, spec: ModelSpec, expected: bytes | None) -> dict
     weights = _map(path, checkpoint_layout(spec), expected or saved_hash(path))
     weights.check()
     return weights.arrays
+
+
+def map_checkpoint(path: Path, spec: ModelSpec) -> MappedWeights:
+    """As ``read_checkpoint``, but without reading the values."""
+    return _map(path, checkpoint_layout(spec), None)
 
 
 def hash_path(path: Path) -> Path:

@@ -10,6 +10,7 @@ the disk: other members have the same entries, and this peer signs its current m
 
 import base64
 import hashlib
+import os
 import struct
 import tempfile
 import zlib
@@ -32,6 +33,7 @@ from p2pfl_torrent.system.files import make_directory, open_file, read_at, write
 
 MAX_LINE = 16 << 20  # bytes; far more than an entry of the largest swarm
 CHECKSUM_BYTES = 8
+READ_AT_A_TIME = 64 << 10  # bytes
 
 _decoder = msgspec.msgpack.Decoder(prepared(SignedEntry))
 
@@ -49,10 +51,28 @@ class RecordLog:
         """Yield all entries that can be read."""
         with suppress(OSError), BufferedReader(open_file(self._path)) as file:
             while line := file.readline(MAX_LINE):
-                with suppress(ValueError, *MALFORMED):
-                    data = base64.b64decode(line)
-                    if data[:CHECKSUM_BYTES] == self._checksum(data[CHECKSUM_BYTES:]):
-                        yield _decoder.decode(data[CHECKSUM_BYTES:])
+                if (signed := self._decode(line)) is not None:
+                    yield signed
+
+    def read_backwards(self) -> Iterator[SignedEntry]:
+        """As ``read``, from the end. The last entries cost the same at any length of the run."""
+        with suppress(OSError), open_file(self._path) as file:
+            end = file.seek(0, os.SEEK_END)
+            rest = b""  # of a line that begins before ``end``
+            while end:
+                start = max(0, end - READ_AT_A_TIME)
+                lines = (read_at(file.fileno(), end - start, start) + rest).split(b"\n")
+                rest = lines.pop(0)[:MAX_LINE] if start else b""
+                end = start
+                yield from filter(None, map(self._decode, reversed(lines)))
+
+    def _decode(self, line: bytes) -> SignedEntry | None:
+        with suppress(ValueError, *MALFORMED):
+            data = base64.b64decode(line)
+            if data[:CHECKSUM_BYTES] == self._checksum(data[CHECKSUM_BYTES:]):
+                signed: SignedEntry = _decoder.decode(data[CHECKSUM_BYTES:])
+                return signed
+        return None
 
     def load(self) -> Record:
         """Return the record of all entries that can be read."""

@@ -14,7 +14,7 @@ from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.core.model.tensors import FILE_DTYPES, Array, Arrays, ModelSpec, model_hash
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.record.earlier_runs import follow_chain
-from p2pfl_torrent.core.record.entries import weights_spec
+from p2pfl_torrent.core.record.entries import Entry, weights_spec
 from p2pfl_torrent.core.record.record_file import (
     CHAIN_MAGIC,
     MAGIC,
@@ -90,15 +90,19 @@ def sealed_record(
 
 def signed_hash(state_dir: Path, genesis: Genesis, round: int) -> bytes | None:
     """Return the hash of the state that this site has last signed for a round; None if unknown."""
+    entries = own_entries(state_dir, genesis)
+    return next((entry.model_hash for entry in entries if entry.round == round), None)
+
+
+def own_entries(state_dir: Path, genesis: Genesis) -> Iterator[Entry]:
+    """Yield the entries that this site has signed, the latest first."""
     try:
         local = _identity(state_dir).peer_id
     except NoRecordError:
-        return None
-    found = None
-    for signed in RecordLog(state_dir, genesis.swarm_id).read():
-        if signed.entry.round == round and any(each.signer == local for each in signed.signatures):
-            found = signed.entry.model_hash
-    return found
+        return
+    for signed in RecordLog(state_dir, genesis.swarm_id).read_backwards():
+        if any(each.signer == local for each in signed.signatures):
+            yield signed.entry
 
 
 def site_names(state_dir: Path, genesis: Genesis) -> dict[PeerId, str]:

@@ -14,7 +14,7 @@ from p2pfl_torrent.core.lifecycle.runtime import OwnState, TakenState
 from p2pfl_torrent.core.membership.activity import Activity
 from p2pfl_torrent.core.model.tensors import Array
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.round_report import TAKEN
+from p2pfl_torrent.core.round_report import SOLO, TAKEN
 from p2pfl_torrent.core.terms.genesis import Genesis
 from p2pfl_torrent.core.user_events import PeerEvent, RoundStarted
 from p2pfl_torrent.peer.joining.swarm_setup import StartWeights
@@ -199,6 +199,7 @@ class PeerRuntime:
         await self._disk_writer.record(
             partial(self._store.finish_round, before, TAKEN, taken.base_hash, b"{}", ())
         )
+        self._checkpoints.share_result(before, taken.base_hash, is_solo=False)
         self._state_fetcher.delete_downloads()
 
     async def record_merged(self) -> None:
@@ -213,6 +214,8 @@ class PeerRuntime:
     def begin_round(self, opened: ev.RoundOpened, base_hash: bytes) -> None:
         self._start_weights = None  # the checkpoint holds the weights from here on
         round = opened.round
+        is_solo = self._store.closed_by(round - 1) == SOLO
+        self._checkpoints.share_result(round - 1, base_hash, is_solo=is_solo)
         self._exchange.start_round(replace(opened, removed=tuple(self._store.prune(round))))
         if round <= self._total:
             members = len(self._exchange.machine.live)
