@@ -143,7 +143,13 @@ class Rank:
             assert peer.sum({"n": torch.tensor(COUNTS[self.site])})["n"] == sum(COUNTS)
         if kind is Peer:
             return weights(model)
-        return get_model_state_dict(model, options=StateDictOptions(full_state_dict=True))
+        state = get_model_state_dict(model, options=StateDictOptions(full_state_dict=True))
+        common = peer.common_weights()
+        assert (common is None) == bool(self.rank)
+        if common is not None:
+            assert common.state_dict().keys() | common.unshared == state.keys()
+            assert all(each.equal(state[name]) for name, each in common.state_dict().items())
+        return state
 
     def disturb(self, case, round, model, peer):
         if case == "nan":

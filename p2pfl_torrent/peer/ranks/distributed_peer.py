@@ -7,7 +7,7 @@ from functools import partial
 from types import TracebackType
 from typing import Any
 
-from p2pfl_torrent.config import ConfigSources, PeerConfig
+from p2pfl_torrent.config import ConfigSources, PeerConfig, SiteNames
 from p2pfl_torrent.config.open_keys import with_rounds
 from p2pfl_torrent.core.errors import ConfigError, PeerStoppedError, SumError
 from p2pfl_torrent.core.exchange.short_rounds import Steps
@@ -19,6 +19,7 @@ from p2pfl_torrent.learning.ranks.rank_group import RankGroup, count_ranks
 from p2pfl_torrent.learning.ranks.sharding import SpreadModel
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer.call_origins import CallOrigins
+from p2pfl_torrent.peer.export.common_weights import CommonWeights
 from p2pfl_torrent.peer.member.inputs import read_config
 from p2pfl_torrent.peer.model.local_model import Evaluate
 from p2pfl_torrent.peer.model.weak_calls import weakly
@@ -39,9 +40,10 @@ class DistributedPeer:
     """`Peer` for a site that trains with several ranks, with DDP or FSDP2.
 
     Every rank of the job creates it and makes the same calls; only ``progress``, ``statistics``,
-    ``events`` and ``stop`` may be called by some ranks alone. Rank 0 has the network, the state
-    directory and the warnings, and its arguments count. Every rank gets the swarm's weights, the
-    reports and the errors. If a rank fails, the others raise `PeerStoppedError`.
+    ``events``, ``common_weights``, ``name_of`` and ``stop`` may be called by some ranks alone. Rank
+    0 has the network, the state directory and the warnings, and its arguments count. Every rank
+    gets the swarm's weights, the reports and the errors. If a rank fails, the others raise
+    `PeerStoppedError`.
 
     Sites may have different numbers of ranks, or use `Peer`. Without a process group, this is the
     same as `Peer`.
@@ -299,6 +301,16 @@ class DistributedPeer:
         empty = Subscription(backlog)
         empty.end()
         return empty
+
+    def common_weights(self) -> CommonWeights | None:
+        """As ``Peer.common_weights`` at rank 0, with whole tensors. Other ranks get None."""
+        return self._peer.common_weights() if self._is_first else None
+
+    def name_of(self, peer_id: str) -> str:
+        """As ``Peer.name_of`` at rank 0. Other ranks know only the names in ``swarm.sites``."""
+        if self._is_first:
+            return self._peer.name_of(peer_id)
+        return SiteNames(self._config).shown(peer_id)
 
 
 class DueChecks:
