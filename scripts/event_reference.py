@@ -266,7 +266,8 @@ def markdown() -> str:
     """Return the page."""
     parts = [INTRODUCTION]
     for event in EXAMPLES:
-        parts += section(type(event), encode_event(T, event).decode())
+        named = user_events.with_site_names(event, {A: "north", B: "south"}.__getitem__)
+        parts += section(type(event), encode_event(T, named).decode())
     parts += [*report_section(), *properties(RoundReport)]
     parts += [*section(OwnerReport), *section(PrivacyLoss)]
     parts += [SAMPLES, *field_list(Sample), "## Snapshots\n", *section(PeerStatistics)]

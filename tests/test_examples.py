@@ -16,7 +16,8 @@ from tests.stage import Terminals, two_terminals
 
 EXAMPLES = Path(__file__).resolve().parent.parent / "examples"
 WITH_THE_NOTEBOOK = "pytorch_loop"  # run by the notebook, as its other peer
-PROGRAMS = sorted({path.stem for path in EXAMPLES.glob("*.py")} - {WITH_THE_NOTEBOOK})
+SERVICE = "asyncio_service"  # never ends by itself
+PROGRAMS = sorted({path.stem for path in EXAMPLES.glob("*.py")} - {WITH_THE_NOTEBOOK, SERVICE})
 
 
 @pytest.mark.slow
@@ -33,6 +34,39 @@ def test_two_peers_end_with_the_same_model(name: str, tmp_path: Path) -> None:
         assert shown[0].splitlines()[-1] == shown[1].splitlines()[-1]
         assert main(["export", str(tmp_path / "study-1"), str(tmp_path / "model")]) == 0
         assert main(["verify", str(tmp_path / "model")]) == 0
+
+
+@pytest.mark.slow
+@pytest.mark.first_level
+@pytest.mark.timeout(450)
+def test_the_service_answers_with_the_common_model_also_while_its_partner_is_down(tmp_path):
+    def served(text):
+        return dict(re.findall(r"^serves round (\d+): model (\w{16})$", text, re.MULTILINE))
+
+    def stop_all(terminals):
+        for process in terminals.processes.values():
+            process.terminate()
+        return terminals.finish()
+
+    with Terminals(EXAMPLES / f"{SERVICE}.py", tmp_path) as terminals:
+        terminals.start("1")
+        [address] = re.findall(
+            r"^/ip4/\S+", terminals.wait_for("1", "sites are here"), re.MULTILINE
+        )
+        terminals.start("2", address)
+        terminals.wait_for("1", "site-2: joined")
+        terminals.wait_for("1", "(site-2 had no data)")
+        terminals.wait_for("2", "round 4  ")
+        first, second = map(served, stop_all(terminals))
+        assert len(rounds := first.keys() & second.keys()) > 1
+        assert all(first[round] == second[round] for round in rounds)
+
+        terminals.start("2", address)
+        terminals.wait_for("2", "1 of 2 sites are here")
+        terminals.wait_for("2", "answered")
+        [round] = served(shown := stop_all(terminals)[1])
+    assert int(round) >= 4
+    assert int(re.search(r"answered (\d+) of 100", shown)[1]) > 70
 
 
 @pytest.mark.slow
