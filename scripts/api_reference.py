@@ -111,7 +111,7 @@ MEMBERS = {
     ),
     "Peer": (
         *("rounds", "exchange", "sum", "progress", "stop", "restore_weights"),
-        *("statistics", "snapshot", "events"),
+        *("common_weights", "statistics", "snapshot", "events", "name_of"),
         *("is_drawn", "is_due", "config", "model", "peer_id", "addrs"),
     ),
     "AsyncPeer": ("exchange", "sum", "events"),
@@ -132,16 +132,20 @@ MEMBERS = {
     "HuggingFaceCallback": ("peer", "close"),
     "LightningCallback": ("peer", "close"),
     "GradientStats": ("on_before_step",),
+    "CommonWeights": ("state_dict",),
 }
 """The methods and attributes to list; the library itself calls the others."""
 
 AS_IN_PEER = {
     "DistributedPeer": (
         *("rounds", "exchange", "sum", "progress", "stop", "restore_weights", "statistics"),
-        "events",
+        *("common_weights", "events", "name_of"),
         *("is_drawn", "is_due", "config", "model"),
     ),
-    "AsyncPeer": ("rounds", "progress", "statistics", "is_drawn", "is_due", "peer_id", "addrs"),
+    "AsyncPeer": (
+        *("rounds", "progress", "common_weights", "statistics", "name_of"),
+        *("is_drawn", "is_due", "peer_id", "addrs"),
+    ),
 }
 """Further members, which the section on ``Peer`` describes."""
 
