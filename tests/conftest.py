@@ -98,6 +98,8 @@ def _own_temporary_directory() -> Generator[str]:
 @pytest.fixture(autouse=True)
 def _no_state_of_other_tests(_own_temporary_directory: str) -> Generator[None]:
     """All tests are one command, so a peer would return to the state that another test has left."""
+    if experiments := sys.modules.get("p2pfl_torrent.peer.node.experiments"):
+        experiments.idle_sites.reset()
     directory = tempfile.mkdtemp(prefix="", dir=_own_temporary_directory)
     os.chmod(directory, 0o1777)
     with pytest.MonkeyPatch.context() as patch:

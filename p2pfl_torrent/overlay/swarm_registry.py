@@ -211,7 +211,8 @@ class SwarmRegistry:
             swarm.member_table.merge(join.record)
         if (refusal := check_room(swarm.member_table, sender)) is not None:
             return refusal
-        self._note_contact(swarm, sender)
+        if join.record:  # else the sender may be a former member that waits for the next swarm
+            self._note_contact(swarm, sender)
         return Welcome(swarm.genesis.encode(), swarm.member_table.delta_for(b""))
 
     def _choose_swarm(self, join: Join, swarm: _Swarm, sender: PeerId) -> _Swarm:

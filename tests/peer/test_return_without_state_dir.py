@@ -331,9 +331,11 @@ def test_a_crashed_site_names_the_time_for_which_the_others_wait(start):
     assert re.search(r"round 3: waits up to (2 min|11\d s)", second.error_line("round 3: waits"))
 
 
-def test_the_next_trial_of_a_process_begins_anew(start):
+def test_the_next_trial_of_a_process_begins_anew_at_the_same_address(start):
     address, (first, _) = run_until_round_3(start, TRIALS="2", CATCHES="1")
 
     first.order("raise")
 
-    assert first.address() != address
+    assert first.address() == address
+    third = start(3, address)
+    assert (first.round(), third.round()) == (1, 1)

@@ -25,6 +25,7 @@ from p2pfl_torrent.core.terms.admission_terms import OPEN_ADMISSION, AdmissionTe
 MAX_GENESIS_BYTES = 32768  # bytes of a genesis
 _FOUNDING_BYTES = 256  # of a genesis without its terms: run id, creator and hash
 MAX_RUNS = 100_000  # in a chain; each earlier run is a file in the state directory
+MAX_EXPERIMENTS = 1 << 31
 CRITICAL_SHARE = 0.3  # config.schema explains this default
 
 Timing = Literal["train_timeout", "exchange_timeout", "quorum"]
@@ -257,6 +258,8 @@ class Genesis(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defa
         preferred: whether the creator is the first listed site, with ``start_weights: listed``.
         has_open_rounds: whether the number of rounds is only a proposal, which a site may still
             raise or fix before round 1; False is not encoded.
+        experiment: its place among the swarms of this name in the creator's program; 1 is not
+            encoded.
     """
 
     terms: Terms
@@ -267,6 +270,7 @@ class Genesis(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defa
     previous: PreviousRun | None = None
     preferred: bool = False
     has_open_rounds: bool = False
+    experiment: Annotated[int, msgspec.Meta(ge=1, le=MAX_EXPERIMENTS)] = 1
 
     @property
     def run_number(self) -> int:

@@ -44,6 +44,7 @@ from p2pfl_torrent.peer.joining.agreed_result import note_call, stored_result
 from p2pfl_torrent.peer.joining.site_return import Program, choose_directory
 from p2pfl_torrent.peer.model.network_thread import SIGNAL_LATENCY
 from p2pfl_torrent.peer.node.event_feed import EventFeed
+from p2pfl_torrent.peer.node.experiments import NO_SERIES, idle_sites
 from p2pfl_torrent.peer.node.stored_settings import with_stored_admission
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 from p2pfl_torrent.peer.peer_runner import check_main_guard
@@ -201,8 +202,11 @@ def _agree(plan: PeerPlan, own: SiteInput) -> tuple[Result, str]:
         return result_alone(PeerId(config.swarm.site or "this site"), own), ""
     names = SiteNames(config)
     feed = EventFeed(names)
+    series = NO_SERIES
     if not (folder := config.storage.state_dir):
-        choose = partial(choose_directory, config, feed, Program())
+        series = idle_sites.take(config)
+        idle_sites.put(config, series)  # the run continues it
+        choose = partial(choose_directory, config, feed, Program(), series)
         directory = _run_in_thread(choose, feed.warnings.issue)
         directory.has_agreement = True
         folder = str(directory.state.path)
@@ -214,7 +218,7 @@ def _agree(plan: PeerPlan, own: SiteInput) -> tuple[Result, str]:
                 line.print(text)
 
     try:
-        obtain = partial(obtain_result, config, own, feed, plan.options["on_address"], show)
+        obtain = partial(obtain_result, config, own, feed, plan.options["on_address"], show, series)
         result = _run_in_thread(obtain, feed.warnings.issue)
     except P2PFLError as error:
         error.args = (names.in_text(str(error)),)

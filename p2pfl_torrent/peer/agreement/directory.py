@@ -40,10 +40,12 @@ from p2pfl_torrent.peer.node.local_peer import LocalPeer
 from p2pfl_torrent.peer.node.refusals import NO_MODEL
 from p2pfl_torrent.peer.node.swarm_discovery import (
     IS_AGREEING,
+    IS_PAST,
     JOIN_TIMEOUT,
     ask_all,
     ask_peer,
     parse_nodes,
+    shows_past_swarm,
 )
 
 # Requests of a registered site keep a node from forgetting a run whose members have died.
@@ -120,6 +122,8 @@ class Directory:
             return Finding(problem=f"{peer} cannot be reached: {''.join(failures.values())}")
         if answer == Refused(IS_AGREEING):
             return Finding(is_agreeing=True)
+        if await shows_past_swarm(self._local.host, node, answer, self._local.series.past):
+            return Finding(problem=f"{peer} cannot agree yet: {IS_PAST}")
         has_agreed = False
         try:
             if isinstance(answer, Mismatch):

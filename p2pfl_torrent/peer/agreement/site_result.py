@@ -21,6 +21,7 @@ from p2pfl_torrent.peer.agreement.meeting import Meeting
 from p2pfl_torrent.peer.agreement.site_input import NONCE_BYTES, SiteInput
 from p2pfl_torrent.peer.joining.agreed_result import stored_result, study_directories
 from p2pfl_torrent.peer.node.event_feed import EventFeed
+from p2pfl_torrent.peer.node.experiments import NO_SERIES, Series
 from p2pfl_torrent.peer.node.local_peer import LocalPeer, open_local_peer
 from p2pfl_torrent.peer.node.site_key import existing_key
 from p2pfl_torrent.peer.peer_runner import only_error
@@ -45,6 +46,7 @@ async def obtain_result(
     feed: EventFeed,
     on_address: Callable[[str], object] | None,
     show: Callable[[str], None],
+    series: Series = NO_SERIES,
 ) -> Result:
     """Return the stored result, or else meet the other sites. Errors are those of ``agree``."""
     existing_key(config)  # fails before any directory is made
@@ -60,7 +62,8 @@ async def obtain_result(
         )
     names = SiteNames(config)
     try:
-        async with open_local_peer(config, feed, Path(config.storage.agreement_dir)) as local:
+        folder = Path(config.storage.agreement_dir)
+        async with open_local_peer(config, feed, folder, series=series) as local:
             local.pass_addresses(on_address)
             if contributes and _has_sent_other_input(local, own):
                 feed.emit(WarningIssued("changed input", CHANGED_SINCE_SENT))

@@ -19,11 +19,20 @@ from p2pfl_torrent.peer.node.swarm_discovery import (
 NEWCOMER_WAITS = "This site is new, so a site that has the previous run's model must start, too."
 OTHER_RUN = "The others may still be in the previous run."
 STILL_BUILDING = "The sites have agreed, and the others may still be building their models."
+NEXT_EXPERIMENT = (
+    "This program has run an experiment with this address, and waits until the site there begins "
+    "its next one. If that site's program has no further experiment, stop this one."
+)
 MAX_REPORTS = 8  # different reasons, which come from other peers
 
 
 class EarlyStart:
-    """Paces the searches for a swarm, for up to ``federate.join_timeout`` from now."""
+    """Paces the searches for a swarm, for up to ``federate.join_timeout`` from now.
+
+    Args:
+        has_agreed: whether the sites have met in ``agree``.
+        follows_experiment: whether they have met in an earlier experiment of this program.
+    """
 
     def __init__(
         self,
@@ -33,7 +42,9 @@ class EarlyStart:
         emit: Callable[[PeerEvent], None],
         *,
         has_agreed: bool,
+        follows_experiment: bool,
     ) -> None:
+        self._follows_experiment = follows_experiment
         self._has_agreed = has_agreed
         self._config, self._terms, self._emit = config, terms, emit
         self._others = tuple(PeerId(peer) for peer in config.swarm.sites.values() if peer != local)
@@ -47,6 +58,9 @@ class EarlyStart:
     async def pause_after(self, error: BootstrapUnreachableError | OtherRunError) -> None:
         """Pause after a failed search; raise JoinError if a mistake is the more likely cause."""
         config = self._config
+        if self._follows_experiment:
+            is_other_run = isinstance(error, OtherRunError)
+            return await self.pause(f"{OTHER_RUN} {error}" if is_other_run else NEXT_EXPERIMENT)
         if isinstance(error, OtherRunError):
             if config.swarm.sites or config.swarm.newcomer or config.storage.previous_dir:
                 return await self.pause(f"{OTHER_RUN} {error}")

@@ -26,6 +26,7 @@ from p2pfl_torrent.peer.joining.leftovers import (
     superseded_tries,
 )
 from p2pfl_torrent.peer.node.event_feed import EventFeed
+from p2pfl_torrent.peer.node.experiments import ADDRESS_FILES, Series
 from p2pfl_torrent.peer.node.local_peer import open_local_peer
 from p2pfl_torrent.peer.node.site_key import KEY_FILE
 from p2pfl_torrent.peer.node.site_origin import (
@@ -40,12 +41,12 @@ from p2pfl_torrent.peer.node.site_secret import given_secret, site_secret
 from p2pfl_torrent.peer.node.swarm_discovery import parse_nodes
 from p2pfl_torrent.peer.node.temporary_directories import SiteDirectory, directories
 from p2pfl_torrent.store import StoreError, load_genesis
-from p2pfl_torrent.store.restart_files import MEMBERS_FILE, PORTS_FILE
-from p2pfl_torrent.store.stored_secret import RECEIVED_FILE, SECRET_FILE, load_secret
+from p2pfl_torrent.store.restart_files import MEMBERS_FILE
+from p2pfl_torrent.store.stored_secret import load_secret
 from p2pfl_torrent.store.temporary_state import Origin, OtherState, TemporaryState
 from p2pfl_torrent.wording import some_of
 
-IDENTITY_FILES = (KEY_FILE, PORTS_FILE, SECRET_FILE, RECEIVED_FILE, MEMBERS_FILE)
+IDENTITY_FILES = (*ADDRESS_FILES, MEMBERS_FILE)
 NOT_CONTINUED = (
     "This site starts with a new key, because {cause}. The state of the command's earlier start "
     "stays in {paths} for a week, unless this program fails again. To continue that run instead, "
@@ -84,8 +85,12 @@ class Program:
     fits: Callable[[Genesis], bool] = lambda genesis: True
 
 
-async def choose_directory(config: PeerConfig, feed: EventFeed, program: Program) -> SiteDirectory:
+async def choose_directory(
+    config: PeerConfig, feed: EventFeed, program: Program, series: Series
+) -> SiteDirectory:
     """Return the site's earlier directory if its swarm has gone on, or else a new one.
+
+    A new directory has the address of the site's last experiment in ``series``, if there is one.
 
     Raises:
         ConfigError: the site has no secret for the swarm that it joins, or several.
@@ -95,6 +100,8 @@ async def choose_directory(config: PeerConfig, feed: EventFeed, program: Program
     new = TemporaryState.create()  # without an origin: a kill must not leave a second leftover
     try:
         others = new.find_others()
+        if not config.storage.agreement_dir:  # which has the address
+            series.pass_address(config, new.path)
         if config.bittorrent.enable:
             origin = describe_start(config, secret, number, program.samples)
             chosen = await _Choice(config, feed, program, origin, others).make(new)
@@ -160,7 +167,7 @@ class _Choice:
         own = self._own_leftover(fitting)
         if own is not None and (state := await self._return_to(own)) is not None:
             return SiteDirectory(state, has_earlier_key=True)
-        site_secret(self._config, None)  # a site that cannot join must change no leftover
+        site_secret(self._config, new.path)  # a site that cannot join must change no leftover
         has_earlier_key = self._settle_repeated_starts(new, searched=own)
         new.set_origin(self._origin)
         for leftover in superseded:
@@ -272,6 +279,7 @@ class _Choice:
         """Give up the leftovers of this command. Returns whether ``new`` has got the key of one."""
         repeated = list(filter(self._is_repeated, self._same_task))
         empty = [each for each in repeated if each.last_round is None]
+        has_address = (new.path / KEY_FILE).exists()  # from this process's last experiment
         has_earlier_key = False
         for leftover in repeated:
             cause = self._given_up.pop(leftover, NO_MEMBER if self._fits(leftover) else OTHER_TERMS)
@@ -282,7 +290,7 @@ class _Choice:
                 state.give_up(was_alone=leftover is searched and cause == NO_MEMBER)
                 state.release()
                 continue
-            if len(empty) == 1:  # the user may have sent its address on
+            if len(empty) == 1 and not has_address:  # the user may have sent its address on
                 _move_identity(state.path, new.path)
                 has_earlier_key = True
             state.delete()

@@ -7,7 +7,7 @@ must find each other although none of them is in a swarm yet.
 import dataclasses
 import math
 import secrets
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence, Set
 from contextlib import suppress
 from functools import partial
 
@@ -214,16 +214,20 @@ class SwarmSearch:
             local.id,
             local.feed.emit,
             has_agreed=self._agreement is not None,
+            follows_experiment=bool(local.series.numbers),
         )
         self.refusals.is_between_runs = early.has_met_other_run
         if self._config.swarm.newcomer and not is_restart:
             return partial(self._wait_for_swarm, local.host, early)
+        # After an experiment, ``early`` repeats the search, and says at once why the site waits.
+        is_retried = bool(addresses) and not local.series.numbers
         return partial(
             find_swarm_and_respond,
             local.host,
             addresses,
             refusals=self.refusals,
-            attempts=self._config.topology.max_connection_attempts if addresses else 1,
+            attempts=self._config.topology.max_connection_attempts if is_retried else 1,
+            past=local.series.past,
             lan=local.lan,
             early=None if self._has_rounds else early,
         )
@@ -347,7 +351,8 @@ class SwarmSearch:
         Raises:
             GenesisMismatchError: this peer has finished no round, and the members have another
                 schedule.
-            JoinError: no member came with which this peer could compare its schedule.
+            JoinError: no member came with which this peer could compare its schedule; or the swarm
+                is that of a later experiment.
             StoreError: this peer has finished rounds in another swarm.
         """
         is_newcomer = swarm.genesis != self._stored
@@ -358,6 +363,9 @@ class SwarmSearch:
                 "them, delete their state directories except identity.key, and start this peer "
                 f"before them. To give up this peer's rounds instead, {NEW_DIRECTORY}."
             )
+        is_counted = is_newcomer and not self._config.storage.state_dir
+        if is_counted and (warning := local.series.check_number(swarm)):
+            local.feed.emit(WarningIssued("other experiment", warning), is_urgent=True)
         if swarm.genesis.terms != self.setup.terms:
             await self._compare_schedules(local, swarm, is_newcomer=is_newcomer)
         if (error := start_weights_error(local, swarm.genesis, self.setup)) is not None:
@@ -448,7 +456,7 @@ class SwarmSearch:
         frozen = frozen_bits(self.setup.terms, self.setup.layout, self.setup.model.frozen)
         run_id = self._config.swarm.run_id or secrets.token_hex(16)
         is_preferred = is_first_listed(local) and not self._config.swarm.newcomer
-        return Genesis(
+        genesis = Genesis(
             self.setup.terms.with_total(self._own_rounds),
             run_id,
             local.id,
@@ -457,7 +465,11 @@ class SwarmSearch:
             self._previous_run,
             is_preferred,
             proposes_rounds(self._config),
+            local.series.next_number(self.setup.terms.name),
         )
+        if genesis.swarm_id in local.series.past:  # by a fixed run id, and a number that recurs
+            return replace(genesis, run_id=secrets.token_hex(16))
+        return genesis
 
     def fits(self, theirs: Terms) -> bool:
         """Whether this peer could adopt the terms of an existing swarm."""
@@ -502,6 +514,7 @@ class JoinResponder:
         is_restart: whether ``proposed`` is from before a restart. Then no other replaces it.
         can_start: False if this peer only accepts the proposals of others.
         adopt: returns the terms with which to answer a request that has other ones.
+        past: the ids of swarms whose members may still propose them, and which it must not enter.
 
     Attributes:
         announced: the genesis that this peer has sent to others; None if it has sent none.
@@ -516,7 +529,9 @@ class JoinResponder:
         is_restart: bool,
         can_start: bool = True,
         adopt: Callable[[Terms], Terms] | None = None,
+        past: Set[bytes] = frozenset(),
     ) -> None:
+        self._past = past
         self._adopt = adopt
         self._can_start = can_start
         self._terms = terms
@@ -554,6 +569,8 @@ class JoinResponder:
             if not self._terms.is_compatible(theirs.terms):
                 reason = "proposed a genesis whose terms are not those of its request"
                 raise RemoteProtocolError(reason, sender)
+            if theirs.swarm_id in self._past:
+                return Refused("this peer has gone on to its next experiment")
             ours = self.announced or (self._proposed if self._can_start else theirs)
             self.announced = min(ours, theirs, key=lambda genesis: new_swarm(genesis).rank)
         if self.announced is None:
@@ -572,6 +589,7 @@ async def find_swarm_and_respond(
     is_restart: bool,
     lan: LanSearch | None = None,
     early: EarlyStart | None = None,
+    past: Set[bytes] = frozenset(),
 ) -> SwarmInfo:
     """Find the swarm through these addresses, and answer other peers that look for it meanwhile.
 
@@ -579,13 +597,15 @@ async def find_swarm_and_respond(
     no other addresses and none of them answers, this peer starts the swarm. ``early`` decides
     whether a failed search is repeated.
     """
-    responder = JoinResponder(terms, proposed, refusals, is_restart=is_restart)
+    responder = JoinResponder(terms, proposed, refusals, is_restart=is_restart, past=past)
     host.set_handler(PROTOCOL_ID, members_handler(host, responder.answer))
     asked = [*addresses, *(await lan.first_addresses() if lan else ())]
     found: SwarmInfo | None = None
     while found is None:
         try:
-            found = await find_swarm(host, asked, terms, proposed, attempts, is_restart=is_restart)
+            found = await find_swarm(
+                host, asked, terms, proposed, attempts, is_restart=is_restart, past=past
+            )
         except (BootstrapUnreachableError, OtherRunError) as error:
             was_reached = responder.announced is not None and not is_restart
             if was_reached or (not addresses and isinstance(error, BootstrapUnreachableError)):

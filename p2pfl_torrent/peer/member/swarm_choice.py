@@ -66,7 +66,7 @@ class SwarmChoice:
             self._ban(error.with_peer(via))
             return
         ours = SwarmInfo.create(self._genesis, self._membership.member_table)
-        if other.replaces(ours):
+        if other.replaces(ours) and other.genesis.swarm_id not in self._local.series.past:
             self._interrupt(other)
 
     def accept_proposal(self, proposed: Genesis, via: PeerId) -> bool:

@@ -34,6 +34,7 @@ from p2pfl_torrent.overlay.reach.relay_server import (
 )
 from p2pfl_torrent.peer.node.admission_controller import AdmissionController
 from p2pfl_torrent.peer.node.event_feed import EventFeed
+from p2pfl_torrent.peer.node.experiments import NO_SERIES, Series
 from p2pfl_torrent.peer.node.lan_search import LanSearch
 from p2pfl_torrent.peer.node.ports import open_host_with_kept_ports, open_router_port
 from p2pfl_torrent.peer.node.site_key import KEY_FILE, existing_key, warn_of_second_directory
@@ -67,6 +68,7 @@ class LocalPeer:
         state_dir: the configured one or a temporary one, locked.
         has_temporary_key: whether its key is new and in a temporary directory, so that the site may
             have been a member with another key.
+        series: what the site's earlier experiments in this process have left.
         addrs: the multiaddrs at which others can reach this peer.
         secret: that of its swarm; None with another kind of admission.
         traversal: keeps it reachable behind NAT, and has the addresses for its record.
@@ -80,6 +82,7 @@ class LocalPeer:
     identity: Identity
     state_dir: Path
     has_temporary_key: bool
+    series: Series
     admission: AdmissionController
     host: Host
     gossip: Gossip
@@ -124,13 +127,18 @@ class LocalPeer:
 
 @asynccontextmanager
 async def open_local_peer(
-    config: PeerConfig, feed: EventFeed, state_dir: Path, *, has_temporary_key: bool = False
+    config: PeerConfig,
+    feed: EventFeed,
+    state_dir: Path,
+    *,
+    has_temporary_key: bool = False,
+    series: Series = NO_SERIES,
 ) -> AsyncIterator[LocalPeer]:
     """Lock the state directory, load the key, and connect to the network while the block runs.
 
     Args:
         state_dir: the configured one, or a temporary one.
-        has_temporary_key: as in ``LocalPeer``.
+        has_temporary_key, series: as in ``LocalPeer``.
 
     Raises:
         StoreError: the state directory cannot be used, or another peer uses it.
@@ -182,6 +190,7 @@ async def open_local_peer(
                 identity=identity,
                 state_dir=state_dir,
                 has_temporary_key=has_temporary_key,
+                series=series,
                 admission=admission,
                 host=host,
                 gossip=gossip,

@@ -1,5 +1,6 @@
 """Finds a peer's swarm through bootstrap nodes, and connects the members protocol to the host."""
 
+import hashlib
 import random
 from collections.abc import Callable, Mapping, Sequence, Set
 from dataclasses import dataclass
@@ -70,6 +71,7 @@ LONGEST_PAUSE = 2.0  # seconds between two requests for the members of a swarm t
 MAX_MISSES = 4  # such requests in a row without that swarm in the answer, before a peer stops
 NOT_STARTED = "no peer has started"  # begins the refusals of peers and of bootstrap nodes
 IS_AGREEING = f"{NOT_STARTED} the run there, since that site is still in agree"
+IS_PAST = "it is still in this site's previous experiment"
 # A refusal has only a text. These begin that of a peer whose swarm has another name.
 OTHER_SWARM = ("this peer is in the swarm ", "This peer is not in the swarm ", "It runs the swarm ")
 
@@ -245,6 +247,7 @@ async def find_swarm(
     attempts: int,
     *,
     is_restart: bool = False,
+    past: Set[bytes] = frozenset(),
 ) -> SwarmInfo:
     """Find the swarm with these terms. If no bootstrap node knows one, start it with ``proposed``.
 
@@ -256,6 +259,8 @@ async def find_swarm(
         is_restart: ``proposed`` is this peer's swarm from before a restart. It needs no
             confirmation. Another swarm is returned only if that has started, and no node knows
             this one.
+        past: the ids of swarms that this peer must not enter. A node that still has one of them
+            counts as one that has not started yet.
 
     Raises:
         ConfigError: an address is malformed.
@@ -274,10 +279,17 @@ async def find_swarm(
         if attempt:
             await trio.sleep(next(pauses))
         answers = await _ask_with_any_schedule(host, nodes, request, failures)
+        for node, answer in list(answers.items() if past else ()):
+            if await shows_past_swarm(host, node, answer, past):
+                del answers[node]
+                failures[node[1][0]] = IS_PAST
+            elif isinstance(answer, Mismatch):  # a member reports only a peer's last request
+                await ask_all(host, [node], request, {})
         found = _swarms_in(answers, terms, failures)
         if found or len(answers) == len(nodes):
             break
     found = found or await _propose(host, list(answers), terms, proposed, failures)
+    found = [swarm for swarm in found if swarm.genesis.swarm_id not in past]
     may_be_first = is_restart or host.peer_id in listed  # the others will find this peer
     if nodes and not found and not may_be_first:
         raise BootstrapUnreachableError(_unreachable_message(failures, attempts))
@@ -285,6 +297,24 @@ async def find_swarm(
     swarm = _lowest_ranked(own or found or [new_swarm(proposed)])
     keeps_own = is_restart and swarm.genesis != proposed and not swarm.has_started
     return new_swarm(proposed) if keeps_own else swarm
+
+
+async def shows_past_swarm(
+    host: Host, node: _BootstrapNode, answer: MemberResponse, past: Set[bytes]
+) -> bool:
+    """Return whether a node's answer to a Join may be about one of the swarms with these ids.
+
+    A Mismatch has only the terms, so the node is asked again with them. If it then names no swarm,
+    it has just left one.
+    """
+    if not past:
+        return False
+    if isinstance(answer, Mismatch):
+        second = (await ask_all(host, [node], Join(answer.terms, b"", b""), {})).get(node)
+        if not isinstance(second, Welcome):
+            return True
+        answer = second
+    return isinstance(answer, Welcome) and hashlib.sha256(answer.genesis).digest() in past
 
 
 async def find_started_swarm(
