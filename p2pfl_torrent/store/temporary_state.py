@@ -8,6 +8,7 @@ at the latest: it holds the others' updates.
 import hashlib
 import os
 import socket
+import threading
 import time
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
@@ -19,6 +20,7 @@ import msgspec
 from p2pfl_torrent.core.decoding import MALFORMED, prepared
 from p2pfl_torrent.store.lock import is_locked, locked
 from p2pfl_torrent.store.store_errors import StoreError
+from p2pfl_torrent.system.file_use import file_use
 from p2pfl_torrent.system.files import (
     make_temporary_directory,
     read_file,
@@ -30,6 +32,7 @@ from p2pfl_torrent.system.files import (
 
 IN_USE = "in-use"  # is locked by the process that has the directory
 COMMAND = "command"  # an ``Origin`` as JSON; with any other content, no start takes the directory
+OUTPUT = "output"
 KEPT_SECONDS = 7 * 86400
 LOCK_ATTEMPTS = 5  # since other starts lock the file for a moment, to see whether it is in use
 LOCK_PAUSE = 0.02  # seconds
@@ -49,11 +52,10 @@ class Origin(msgspec.Struct, frozen=True):
         program: the script.
         commands: those with which the site was started, the latest last.
         task: what a launcher or the configuration gives each task, such as its number.
-        environment: the value of each variable.
-        read_variables: the names of those that the script reads.
+        inputs: the value of each variable, file and number that the program may have used. It is
+            ``OUTPUT`` for a file that the program writes itself.
         secret: the swarm's secret, if the site was given one.
         nodes: ``network.bootstrap``, without secrets.
-        samples: the site's number of samples; None if the program has not stated it.
         is_given_up: whether a later start has begun anew, so that none takes the directory.
         was_alone: whether that start has first waited in vain for any member.
     """
@@ -62,11 +64,9 @@ class Origin(msgspec.Struct, frozen=True):
     program: str
     commands: tuple[Command, ...]
     task: str
-    environment: dict[str, str]
-    read_variables: tuple[str, ...]
     secret: str
     nodes: tuple[str, ...]
-    samples: int | None
+    inputs: dict[str, str] = {}
     is_given_up: bool = False
     was_alone: bool = False
 
@@ -97,6 +97,7 @@ class TemporaryState:
         self.path = path
         self.origin: Origin | None = None
         self._lock = ExitStack()
+        self._writing = threading.RLock()  # any thread of the program may write a file
 
     @classmethod
     def create(cls) -> TemporaryState:
@@ -126,9 +127,24 @@ class TemporaryState:
 
     def set_origin(self, origin: Origin | None) -> None:
         """Describe the site that may take the directory if it is left behind."""
-        self.origin = origin
-        if (self.path / COMMAND).exists():  # else the directory has no lock
-            self._write_command(b"" if origin is None else msgspec.json.encode(origin))
+        with self._writing:
+            self.origin = origin
+            if (self.path / COMMAND).exists():  # else the directory has no lock
+                self._write_command(b"" if origin is None else msgspec.json.encode(origin))
+
+    def follow_outputs(self) -> None:
+        """Mark each file in the origin before this process writes it, as a kill may follow."""
+        if self.origin is not None:
+            file_use.watch(self.origin.inputs, self._mark_outputs)
+            self._mark_outputs()
+
+    def _mark_outputs(self) -> None:
+        with self._writing:
+            if (origin := self.origin) is None:
+                return
+            outputs = dict.fromkeys(filter(file_use.has_written, origin.inputs), OUTPUT)
+            if (inputs := origin.inputs | outputs) != origin.inputs:
+                self.set_origin(msgspec.structs.replace(origin, inputs=inputs))
 
     def give_up(self, *, was_alone: bool = False) -> None:
         """Keep later starts from taking the directory."""
@@ -144,11 +160,12 @@ class TemporaryState:
 
     def release(self) -> None:
         """Leave the directory on the disk."""
+        file_use.unwatch(self._mark_outputs)
         self._lock.close()
 
     def delete(self) -> None:
         """Delete the directory."""
-        with suppress(OSError):
+        with self._writing, suppress(OSError):
             remove(self.path / COMMAND)
         self.release()
         remove_directory(self.path)

@@ -46,6 +46,8 @@ def train(number, address, config, options):
         if order == "break":
             return
         model.weight.data += number
+        if "--checkpoint" in options:
+            Path(options["--checkpoint"]).write_text(str(site.steps_done))
         site.step()
     print("model", model.weight.mean().item(), flush=True)
 
@@ -58,13 +60,16 @@ def main():
     number = int(options.get("--site") or os.environ["SITE"])
     address = [each for each in sys.argv[1:] if not each.startswith("--")]
     config = {"peers": int(os.environ.get("PEERS", 2))}
-    if "AGREES" in os.environ:
-        common = agree(address, sums={"n": number}, config=config, show_progress=False)
-        print("sum", common.sums["n"], flush=True)
-        address, config = None, common.config
-    for _ in range(int(os.environ.get("TRIALS", 1))):
+    swarm = address, config
+    for trial in range(1, 1 + int(os.environ.get("TRIALS", 1))):
+        if "AGREES" in os.environ and (trial == 1 or os.environ["AGREES"] == "each"):
+            common = agree(address, sums={"n": number * trial}, config=config, show_progress=False)
+            print("sum", common.sums["n"], flush=True)
+            swarm = None, common.config
+        for name in options.keys() & {"--settings", "--checkpoint"}:
+            Path(options[name]).read_text()
         try:
-            train(number, address, config, options)
+            train(number, *swarm, options)
         except RuntimeError:
             if "CATCHES" not in os.environ:
                 raise

@@ -246,9 +246,9 @@ def test_a_program_that_resumes_returns_with_other_arguments(start, tmp_path, op
     [
         pytest.param([], {"SLURM_ARRAY_TASK_ID": "2"}, None, marks=pytest.mark.first_level),
         (["--resume=2"], {"SLURM_ARRAY_TASK_ID": "2"}, None),
-        ([], {"SITE": "5"}, "had another value of SITE"),
+        ([], {"SITE": "5"}, "differ in SITE"),
         ([], {"P2PFL_TORRENT_SECRET": "the secret of yesterday's run"}, "had another secret"),
-        ([], {}, "had 1 samples, and this has 7"),
+        ([], {}, "differ in num_samples"),
         (["--rate=2"], {}, "has named no checkpoint's step"),
         (["--resume=4"], {}, "had not come to step 4"),
     ],
@@ -271,6 +271,62 @@ def test_another_job_leaves_the_run_to_its_site(start, tmp_path, options, variab
     again = start(1)
     assert (again.address(), again.round()) == (address, 3)
     assert final_models(again, second) == [1.5 * ROUNDS] * 2
+
+
+def run_with_files(start, tmp_path, **variables):
+    """Kill a first site that has a file of settings and a checkpoint. Returns its options too."""
+    options = [f"--{name}={tmp_path / name}" for name in ("settings", "checkpoint")]
+    (tmp_path / "settings").write_text("shift: 0")
+    (tmp_path / "checkpoint").write_text("none")
+    first = start(1, *options, **variables)
+    address = first.address()
+    second = start(2, address, **variables)
+    for site in (first, second):
+        site.order(times=2)
+    assert [first.round() for _ in range(3)] == [1, 2, 3]
+    first.end(signal.SIGKILL)
+    return address, options, second
+
+
+@pytest.mark.parametrize("variables", [{}, {"AGREES": "1"}], ids=["attach", "agree"])
+def test_changed_settings_are_another_job_and_a_changed_checkpoint_is_not(
+    start, tmp_path, variables
+):
+    address, options, second = run_with_files(start, tmp_path, **variables)
+    (tmp_path / "settings").write_text("shift: 1")
+
+    other = start(1, *options, **variables)
+    assert other.address() != address
+    assert f"differ in {tmp_path / 'settings'}. If" in other.error_line()
+    other.end(signal.SIGKILL)
+
+    (tmp_path / "settings").write_text("shift: 0")
+    again = start(1, *options, **variables)
+    assert (again.address(), again.round()) == (address, 3)
+    assert final_models(again, second) == [1.5 * ROUNDS] * 2
+
+
+def test_a_mended_program_is_told_where_the_run_of_its_stopped_sites_is(start, tmp_path):
+    address, options, second = run_with_files(start, tmp_path)
+    second.end(signal.SIGKILL)
+    (tmp_path / "settings").write_text("shift: 1")
+
+    again = start(1, *options)
+
+    assert again.address() != address
+    assert f"stays in {tmp_path}" in again.error_line()
+
+
+def test_each_experiment_of_a_program_may_agree_anew(start):
+    first = start(1, AGREES="each", TRIALS="2")
+    address = first.address()
+    second = start(2, address, AGREES="each", TRIALS="2")
+    for trial in (1, 2):
+        assert [int(site.line("sum")) for site in (first, second)] == [3 * trial] * 2
+        for site in (first, second):
+            site.order(times=ROUNDS)
+        assert [float(site.line("model")) for site in (first, second)] == [1.5 * ROUNDS] * 2
+    assert (first.wait(), second.wait(), first.printed) == (0, 0, address)
 
 
 def test_of_two_sites_with_equal_data_each_resumes_its_own(start):
@@ -303,7 +359,7 @@ def test_other_data_after_agree_do_not_continue_the_run(start, tmp_path):
     other = start(1, AGREES="1")
 
     assert other.wait() == 1
-    assert "that had 1 samples, and this one has 7" in other.errors()
+    assert "differ in num_samples" in other.errors()
 
 
 def test_failed_tries_do_not_pile_up_but_one_whose_swarm_may_run_stays(start, tmp_path):

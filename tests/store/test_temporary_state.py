@@ -15,7 +15,7 @@ from p2pfl_torrent.store.temporary_state import (
 )
 from p2pfl_torrent.system.files import try_lock
 
-ORIGIN = Origin(1, "train.py", (), "task", {}, (), "", (), 10)
+ORIGIN = Origin(1, "train.py", (), "task", "", ())
 
 
 def in_use(origin=ORIGIN):

@@ -4,6 +4,7 @@ A site takes a leftover only by evidence that it is the same site in the same jo
 docs/reference/restarts.md has the rules.
 """
 
+import os
 import shutil
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
@@ -27,21 +28,27 @@ from p2pfl_torrent.peer.joining.leftovers import (
 )
 from p2pfl_torrent.peer.node.event_feed import EventFeed
 from p2pfl_torrent.peer.node.experiments import ADDRESS_FILES, Series
+from p2pfl_torrent.peer.node.job_inputs import (
+    VARIABLE,
+    changed_inputs,
+    digest,
+    job_inputs,
+    with_outputs,
+)
 from p2pfl_torrent.peer.node.local_peer import open_local_peer
 from p2pfl_torrent.peer.node.site_key import KEY_FILE
 from p2pfl_torrent.peer.node.site_origin import (
     Closeness,
-    changed_variables,
     closeness,
     continued,
     describe_start,
-    digest,
 )
 from p2pfl_torrent.peer.node.site_secret import given_secret, site_secret
 from p2pfl_torrent.peer.node.swarm_discovery import parse_nodes
 from p2pfl_torrent.peer.node.temporary_directories import SiteDirectory, directories
 from p2pfl_torrent.store import StoreError, load_genesis
 from p2pfl_torrent.store.restart_files import MEMBERS_FILE
+from p2pfl_torrent.store.stored_genesis import has_genesis
 from p2pfl_torrent.store.stored_secret import load_secret
 from p2pfl_torrent.store.temporary_state import Origin, OtherState, TemporaryState
 from p2pfl_torrent.wording import some_of
@@ -59,10 +66,10 @@ MAY_BE_AWAITED = (
     "state_dir to {paths}."
 )
 OTHER_JOB = (
-    "agree has returned this site to the run of an earlier start, but that had {} samples, and "
-    "this one has {}. Start this program again, and it begins a new run. To continue the earlier "
-    "run instead, set state_dir to {}."
+    "agree has returned this site to the run of an earlier start, but {cause}. Start this program "
+    "again, and it begins a new run. To continue the earlier run instead, set state_dir to {path}."
 )
+OTHER_INPUTS = "the two starts differ in {}"
 NO_MEMBER = "no member of its earlier swarm has kept running"
 OTHER_TERMS = "its model or its settings have changed"
 SEVERAL = "several copies of this command have stopped, and it cannot know which one it was"
@@ -112,23 +119,31 @@ async def choose_directory(
         raise
     if chosen.state is not new:
         new.delete()
+    chosen.state.follow_outputs()
     directories.add(chosen)
     return chosen
 
 
-def record_samples(directory: SiteDirectory, samples: int | None) -> None:
-    """Add the number of samples to a directory that ``agree`` has chosen without it.
+def record_inputs(directory: SiteDirectory, samples: int | None) -> None:
+    """Add the inputs that the program has taken since ``agree`` chose its directory.
 
     Raises:
-        ConfigError: the directory has the run of a job with other data.
+        ConfigError: the directory has the run of a job with other inputs.
     """
     state = directory.state
-    if state.origin is None or samples is None:
+    if (origin := state.origin) is None:
         return
-    if state.origin.samples not in (None, samples):
+    inputs = job_inputs(samples)
+    # The program may have set variables since, and ``agree`` has compared them.
+    inputs = {name: value for name, value in inputs.items() if not name.startswith(VARIABLE)}
+    inputs = with_outputs(origin.inputs | inputs, [origin.inputs])
+    names = changed_inputs(origin.inputs, inputs, is_resuming=False)
+    if names and has_genesis(state.path):
         state.give_up()
-        raise ConfigError(OTHER_JOB.format(state.origin.samples, samples, state.path))
-    state.set_origin(msgspec.structs.replace(state.origin, samples=samples))
+        cause = OTHER_INPUTS.format(some_of(names))
+        raise ConfigError(OTHER_JOB.format(cause=cause, path=state.path))
+    state.set_origin(msgspec.structs.replace(origin, inputs=inputs))
+    state.follow_outputs()
 
 
 class _Choice:
@@ -147,6 +162,8 @@ class _Choice:
         self._program = program
         self._origin = origin
         self._others = others
+        # Sites that share a directory also share their logs and results.
+        self._inputs = with_outputs(origin.inputs, (each.origin.inputs for each in others))
         self._leftovers = [Leftover.read(each) for each in others if each.is_left]
         self._same_task = [
             each
@@ -168,6 +185,7 @@ class _Choice:
         if own is not None and (state := await self._return_to(own)) is not None:
             return SiteDirectory(state, has_earlier_key=True)
         site_secret(self._config, new.path)  # a site that cannot join must change no leftover
+        self._forget_doubts_about_edits(fitting)
         has_earlier_key = self._settle_repeated_starts(new, searched=own)
         new.set_origin(self._origin)
         for leftover in superseded:
@@ -196,10 +214,8 @@ class _Choice:
         program = self._program
         if self._has_other_secret(leftover):
             return "that site had another secret"
-        if names := changed_variables(earlier, self._origin, is_resuming=program.step > 0):
-            return f"that site had another value of {some_of(names)}"
-        if None not in (earlier.samples, program.samples) and earlier.samples != program.samples:
-            return f"that site had {earlier.samples:,} samples, and this has {program.samples:,}"
+        if names := changed_inputs(earlier.inputs, self._inputs, is_resuming=program.step > 0):
+            return OTHER_INPUTS.format(some_of(names))
         nodes = parse_nodes(self._origin.nodes)
         if nodes and {*leftover.members, *parse_nodes(earlier.nodes)}.isdisjoint(nodes):
             return "this start has the address of a peer that was not in that swarm"
@@ -210,6 +226,19 @@ class _Choice:
         if not leftover.has_step(program.step):
             return f"{OTHER_COMMAND}, and had not come to step {program.step:,}"
         return ""
+
+    def _forget_doubts_about_edits(self, fitting: Sequence[Leftover]) -> None:
+        """Treat a run that cannot go on as this command's, if only files have changed since.
+
+        The user may have mended the program, and is told where the rounds so far are stored.
+        """
+        for leftover in list(self._doubts):
+            names = changed_inputs(leftover.origin.inputs, self._inputs, is_resuming=False)
+            is_edited = bool(names) and all(map(os.path.isabs, names))
+            is_over = leftover not in fitting or leftover.status is Status.ENDED
+            is_same = self._closeness(leftover) is Closeness.SAME
+            if is_edited and is_over and is_same and leftover.last_round is not None:
+                del self._doubts[leftover]
 
     def _has_other_secret(self, leftover: Leftover) -> bool:
         with suppress(StoreError):  # which is reported when the site tries to return
