@@ -16,6 +16,7 @@ from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver
 from p2pfl_torrent.learning.demo.sgd import SGD
 from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.peer.member.swarm_member import SwarmMember
+from p2pfl_torrent.peer.node.experiments import idle_sites
 from p2pfl_torrent.peer.peer_runner import PeerRunner
 
 TEST_TIMEOUT = 60.0  # seconds for any step, also on a busy machine
@@ -120,6 +121,7 @@ async def swarm(
             their invitations.
         sections: configuration that is different from that of other tests.
     """
+    idle_sites.reset()  # the members stand for new processes
     members: list[Member] = []
     async with trio.open_nursery() as nursery:
         for number in range(1, count + 1):

@@ -21,7 +21,8 @@ OTHER_RUN = "The others may still be in the previous run."
 STILL_BUILDING = "The sites have agreed, and the others may still be building their models."
 NEXT_EXPERIMENT = (
     "This program has run an experiment with this address, and waits until the site there begins "
-    "its next one. If that site's program has no further experiment, stop this one."
+    "its next one. If that site's program has no further experiment, stop this one. To leave a "
+    "swarm and come back to it, a site needs a storage.state_dir."
 )
 MAX_REPORTS = 8  # different reasons, which come from other peers
 

@@ -8,6 +8,7 @@ import trio
 from p2pfl_torrent.core.errors import JoinError
 from p2pfl_torrent.core.membership import member_table
 from p2pfl_torrent.core.user_events import MemberChanged, WaitingForAbsent, WarningIssued
+from p2pfl_torrent.peer.node.experiments import idle_sites
 from tests.peer.swarms import Member, config, swarm, until
 
 LONG = {"federate": {"total_round_num": 10_000}}
@@ -21,6 +22,7 @@ async def slowly(member, round):
 
 async def visit(first, state_dir=""):
     """Take part until this peer has counted in a round."""
+    idle_sites.reset()  # each visitor stands for a new process
     visitor = Member(config(2, list(first.peer.addrs), state_dir, LONG), 3)
     async with visitor.peer as peer, aclosing(peer.rounds()) as rounds:
         async for round in rounds:
