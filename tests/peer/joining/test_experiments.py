@@ -124,6 +124,7 @@ async def test_a_site_waits_while_the_first_is_in_the_finished_swarm_or_between_
     assert a.events_of(JoinRefused) == []
 
 
+@pytest.mark.thorough
 async def test_the_first_site_does_not_move_to_the_swarm_in_which_the_others_stay(processor_clock):
     a = Experiment("a", count=3)
     may_leave = trio.Event()
@@ -149,6 +150,7 @@ async def test_the_first_site_does_not_move_to_the_swarm_in_which_the_others_sta
 
 
 @pytest.mark.parametrize("width", [1, 2], ids=["the same model", "another model"])
+@pytest.mark.thorough
 async def test_sites_meet_again_at_a_bootstrap_node(width, processor_clock):
     address = []
     may_leave = trio.Event()
@@ -172,6 +174,7 @@ async def test_sites_meet_again_at_a_bootstrap_node(width, processor_clock):
     assert (a.weight, b.weight) == (6, 6)
 
 
+@pytest.mark.thorough
 async def test_each_experiment_may_have_a_name(processor_clock):
     address = await first_experiment()
     names = {"swarm": {"name": "fold-2"}}
@@ -182,6 +185,7 @@ async def test_each_experiment_may_have_a_name(processor_clock):
     assert b.weight == 2
 
 
+@pytest.mark.thorough
 async def test_a_mistake_in_the_next_experiment_is_reported_at_both_sites(processor_clock):
     address = await first_experiment()
     a = Experiment("a")
@@ -193,6 +197,7 @@ async def test_a_mistake_in_the_next_experiment_is_reported_at_both_sites(proces
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.thorough
 async def test_the_wait_for_the_next_experiment_ends_with_the_join_timeout(processor_clock):
     address = await first_experiment()
 
@@ -200,6 +205,7 @@ async def test_the_wait_for_the_next_experiment_ends_with_the_join_timeout(proce
         await Experiment("b", address, federate={"join_timeout": 5}).run()
 
 
+@pytest.mark.thorough
 async def test_a_site_that_has_failed_joins_the_same_experiment_with_a_new_key(processor_clock):
     a = Experiment("a")
     async with tasks() as nursery:
@@ -216,6 +222,7 @@ async def test_a_site_that_has_failed_joins_the_same_experiment_with_a_new_key(p
     assert (a.weight, again.weight) == (2, 2)
 
 
+@pytest.mark.thorough
 async def test_a_new_program_joins_a_later_experiment_only_before_it_has_begun(processor_clock):
     address = await first_experiment()
     a = Experiment("a")
@@ -233,6 +240,7 @@ async def test_a_new_program_joins_a_later_experiment_only_before_it_has_begun(p
     assert early.weight == 2
 
 
+@pytest.mark.thorough
 async def test_a_site_that_has_missed_an_experiment_does_not_join_the_next(processor_clock):
     address = await first_experiment()
     async with tasks() as nursery:
