@@ -21,6 +21,7 @@ from p2pfl_torrent.core.model.depths import EXACT as EXACT_DEPTH
 from p2pfl_torrent.core.model.tensors import Arrays, Role, TensorSpec
 from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.round.carry_over import MOST_SUMMED, TRAININGS
 from p2pfl_torrent.core.round.plan import Plan
 from p2pfl_torrent.core.round.round_merger import MergedRound
 from p2pfl_torrent.core.round.round_runner import ExchangeResult
@@ -138,12 +139,17 @@ class Arithmetic:
         """Remember the weights that a program passes to ``exchange``."""
         self._models[peer].trained = flat(self._all(model))
 
-    def shares_what_it_trained(self, peer: PeerId, arrays: Arrays) -> None:
-        """An update is the last result plus all that the peer has trained since, once."""
+    def shares_what_it_trained(self, peer: PeerId, arrays: Arrays, disk: StoredWeights) -> None:
+        """An update is the last result plus the training since and the carried change, once."""
         model = self._models[peer]
         assert model.trained is not None
         start = model.given if model.settled is None else model.settled
-        if _differ(flat(self._all(arrays)), start + model.trained - model.given, EXACT):
+        added = flat(self._all(arrays)) - (start + model.trained - model.given)
+        carried, trainings = self._carried_on(disk)
+        most = flat(carried)
+        least = flat(each * (n < MOST_SUMMED) for each, n in zip(carried, trainings, strict=True))
+        allowed = np.clip(added, np.minimum(least, most), np.maximum(least, most))
+        if _differ(added, allowed, EXACT):
             raise WrongValues("an update is not the last result plus the training since")
 
     # --- protect and encode ------------------------------------------------------------------
@@ -422,10 +428,23 @@ class Arithmetic:
 
     # --- carry over --------------------------------------------------------------------------
 
+    def _carried_on(self, disk: StoredWeights) -> tuple[list[Vector], list[int]]:
+        """Return each chunk's change for a peer's next update, and the trainings that it has."""
+        zeros = {each.name: np.zeros(each.shape) for each in self._layout.spec.tensors}
+        zeros[TRAININGS] = np.zeros(len(self._chunks))
+        stored = {**zeros, **next(iter(disk.kept["carried"].by_round.values()), {})}
+        return self._all(stored), [int(each) for each in stored[TRAININGS]]
+
     def keeps_what_has_not_counted(
-        self, peer: PeerId, result: ExchangeResult, known: UpdateRegistry, *, has_lied: bool
+        self,
+        peer: PeerId,
+        result: ExchangeResult,
+        known: UpdateRegistry,
+        disk: StoredWeights,
+        *,
+        has_lied: bool,
     ) -> None:
-        """A peer adds a change to its model only if the averages lack it, and then it does.
+        """A peer gets the round's model, and keeps a change exactly if the averages lack it.
 
         If it has trained on another chain, its change may be all by which it differs from this one.
 
@@ -434,8 +453,10 @@ class Arithmetic:
         """
         assert result.weights is not None
         report, state_hash = result.report, bytes.fromhex(result.report.model_hash)
-        weights, common = self._all(result.weights), self._all(self._states[state_hash])
-        self._models[peer].settled = flat(weights)
+        common = self._all(self._states[state_hash])
+        self._models[peer].settled = flat(common)
+        if not np.array_equal(flat(self._all(result.weights)), flat(common)):
+            raise WrongValues("a round has left other weights than those of its report")
         if has_lied:
             return  # it may have signed two updates
         update = self._own.get((peer, report.round))
@@ -443,8 +464,12 @@ class Arithmetic:
         is_common = report.next_round > self._plan.terms.rounds.total
         may_lose = is_common or (report.late and not report.owners) or update in self._wiped
         carried = self._carried[peer, report.round] = set()
-        for chunk in self._chunks:
-            added = weights[chunk] - common[chunk]
+        changes, _ = self._carried_on(disk)
+        if update is None and max(disk.kept["carried"].by_round, default=0) < report.round:
+            return  # the change of an earlier round still waits for an update
+        spec = self._layout.spec
+        is_trained = {t.name: np.full(t.shape, spec.is_trained(t)) for t in spec.tensors}
+        for chunk, added in enumerate(changes):
             has_counted = counted is not None and update in counted[chunk]
             if added.any():
                 carried.add(chunk)
@@ -456,7 +481,8 @@ class Arithmetic:
                 bases = [sent.base[chunk]]
                 if not self._descends_from(state_hash, sent.base_hash):
                     bases.append(common[chunk])
-                if all(_differ(added, sent.values[chunk] - base, EXACT) for base in bases):
+                missed = ((sent.values[chunk] - b) * self._values(is_trained, chunk) for b in bases)
+                if all(_differ(added, each, EXACT) for each in missed):
                     raise WrongValues(f"a peer lost its change of chunk {chunk}")
 
     def _descends_from(self, state_hash: bytes, ancestor: bytes) -> bool:

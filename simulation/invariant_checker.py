@@ -186,7 +186,7 @@ class InvariantChecker:
     def update_begun(self, process: SimulatedProcess, arrays: Arrays) -> None:
         """A peer is about to protect and encode these weights."""
         with self._values_of(process) as values:
-            values.shares_what_it_trained(process.name, arrays)
+            values.shares_what_it_trained(process.name, arrays, process.disk.weights)
 
     def update_made(
         self, process: SimulatedProcess, manifest: Manifest, arrays: Arrays, weight: int
@@ -205,7 +205,11 @@ class InvariantChecker:
         """A round has given a peer the weights to train on from."""
         with self._values_of(process) as values:
             values.keeps_what_has_not_counted(
-                process.name, result, process.machine.registry, has_lied=process.has_lied
+                process.name,
+                result,
+                process.machine.registry,
+                process.disk.weights,
+                has_lied=process.has_lied,
             )
 
     @contextmanager

@@ -52,6 +52,9 @@ class KeptInMemory:
         before = max((each for each in self.by_round if each < round), default=round)
         self.by_round = {k: v for k, v in self.by_round.items() if k >= before} | {round: arrays}
 
+    def clear(self) -> None:
+        self.by_round = {}
+
 
 @dataclass
 class StoredWeights:

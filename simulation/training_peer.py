@@ -88,7 +88,8 @@ class TrainingPeer(ABC):
         """Train and exchange, from the round that has begun to the end of the run."""
         rounds = choose_rounds(self._rounds, start_task, lambda report: None)
         run_task(self.life.activity.run())
-        model: Arrays = await self._rounds.resume()
+        await self._rounds.resume()
+        model: Arrays = self._rounds.start_weights()
         self._model_given(model)
         await self._reach(0, Stage.BEFORE)
         while rounds.round <= self.life.total:

@@ -100,6 +100,7 @@ def delete_swarm(state_dir: Path) -> None:
         "checkpoints/*",
         "patches/*",
         "unsent/checkpoints/*",
+        "carried/checkpoints/*",
         "controls/checkpoints/*",
         "statistics/checkpoints/*",
         "changes/checkpoints/*",

@@ -121,15 +121,14 @@ async def test_with_noise_a_solo_round_puts_the_start_weights_back(tmp_path):
 
 
 @pytest.mark.thorough
-async def test_a_last_round_without_an_average_keeps_what_was_learned(tmp_path):
+async def test_a_last_round_without_an_average_leaves_the_common_model(tmp_path):
     sites = Sites(tmp_path, 3, REDUCE, {"federate": {"aggregator": "fedmedian"}})
 
     first, *_ = await sites.run(linear(), samples=lambda number, round: 10 * (number < 2))
 
-    torch.testing.assert_close(first.final, first.trained[2])
+    assert are_equal(first.final, first.starts[1])
     cause = "had no update, as with num_samples 0 or after a restart, and fedmedian needs 3"
     assert sites.warned(cause)
-    assert sites.warned("The last round has no average")
 
 
 async def test_with_overlap_the_scores_are_those_of_the_aggregate(tmp_path):

@@ -30,7 +30,8 @@ from p2pfl_torrent.core.model.codecs.int8 import Int8
 from p2pfl_torrent.core.model.codecs.progressive import Progressive
 from p2pfl_torrent.core.model.server_optimizers import ServerOptimizer
 from p2pfl_torrent.core.privacy import private_change
-from p2pfl_torrent.core.round import carry_over, overlapped_rounds
+from p2pfl_torrent.core.round import overlapped_rounds
+from p2pfl_torrent.core.round.carry_over import CarriedChange
 from p2pfl_torrent.core.round.encoders import Unsent
 from p2pfl_torrent.core.routes.reduce import jobs
 from p2pfl_torrent.core.routes.reduce.committee_route import CommitteeRoute
@@ -221,8 +222,11 @@ BUGS = (
     Bug("carry over: a change that has counted is kept", "calm", 0,
         (CommitteeRoute, "receipt"), lambda right: lambda *_: Receipt(set()), REDUCE),
     Bug("carry over: a change that has not counted is dropped", "slow", 0,
-        (carry_over, "_add_missed"),
-        lambda right: lambda context, update, chunks, start, aggregate, keeps: aggregate, REDUCE),
+        (CarriedChange, "_sent_changes"), lambda right: lambda *_: {}, REDUCE),
+    Bug("carry over: the next update lacks the change", "slow", 0,
+        (CarriedChange, "_add_to"), lambda right: lambda self, trained, start: trained, REDUCE),
+    Bug("carry over: a change stays after its update", "slow", 0,
+        (CarriedChange, "clear"), lambda right: lambda self: None, REDUCE),
     Bug("carry over: what topk left out is forgotten", "calm", 0,
         (Unsent, "load_before"),
         lambda right: lambda self, round: None, {"chunk.compression": "topk"}),

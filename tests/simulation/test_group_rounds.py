@@ -135,9 +135,9 @@ def test_the_group_of_a_silent_delegate_gets_the_totals_and_counts_in_the_next_r
     assert run.world.nodes[member].closed_at[1] < WINDOW + 2
     assert len(first.averages) == 6
     assert {each.chunks for each in first.contributions} == {(3, 4, 5)}
-    assert run.learners[member].starts[1] == pytest.approx(
-        mean_without(*GROUP) + NAMES.index(member)
-    )
+    assert run.learners[member].starts[1] == pytest.approx(mean_without(*GROUP))
+    both_trainings = 2 * NAMES.index(member)
+    assert run.learners[member].shared[1] == pytest.approx(mean_without(*GROUP) + both_trainings)
 
 
 @pytest.mark.thorough

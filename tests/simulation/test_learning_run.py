@@ -38,6 +38,7 @@ class Adder:
         self.seconds = seconds
         self.trained: list[int] = []
         self.starts: list[float] = []
+        self.shared: list[float] = []
         self.last: list[float] = []
 
     def train(self, round: int, start: Arrays) -> tuple[Arrays, int]:
@@ -48,6 +49,7 @@ class Adder:
 
     def ranks(self, layout: Layout, trained: Arrays, changes: MeasureChanges) -> list[int]:
         change = change_scores(layout, changes())[0]
+        self.shared.append(float(trained["t0"][0, 0]))
         self.last.append(float(trained["t0"][0, 0]) - change)
         return list(range(len(layout.chunks)))
 

@@ -10,9 +10,11 @@ import numpy as np
 
 from p2pfl_torrent import RoundReport
 from p2pfl_torrent.core.model.depths import EXACT
+from p2pfl_torrent.core.model.tensors import model_hash
 from tests.virtual.ledger import Weights
 
 if TYPE_CHECKING:
+    from p2pfl_torrent.core.round.round_runner import ExchangeResult
     from p2pfl_torrent.peer.member.swarm_member import SwarmMember
 
 
@@ -42,7 +44,8 @@ class Exchange:
     Attributes:
         trained_round: the round whose values the site had changed before it.
         model: the weights that it has returned.
-        average: the same without the changes that the site carries over into its next round.
+        average: with overlap, the same without the training of the next round.
+        has_reported_model: see the function of that name.
         neighbours: the site's in the topology, before the call.
     """
 
@@ -52,11 +55,23 @@ class Exchange:
     report: RoundReport
     model: Model
     average: Model
+    has_reported_model: bool
     neighbours: set[str]
 
     @property
     def round(self) -> int:
         return self.report.round
+
+
+def has_reported_model(result: ExchangeResult, member: SwarmMember) -> bool:
+    """Whether the weights of an exchange that has just returned have the hash of its report."""
+    plan = member.plan
+    report = result.report
+    weights = result.aggregate if plan.terms.overlap and result.aggregate else result.weights
+    if weights is None or (report.solo and plan.terms.overlap):
+        return report.solo or report.underway
+    moments = member.stored.checkpoints.load(report.next_round - 1) if plan.steps_from_start else {}
+    return model_hash(plan.state, {**moments, **weights}).hex() == report.model_hash
 
 
 @dataclass

@@ -25,7 +25,7 @@ from simulation.wait_watch import Terminal, WaitEvent, WaitWatch
 from tests.virtual import threads
 from tests.virtual.cases import FOR_GOOD, PAUSES, Case, Fault, Link
 from tests.virtual.disks import State, write_state
-from tests.virtual.exchanges import Exchange, Model, RouteFacts
+from tests.virtual.exchanges import Exchange, Model, RouteFacts, has_reported_model
 from tests.virtual.ledger import Ledger, Weights
 from tests.virtual.network import Machine
 from tests.virtual.python_calls import calls_by_ip
@@ -181,7 +181,14 @@ class Site:
             model = Model.of(result.weights or arrays)
             average = Model.of(result.aggregate) if result.aggregate else model
             call = Exchange(
-                round, began_at, timeline.now, result.report, model, average, neighbours
+                round,
+                began_at,
+                timeline.now,
+                result.report,
+                model,
+                average,
+                has_reported_model(result, member),
+                neighbours,
             )
             self.exchanges.append(call)
             self._note_costs(f"round {round}")

@@ -46,7 +46,6 @@ def superseded(
     registry: UpdateRegistry,
     close: CloseRound,
     num_chunks: int,
-    carried: UpdateId | None,
     members: Iterable[PeerId],
 ) -> list[UpdateId]:
     """The updates and averages whose files a closed round makes useless before they expire.
@@ -56,7 +55,6 @@ def superseded(
     Manifests stay, since they show what has counted.
 
     Args:
-        carried: this peer's update, if a part of it is carried over. A restart reads it again.
         members: the live ones. One that has sat the round out may still be in the round before.
     """
     if close.averages is None or len(close.averages) < num_chunks or close.unconfirmed:
@@ -66,7 +64,7 @@ def superseded(
     def is_useless(manifest: Manifest) -> bool:
         if manifest.has_averages:
             return manifest.round < close.round and have_all_published
-        return manifest.round <= close.round and manifest.update != carried
+        return manifest.round <= close.round
 
     stored = (known.manifest for known in registry if known.has_files)
     return [manifest.update for manifest in stored if is_useless(manifest)]

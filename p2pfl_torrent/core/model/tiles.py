@@ -13,6 +13,8 @@ from p2pfl_torrent.core.model.kernels import kernel
 from p2pfl_torrent.core.model.tensors import (
     NUMPY_DTYPES,
     Array,
+    ModelSpec,
+    TensorSpec,
     float64_to_bfloat16,
     widen_halves,
 )
@@ -90,7 +92,15 @@ def all_finite(dtype: str, array: Array) -> bool:
 def widened(values: Array) -> npt.NDArray[np.float64]:
     """Return a float64 copy of an array of any exchanged dtype."""
     is_bfloat16 = values.dtype == NUMPY_DTYPES["BF16"]
-    return (as_floats("BF16", values) if is_bfloat16 else values).astype(np.float64)
+    return np.array(as_floats("BF16", values) if is_bfloat16 else values, np.float64)
+
+
+def change_spec(spec: ModelSpec) -> ModelSpec:
+    """Return the tensors that can store a change of each parameter: float32, or float64."""
+    trained = filter(spec.is_trained, spec.tensors)
+    return ModelSpec(
+        tuple(TensorSpec(t.name, "F64" if t.dtype == "F64" else "F32", t.shape) for t in trained)
+    )
 
 
 def float64_change(values: Array, before: Array) -> npt.NDArray[np.float64]:

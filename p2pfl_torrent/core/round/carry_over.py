@@ -1,66 +1,207 @@
 """The stage "carry over": keeps what a peer has learned and the round has not delivered.
 
-What a codec leaves out is added to the owner's next update (`Unsent`). A chunk that its round's
-seal does not count is added to the owner's model (`carry_over`), because nobody merges it late. The
-two never hold the same change: the second is only what the update's files contain.
+A chunk that its round's seal does not count is never merged late. Its change is stored, and added
+to the owner's next update, so the owner's model stays the swarm's. What a codec leaves out is added
+to that update too (`Unsent`). The two never hold the same change: the first is only what the
+update's files contain.
 """
 
-from collections.abc import Collection
+from collections.abc import Callable, Iterator
 from functools import partial
 
 import numpy as np
+import numpy.typing as npt
 
+from p2pfl_torrent.core.errors import P2PFLError
 from p2pfl_torrent.core.model.chunk_files import decode_chunk_file, restore_frozen
-from p2pfl_torrent.core.model.chunking import slice_of
-from p2pfl_torrent.core.model.tensors import Array, Arrays
+from p2pfl_torrent.core.model.chunking import ChunkLayout, TensorSlice, slice_of
+from p2pfl_torrent.core.model.tensors import NUMPY_DTYPES, Array, Arrays, ModelSpec, TensorSpec
+from p2pfl_torrent.core.model.tiles import change_spec, float64_change, widened, write_rounded
 from p2pfl_torrent.core.round.context import Context, join_layers
-from p2pfl_torrent.core.round.delayed_average import add_progress
 from p2pfl_torrent.core.seals.receipts import Receipt
 from p2pfl_torrent.core.transfer.manifest import Manifest
+from p2pfl_torrent.core.user_events import WarningIssued
+
+MOST_SUMMED = 3  # trainings in a chunk; more of them would overshoot, since all learn the same
+MOST_IDLE_ROUNDS = 2  # without an update; after more, a change belongs to weights that are too old
+TRAININGS = ":trainings"
+
+Floats = npt.NDArray[np.float64]
 
 
-async def carry_over(
-    context: Context, update: Manifest, receipt: Receipt, start: Arrays, aggregate: Arrays
-) -> dict[str, Array] | None:
-    """Return the aggregate plus this peer's change of the chunks in which it has not counted.
+class CarriedChange:
+    """This peer's change that has missed its round, until an update has it.
 
-    The call cannot be cancelled, because the round is over.
-
-    Args:
-        start: the weights that the round started from.
-
-    Returns:
-        None if there is no such change.
+    It is stored with the number of the round after which it was left, so it survives a restart.
     """
-    missed = set(range(len(context.plan.layout.chunks))) - receipt.counted
-    if not missed:
-        return None
-    add = partial(_add_missed, context, update, missed, start, aggregate, receipt.keeps_weights)
-    return await context.storage.compute(add, shield=True)
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._layout = context.plan.layout
+        self._storage = context.storage
+        changes = change_spec(context.plan.model).tensors  # control variates stay the swarm's
+        self._positions = {tensor.name: index for index, tensor in enumerate(changes)}
+        self._spec = ModelSpec((*changes, TensorSpec(TRAININGS, "I64", (self._num_chunks,))))
+        self._kept = context.storage.kept("carried", self._spec)
+        self._round: int | None = None  # after which the change was left; None without one
+        # For each chunk, how many earlier trainings this peer's last update has carried.
+        self._carried_trainings: Array = np.zeros(self._num_chunks, np.int64)
+
+    @property
+    def _num_chunks(self) -> int:
+        return len(self._layout.chunks)
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether there is a change for the next update."""
+        return self._round is not None
+
+    def resume(self, round: int) -> None:
+        """Take up the change from before a restart in this round, unless an update has it."""
+        self._round = self._kept.last_before(round)
+        if self._round is not None and self.has_update_after(self._round):
+            self.clear()
+        self.expire(round)
+
+    def has_update_after(self, round: int) -> bool:
+        """Whether this peer has signed an update for a later round."""
+        manifests = (known.manifest for known in self._context.registry)
+        own = (each for each in manifests if each.owner == self._context.local)
+        return any(each.round > round and not each.has_averages for each in own)
+
+    def expire(self, round: int) -> None:
+        """Delete a change that is too old for the training of this round."""
+        if self._round is not None and round - 1 - self._round > MOST_IDLE_ROUNDS:
+            self.clear()
+
+    def clear(self) -> None:
+        """Delete the change. Call this as soon as an update or a checkpoint with it is stored."""
+        if self._round is not None:
+            self._kept.clear()
+            self._round = None
+
+    async def keep_missed(
+        self, round: int, update: Manifest, receipt: Receipt, start: Arrays, aggregate: Arrays
+    ) -> None:
+        """Store the change of the chunks in which this peer's update has not counted, if any.
+
+        The call cannot be cancelled, because the round is over.
+
+        Args:
+            round: that of ``aggregate``, which may be later than the update's.
+            start: the weights that the update's round started from.
+        """
+        is_missed = np.array([index not in receipt.counted for index in range(self._num_chunks)])
+        if not is_missed.any():
+            return
+        base = aggregate if receipt.keeps_weights else start
+
+        def changes(chunk: ChunkLayout) -> dict[TensorSlice, Array]:
+            return self._sent_changes(update, chunk, start, base) if is_missed[chunk.index] else {}
+
+        await self._store(round, changes, (self._carried_trainings + 1) * is_missed)
+
+    async def keep_also(self, round: int, change: Arrays) -> None:
+        """Add a further change of all trained tensors, which was left after this round."""
+        before = self._load()
+
+        def changes(chunk: ChunkLayout) -> dict[TensorSlice, Array]:
+            return {
+                part: slice_of(change[name], part) + (slice_of(before[name], part) if before else 0)
+                for name, part in self._trained_slices(chunk)
+            }
+
+        await self._store(round, changes, np.ones(self._num_chunks, np.int64))
+
+    async def add_to(self, trained: Arrays, start: Callable[[], Arrays]) -> Arrays:
+        """Return trained weights plus the change; ``start`` returns those of the round's start."""
+        self._carried_trainings = np.zeros(self._num_chunks, np.int64)
+        if not self.is_pending:
+            return trained
+        return await self._storage.compute(partial(self._add_to, trained, start))
+
+    def _add_to(self, trained: Arrays, start: Callable[[], Arrays]) -> Arrays:
+        if (carried := self._load()) is None:
+            return trained
+        trainings = self._carried_trainings = np.array(carried[TRAININGS])
+        before = start() if trainings.max() >= MOST_SUMMED else {}
+        weights = dict(trained)
+        for index in np.flatnonzero(trainings):
+            for name, part in self._trained_slices(self._layout.chunks[index]):
+                if weights[name] is trained[name]:
+                    weights[name] = np.array(trained[name])
+                rows = slice_of(weights[name], part)
+                change = widened(slice_of(carried[name], part))
+                if trainings[index] >= MOST_SUMMED:
+                    change = _not_repeated(
+                        change, float64_change(rows, slice_of(before[name], part))
+                    )
+                _add_finite(rows, change)
+        return weights
+
+    def _load(self) -> Arrays | None:
+        return None if self._round is None else self._kept.load_before(self._round + 1)
+
+    def _trained_slices(self, chunk: ChunkLayout) -> Iterator[tuple[str, TensorSlice]]:
+        for part in chunk.slices:
+            if (name := self._layout.spec.tensors[part.tensor].name) in self._positions:
+                yield name, part
+
+    def _sent_changes(
+        self, update: Manifest, chunk: ChunkLayout, start: Arrays, base: Arrays
+    ) -> dict[TensorSlice, Array]:
+        """Return by how much the values in a chunk's files differ from ``base``."""
+        layout = self._layout
+        files = update.files(chunk.index, update.offered_depths(chunk.index)[-1])
+        file = join_layers([self._storage.read(update.update, each) for each in files])
+        sent = [np.array(each) for each in decode_chunk_file(layout, chunk.index, file, start)]
+        restore_frozen(layout, chunk.index, sent, start)
+        values = dict(zip(chunk.slices, sent, strict=True))
+        return {
+            part: float64_change(values[part], layout.rows(base, part))
+            for _, part in self._trained_slices(chunk)
+        }
+
+    async def _store(
+        self,
+        round: int,
+        changes: Callable[[ChunkLayout], dict[TensorSlice, Array]],
+        trainings: Array,
+    ) -> None:
+        """Store the changes of each chunk's slices; a slice without one gets zeros."""
+
+        def store() -> None:
+            with self._kept.draft(round) as write, np.errstate(over="ignore"):
+                for chunk in self._layout.chunks:
+                    found = changes(chunk)
+                    for name, part in self._trained_slices(chunk):
+                        position = self._positions[name]
+                        tensor = self._spec.tensors[position]
+                        shape = (part.stop - part.start, *tensor.shape[1:]) if tensor.shape else ()
+                        rows = np.full(shape, found.get(part, 0), NUMPY_DTYPES[tensor.dtype])
+                        write(TensorSlice(position, part.start, part.stop), rows)
+                write(TensorSlice(len(self._positions), 0, self._num_chunks), trainings)
+            self._round = round
+
+        try:
+            await self._storage.compute(store, shield=True)
+        except P2PFLError as error:  # waiting for a full disk could not be cancelled either
+            message = (
+                f"The training that has missed round {round} could not be stored for the next "
+                f"update, and is lost: {error} The run goes on. Check the disk."
+            )
+            self._context.emit(WarningIssued("carried change", message))
 
 
-def _add_missed(
-    context: Context,
-    update: Manifest,
-    chunks: Collection[int],
-    start: Arrays,
-    aggregate: Arrays,
-    keeps_weights: bool,
-) -> dict[str, Array]:
-    layout, weights = context.plan.layout, dict(aggregate)
-    for index in chunks:
-        files = update.files(index, update.offered_depths(index)[-1])
-        file = join_layers([context.storage.read(update.update, each) for each in files])
-        sent = [np.array(values) for values in decode_chunk_file(layout, index, file, start)]
-        restore_frozen(layout, index, sent, start)
-        for part, values in zip(layout.chunks[index].slices, sent, strict=True):
-            if part.tensor < len(context.plan.model.tensors):  # control variates stay the swarm's
-                tensor = layout.spec.tensors[part.tensor]
-                if weights[tensor.name] is aggregate[tensor.name]:
-                    weights[tensor.name] = np.array(aggregate[tensor.name])
-                rows, before = slice_of(weights[tensor.name], part), layout.rows(start, part)
-                if keeps_weights:
-                    rows[...] = values
-                else:
-                    rows[...] = add_progress(layout.spec, tensor, rows, before, values)
-    return weights
+def _not_repeated(carried: Floats, fresh: Floats) -> Floats:
+    """Return the part of a carried change that the latest training has not made again."""
+    repeated = np.clip(fresh, np.minimum(carried, 0), np.maximum(carried, 0))
+    return np.asarray(carried - repeated)
+
+
+def _add_finite(rows: Array, change: Floats) -> None:
+    """Add a change in place, except where the sum is not finite, which no peer would average."""
+    total = np.empty_like(rows)
+    with np.errstate(over="ignore", invalid="ignore"):
+        write_rounded(total, np.asarray(widened(rows) + change))
+    np.copyto(rows, total, where=np.isfinite(widened(total)))

@@ -39,6 +39,10 @@ class KeptArrays(Protocol):
         """Store those of a round, when all slices were written and the block ends."""
         ...
 
+    def clear(self) -> None:
+        """Delete those of all rounds."""
+        ...
+
 
 class Storage(Protocol):
     """A peer's disk and worker threads. Any coroutine may be cancelled while it waits."""

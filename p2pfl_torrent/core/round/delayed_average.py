@@ -26,12 +26,12 @@ def apply_delayed_average(
         infinite.
     """
     return {
-        t.name: add_progress(spec, t, aggregate[t.name], start[t.name], trained[t.name])
+        t.name: _add_progress(spec, t, aggregate[t.name], start[t.name], trained[t.name])
         for t in spec.tensors
     }
 
 
-def add_progress(
+def _add_progress(
     spec: ModelSpec, tensor: TensorSpec, aggregate: Array, start: Array, trained: Array
 ) -> Array:
     """Do the same as ``apply_delayed_average`` for values of one tensor."""

@@ -27,6 +27,7 @@ from p2pfl_torrent.core.model.importance import squared_changes
 from p2pfl_torrent.core.model.layered_files import LayeredFiles
 from p2pfl_torrent.core.model.slice_files import UnsentWriter, base_slices
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, TensorSpec
+from p2pfl_torrent.core.model.tiles import change_spec
 from p2pfl_torrent.core.round.context import Context, FileParts, MeasureChanges
 from p2pfl_torrent.core.transfer.manifest import NO_NEEDS, OwnerNeeds
 
@@ -159,11 +160,7 @@ class Unsent:
         spec = context.plan.layout.spec
         trained = [k for k, tensor in enumerate(spec.tensors) if spec.is_trained(tensor)]
         self._positions = {index: position for position, index in enumerate(trained)}
-        wide = tuple(
-            TensorSpec(t.name, "F64" if t.dtype == "F64" else "F32", t.shape)
-            for t in (spec.tensors[index] for index in trained)
-        )
-        self._kept = context.storage.kept(name, ModelSpec(wide))
+        self._kept = context.storage.kept(name, change_spec(spec))
         self.last_before = self._kept.last_before
 
     def load_before(self, round: int) -> Arrays | None:

@@ -99,8 +99,7 @@ class OverlappedRounds:
                 self._start_in_background(own, metrics)
                 if previous is None:
                     return ExchangeResult(None, self._report(started_at, metrics))
-                aggregate = previous.aggregate or previous.weights
-                return ExchangeResult(own, previous.report, aggregate=aggregate)
+                return ExchangeResult(own, previous.report, aggregate=previous.weights)
             self._background = None
             if previous is not None:
                 self._on_report(previous.report)

@@ -14,8 +14,8 @@ class Receipt(NamedTuple):
 
     Attributes:
         counted: the chunks that are in the round's result, or that may be, or will count later.
-        keeps_weights: whether the update's chain has lost a fork. The peer then goes on from the
-            update's weights, which have all that the chain has learned.
+        keeps_weights: whether the update's chain has lost a fork. The peer then carries over all by
+            which the update differs from the new model, since it has what the chain has learned.
     """
 
     counted: Set[int]

@@ -52,7 +52,6 @@ class PeerStorage:
         self._state_dir = stored.directory
         self._store = stored.store
         self._checkpoints = stored.checkpoints
-        self._delete_unsent = stored.delete_unsent
         self._machine = exchange.machine
         self._disk_writer = exchange.disk_writer
         self._bases = bases
@@ -170,7 +169,6 @@ class PeerStorage:
 
     async def store_update(self, manifest: Manifest, encode: Callable[[int], FileParts]) -> None:
         await self._disk_writer.retry(partial(self._store_update, manifest, encode))
-        self._delete_unsent()
 
     async def _store_update(self, manifest: Manifest, encode: Callable[[int], FileParts]) -> None:
         store, update, since_pause = self._store, manifest.update, 0

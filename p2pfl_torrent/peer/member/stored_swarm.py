@@ -7,7 +7,7 @@ import trio
 from p2pfl_torrent.config.open_keys import defaults_in_use
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.model.chunking import Layout
-from p2pfl_torrent.core.model.tensors import Array
+from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.round.plan import make_plan, needs_only_own_start
 from p2pfl_torrent.core.routes import MODES, route_of
 from p2pfl_torrent.core.terms.genesis import Genesis
@@ -31,7 +31,7 @@ from p2pfl_torrent.store import (
 from p2pfl_torrent.store.restart_files import save_defaults
 from p2pfl_torrent.store.stored_model import save_spec
 from p2pfl_torrent.store.stored_seals import decode_finished, load_own_seal
-from p2pfl_torrent.store.upgrade.remainder import delete_remainder, with_usable_remainder
+from p2pfl_torrent.store.upgrade.remainder import take_remainder
 from p2pfl_torrent.store.upgrade.unscaled_rounds import with_unscaled_rounds
 
 
@@ -59,14 +59,9 @@ class StoredSwarm:
         finished, *_ = self.store.last_round() or (0,)
         return finished
 
-    def with_unsent(self, round: int, weights: dict[str, Array]) -> dict[str, Array]:
-        """Return a round's start weights plus any changes that are stored for its update."""
-        spec = self.plan.layout.spec
-        return with_usable_remainder(self.directory, spec, round, weights, self._emit)
-
-    def delete_unsent(self) -> None:
-        """Delete the changes of ``with_unsent``, once a stored update has them."""
-        delete_remainder(self.directory)
+    def take_remainder(self, round: int, weights: Arrays) -> Arrays | None:
+        """As ``remainder.take_remainder``."""
+        return take_remainder(self.directory, self.plan.layout.spec, round, weights, self._emit)
 
     def delete(self) -> None:
         """Close and delete the swarm's files."""

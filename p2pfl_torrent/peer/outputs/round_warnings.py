@@ -17,10 +17,7 @@ from p2pfl_torrent.wording import describe_unsummed, named, some_of
 
 SHALLOW_SHARE = 0.03  # of an update's bytes; between four layers and ``MIN_AVERAGE_DEPTH``
 SHALLOW_ROUNDS = 4  # in a row; the first rounds still find out what the links carry
-CARRIED_OVER = (
-    " Its model keeps the training that has not counted, for its next update; the round's scores "
-    "are those of the swarm's model."
-)
+CARRIED_OVER = " Its next update will have the training that has not counted."
 
 
 def round_warnings(

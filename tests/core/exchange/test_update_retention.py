@@ -34,26 +34,25 @@ def three_rounds():
 
 
 @pytest.mark.parametrize(
-    ("changes", "carried", "expected"),
+    ("changes", "expected"),
     [
-        ({}, None, ["update 1", "averages 1", "update 2"]),
-        ({}, "update 2", ["update 1", "averages 1"]),
-        ({"missing": ("ben",)}, None, ["update 1", "update 2"]),
-        ({"unconfirmed": 1}, None, []),
-        ({"averages": {}}, None, []),
-        ({"averages": None}, None, []),
+        ({}, ["update 1", "averages 1", "update 2"]),
+        ({"missing": ("ben",)}, ["update 1", "update 2"]),
+        ({"unconfirmed": 1}, []),
+        ({"averages": {}}, []),
+        ({"averages": None}, []),
     ],
 )
-def test_only_files_that_nobody_can_need_are_superseded(changes, carried, expected) -> None:
+def test_only_files_that_nobody_can_need_are_superseded(changes, expected) -> None:
     registry, ids = three_rounds()
-    found = superseded(registry, replace(CLOSE, **changes), 1, ids.get(carried), ["anna"])
+    found = superseded(registry, replace(CLOSE, **changes), 1, ["anna"])
     assert found == [ids[name] for name in expected]
 
 
 def test_earlier_averages_stay_for_a_member_that_has_sat_the_round_out() -> None:
     registry, ids = three_rounds()
-    assert ids["averages 1"] in superseded(registry, CLOSE, 1, None, ["anna"])
-    assert ids["averages 1"] not in superseded(registry, CLOSE, 1, None, ["anna", "ben"])
+    assert ids["averages 1"] in superseded(registry, CLOSE, 1, ["anna"])
+    assert ids["averages 1"] not in superseded(registry, CLOSE, 1, ["anna", "ben"])
 
 
 def test_averages_stay_until_every_member_has_published_in_a_later_round() -> None:

@@ -234,7 +234,14 @@ async def test_with_reduce_a_late_update_becomes_a_part_of_the_next_one(
     straggler = members[0]
     assert [report.late for report in straggler.reports] == [True, False]
     np.testing.assert_allclose(starts[2], starts[3], rtol=0, atol=1e-5)
-    np.testing.assert_allclose(starts[1], starts[2] + progress(straggler, 1), rtol=0, atol=1e-5)
+    np.testing.assert_allclose(starts[1], starts[2], rtol=0, atol=1e-5)
+    final = flat(straggler)
+    changes = [
+        progress(straggler, 1) + progress(straggler, 2),
+        *(progress(m, 2) for m in members[1:]),
+    ]
+    mean = np.average(changes, axis=0, weights=[member.num_samples for member in members])
+    np.testing.assert_allclose(final, starts[2] + mean, rtol=0, atol=1e-5)
     assert len({member.reports[-1].model_hash for member in members}) == 1
 
 

@@ -15,7 +15,6 @@ from tests.peer.sites import (
     are_equal,
     merged,
     nudge,
-    stopping_in,
 )
 
 ONE_ROUND = {"federate": {"total_round_num": 1}}
@@ -76,18 +75,6 @@ async def test_the_mode_reduce_needs_no_other_key(tmp_path):
 
     assert all(are_equal(site.final, first.final) for site in others)
     assert sites.warnings == []
-
-
-@pytest.mark.thorough
-async def test_a_change_that_missed_its_round_survives_a_restart(tmp_path):
-    sites = Sites(tmp_path, 3, REDUCE, {"federate": {"aggregator": "fedmedian"}})
-    samples = lambda number, round: 10 * (number < 2)  # noqa: E731 - too few for a median
-
-    before, *_ = await sites.run(linear(), stopping_in(2), samples=samples)
-    after, *_ = await sites.run(linear())
-
-    assert are_equal(after.starts[2], before.starts[2])
-    assert not are_equal(after.starts[2], before.starts[1])
 
 
 @pytest.mark.thorough

@@ -14,6 +14,7 @@ ALWAYS = (
     endings.nobody_fails,
     endings.nobody_is_blamed,
     endings.all_get_a_model,
+    endings.exchanges_return_the_reported_model,
     endings.faults_have_fired,
     endings.privacy_counts_all_updates,
 )

@@ -40,6 +40,14 @@ def all_get_a_model(run: Run) -> Iterator[str]:
             yield f"{site.name} has no model: {site.phase} in round {site.round}"
 
 
+def exchanges_return_the_reported_model(run: Run) -> Iterator[str]:
+    """A model has its report's hash. Only a site that is alone, or overlap, adds own training."""
+    for site in run.sites:
+        for call in site.exchanges:
+            if not call.has_reported_model:
+                yield f"{site.name} has got other weights in round {call.round} than it reports"
+
+
 def faults_have_fired(run: Run) -> Iterator[str]:
     if run.case.is_strict:
         yield from (f"a fault has not occurred: {fault}" for fault in run.missed)
