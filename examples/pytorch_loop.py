@@ -40,21 +40,22 @@ def train(place: int, address: list[str], **options: Any) -> list[p2pfl_torrent.
         model,
         address,
         num_samples=len(x),
-        total_steps=EPOCHS,
-        steps_per_round=1,  # average after each epoch
+        total_steps=EPOCHS * len(x.split(32)),
+        epochs=EPOCHS,
+        sync=True,
+        rounds=EPOCHS,  # average only after each epoch
         config=CONFIG,
         optimizer=optimizer,
         **options,
     )
     for _ in range(EPOCHS):
-        losses = []
         for batch in torch.randperm(len(x)).split(32):
             loss = nn.functional.cross_entropy(model(x[batch]), y[batch])
             optimizer.zero_grad()
             loss.backward()
             optimizer.step()
-            losses.append(loss.item())
-        site.step(sum(losses) / len(losses))
+            site.step(loss)
+        site.sync()  # the model is now the swarm's
     accuracy, last = (model(x_test).argmax(1) == y_test).float().mean(), site.reports[-1]
     print(f"round {last.round}: accuracy {accuracy:.3f}, model {last.model_hash[:16]}")
     return site.reports

@@ -27,8 +27,8 @@ site = p2pfl_torrent.attach(
     model,
     address,
     num_samples=len(data),
-    total_steps=EPOCHS,
-    steps_per_round=1,
+    epochs=EPOCHS,
+    sync=True,
     optimizer=optimizer,
 )
 for _ in range(EPOCHS):
@@ -41,4 +41,5 @@ for _ in range(EPOCHS):
             optimizer.zero_grad()
         losses.append(loss.item())
     site.step(sum(losses) / len(losses))
+    site.sync()  # at every process, as accelerator.wait_for_everyone()
     accelerator.save_model(model, f"model-{number}")

@@ -28,13 +28,14 @@ torch.manual_seed(0)
 model = nn.Sequential(nn.Flatten(), nn.Linear(192, 64), nn.ReLU(), nn.Linear(64, len(classes)))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
 site = p2pfl_torrent.attach(
-    model, config=common.config, num_samples=len(data), total_steps=EPOCHS, steps_per_round=1
+    model, config=common.config, num_samples=len(data), epochs=EPOCHS, sync=True
 )
 for _ in range(EPOCHS):
     for x, y in torch.utils.data.DataLoader(data, batch_size=32, shuffle=True):
         optimizer.zero_grad()
         nn.functional.cross_entropy(model(x), y).backward()
         optimizer.step()
-    site.step()
+        site.step()
+    site.sync()
 weights = {name: each.cpu().contiguous().clone() for name, each in model.state_dict().items()}
 save_file(weights, f"model-{number}.safetensors", {"classes": "\n".join(classes)})

@@ -32,11 +32,14 @@ site = p2pfl_torrent.attach(
     model,
     address,
     num_samples=len(x),
-    total_steps=EPOCHS,
-    steps_per_round=1,
+    epochs=EPOCHS,
+    sync=True,
     chunk__frozen="send",
     chunk__compression="none",
 )
-exchange = keras.callbacks.LambdaCallback(on_epoch_end=lambda _, logs: site.step(logs["loss"]))
+exchange = keras.callbacks.LambdaCallback(
+    on_train_batch_end=lambda _, logs: site.step(logs["loss"]),
+    on_epoch_end=lambda *_: site.sync(),
+)
 save = keras.callbacks.ModelCheckpoint(f"model-{number}.keras")
 model.fit(x, y, epochs=EPOCHS, callbacks=[exchange, save], verbose=2)  # exchange comes first

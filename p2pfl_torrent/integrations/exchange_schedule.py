@@ -41,6 +41,9 @@ SAVE_AGAIN = (
     "the model after the training"
 )
 
+Loss = Callable[[], float | None]
+"""Returns the mean loss of the steps since its last call."""
+
 _joined: dict[ExchangeSchedule, tuple[int, threading.Thread]] = {}
 """The schedules that run a peer of their own, each with its trainer's process and thread."""
 
@@ -79,6 +82,8 @@ class ExchangeSchedule(ABC):
         self._evaluated: dict[str, float] = {}
         self._has_finished_before = False
         self._has_own_training = False  # whether the model had any when the round began
+        self._has_unshared = False  # whether an exchange of this round would share that training
+        self._may_repeat = True  # whether the program can train a round again that stays open
         self._result_warnings: list[str] = []
         self._final_model: ReplacementWatch | None = None
         self.reports: list[RoundReport] = []
@@ -125,6 +130,7 @@ class ExchangeSchedule(ABC):
         self.step_count = training.step
         self.ending = None
         self._has_own_training = False
+        self._has_unshared = False
         self._round = 0
         check_training(training, None if self._joins else self._peer)
         self._plan = self._make_plan()
@@ -251,6 +257,7 @@ class ExchangeSchedule(ABC):
         if resumption.is_ahead or self._training.total < self.planned_steps:
             self._check_late_start(round)
         self._has_own_training = resumption.weights is not Weights.START
+        self._has_unshared = self._has_own_training
         if resumption.weights is Weights.START:
             self._undo_loading()
         elif resumption.weights is Weights.STORED:
@@ -440,7 +447,7 @@ class ExchangeSchedule(ABC):
         while (round := next(self._rounds, None)) is not None:
             if self.peer.is_drawn and self._plan.has_steps(round):
                 return round
-            self._exchange(0, {})
+            self._sit_out()
             if self.is_over:
                 return None
         self.ending = Ending.FINISHED
@@ -534,7 +541,7 @@ class ExchangeSchedule(ABC):
         """Whether the trainer can skip so many steps now. All ranks must get the same answer."""
         return True
 
-    def step(self, loss: Callable[[], float | None]) -> bool:
+    def step(self, loss: Loss) -> bool:
         """Count one step. Returns ``is_over``.
 
         Args:
@@ -545,18 +552,21 @@ class ExchangeSchedule(ABC):
                 self.peer.restore_weights()
             return True
         self.step_count += 1
-        is_last = self.step_count == self._training.total
         if not self._is_reported:
             begin = self._round_begin
             self.peer.progress(self.step_count - begin, self._round_end - begin)
         self._is_reported = False
+        self._end_round_if_due(loss)
+        return self.is_over
+
+    def _end_round_if_due(self, loss: Loss) -> None:
+        is_last = self.step_count == self._training.total
         if self.step_count >= self._round_end:
             self._end_round(loss)
             if is_last:
                 self._finish_rounds(loss)
-        return self.is_over
 
-    def _finish_rounds(self, loss: Callable[[], float | None]) -> None:
+    def _finish_rounds(self, loss: Loss) -> None:
         """Exchange the rounds for which a repeated round or a restart has left no steps."""
         while not self.is_over:
             round = self._round
@@ -564,24 +574,40 @@ class ExchangeSchedule(ABC):
             if self._round == round and not self.is_over:
                 self.ending = Ending.STRANDED
 
-    def _end_round(self, loss: Callable[[], float | None]) -> None:
+    def _end_round(self, loss: Loss, *, is_trained: bool = True) -> None:
         value = loss()
         metrics = self._evaluated | ({} if value is None else {"loss": value})
-        is_solo = self._is_solo(self._exchange(self._count_samples(), metrics))
+        report = self._exchange(self._count_samples(), metrics) if is_trained else self._sit_out()
+        self._go_on_after(report, is_underway=self.config.federate.overlap)
+
+    def _go_on_after(self, report: RoundReport, *, is_underway: bool) -> None:
+        """Begin the next round, and record what the model has beside the swarm's weights."""
+        is_solo = self._is_solo(report)
+        is_open = is_solo and report.next_round == report.round
+        self._has_unshared = is_open and not self._hides_updates
         if not self.is_over:
             self._begin_round()
         if self.ending is None:
-            has_overlap = self.config.bittorrent.enable and self.config.federate.overlap
-            self._has_own_training = is_solo or has_overlap
-            return
-        self._has_own_training = is_solo and self.ending is Ending.FINISHED
+            self._has_own_training = is_solo or (is_underway and self.config.bittorrent.enable)
+        else:
+            self._has_own_training = is_solo and self.ending is Ending.FINISHED
+
+    @property
+    def _hides_updates(self) -> bool:
+        """Whether updates get masks or noise. Training that no round has taken is then undone."""
+        return self.config.federate.secure_sums or self.config.privacy.noise_multiplier > 0
+
+    def _sit_out(self) -> RoundReport:
+        return self._exchange(0, {})
 
     def _exchange(self, samples: int, metrics: Mapping[str, float]) -> RoundReport:
-        """Exchange the model, and set ``ending`` if the round stays open for lack of members."""
-        report = self.peer.exchange(samples, metrics)
+        return self._review(self.peer.exchange(samples, metrics))
+
+    def _review(self, report: RoundReport) -> RoundReport:
+        """Keep a report, and set ``ending`` if its round stays open for lack of members."""
         self.reports.append(report)
         if self._is_solo(report) and report.next_round == report.round:
-            has_steps = self.step_count < self._training.total
+            has_steps = self._may_repeat and self.step_count < self._training.total
             self.ending = self._link.give_up_round(can_repeat=has_steps)
         if self.ending is not None:
             warning = describe_open_round(self.ending, report.round, self._plan.rounds)

@@ -10,20 +10,21 @@ CONTAINERS = ("ParameterDict", "ParameterList")
 WITHIN_ROUND = (
     "The model is in evaluation mode within a round. If the program validates there, its scores "
     "and its best checkpoint come from this site's own training, not from the swarm's model. Call "
-    "site.step() before the validation, and pass epochs= to attach."
+    "site.sync() before the validation."
 )
 BEFORE_STEP = (
     "The model is in evaluation mode at site.step(). If the program validates before site.step(), "
     "those scores and checkpoints come from this site's own training, not from the swarm's model. "
-    "Call site.step() right after the training, and validate if site.is_between_rounds."
+    "Call site.step() right after the training, and site.sync() before the validation."
 )
 # A loop's use of the result of site.step() cannot be observed, so this must be true of both kinds.
 OVERLOOKED = (
     "This site has ended a round early, and its loop has not read site.is_between_rounds. If the "
     "loop validates, saves or lowers its learning rate after each pass over its data, it now uses "
-    "this site's own training, and its rate lags. After each site.step(), end the epoch if "
-    "site.is_between_rounds: see docs/how-to/deadline.md. If the loop has no epochs, or goes by "
-    "the result of site.step(), it is right, and `while not site.is_finished` avoids this warning."
+    "this site's own training, and its rate lags. Pass epochs= and sync=True to attach, and call "
+    "site.sync() after each epoch: see docs/how-to/deadline.md. If the loop has no epochs, or goes "
+    "by the result of site.step(), it is right, and `while not site.is_finished` avoids this "
+    "warning."
 )
 
 

@@ -10,9 +10,7 @@ from p2pfl_torrent.learning.state import Module
 
 SAVED_WITHIN_ROUND = (
     "The program has saved the model near step {}, within a round, so that file has this site's "
-    "own training, and is not the swarm's model. Save right after site.step(). Rounds follow "
-    "regular saves from the second one on, if there are enough rounds. To cover all saves, pass "
-    "epochs= to attach, or a steps_per_round= that divides the steps between two of them."
+    "own training, and is not the swarm's model."
 )
 
 
@@ -21,7 +19,7 @@ class LoopPauses:
 
     Args:
         is_own: as for the watch.
-        can_move_ends: if not, only saved files are of interest.
+        sees_passes: if not, only saved files are of interest.
         guesses_epoch: whether the length of an epoch is unknown.
     """
 
@@ -31,12 +29,12 @@ class LoopPauses:
         is_own: Callable[[], bool],
         forecast: Forecast,
         *,
-        can_move_ends: bool,
+        sees_passes: bool,
         guesses_epoch: bool,
     ) -> None:
-        self._watch = PauseWatch(model, is_own, sees_passes=can_move_ends)
+        self._watch = PauseWatch(model, is_own, sees_passes=sees_passes)
         self._forecast = forecast
-        self._guesses_epoch = can_move_ends and guesses_epoch
+        self._guesses_epoch = guesses_epoch
         self._is_first_step = True
         self._is_trusted = False
 
@@ -45,8 +43,13 @@ class LoopPauses:
         self._is_trusted = True
         self._forecast.trust()
 
-    def begin_step(self, done: int, plan: StepPlan) -> str | None:
-        """Record the pauses since step ``done``, and return any warning of a saved file."""
+    @property
+    def has_saved_own(self) -> bool:
+        """Whether the program has saved this site's own training, and may not know that."""
+        return self._watch.has_saved_own and not self._is_trusted
+
+    def begin_step(self, done: int, plan: StepPlan) -> bool:
+        """Record the pauses since step ``done``, and return whether there were any."""
         pauses = self._watch.take()
         if self._is_first_step:
             self._is_first_step = False
@@ -55,10 +58,10 @@ class LoopPauses:
                 self._watch.epoch_lengths(samples, count_ranks()), plan
             )
         if self._is_trusted:
-            return None
+            return False
         for pause in pauses:
             self._forecast.record(pause, done, plan)
-        return SAVED_WITHIN_ROUND.format(done) if self._watch.has_saved_own else None
+        return bool(pauses)
 
     def end_step(self) -> None:
         """Watch the program until its next step."""

@@ -1,7 +1,9 @@
 """The schedule of a loop that, unlike a trainer, cannot be stopped and does not report its end."""
 
-from collections.abc import Callable
-from contextlib import suppress
+from bisect import bisect_left
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -11,13 +13,14 @@ from p2pfl_torrent.core.lifecycle.ending import Ending
 from p2pfl_torrent.core.program.advice import Advice
 from p2pfl_torrent.core.program.pauses import Forecast, epoch_ends, steps_of
 from p2pfl_torrent.core.program.step_plan import StepPlan, Stops
+from p2pfl_torrent.core.program.sync_calls import SPARE_STEPS, SyncCalls
 from p2pfl_torrent.core.value_sums.origins import TrainerPhase
 from p2pfl_torrent.integrations.caller_advice import advice_for_loop
-from p2pfl_torrent.integrations.exchange_schedule import ExchangeSchedule
+from p2pfl_torrent.integrations.exchange_schedule import ExchangeSchedule, Loss
 from p2pfl_torrent.integrations.loop_checks import ShortRoundCheck, ValidationCheck
-from p2pfl_torrent.integrations.loop_pauses import LoopPauses
+from p2pfl_torrent.integrations.loop_pauses import SAVED_WITHIN_ROUND, LoopPauses
 from p2pfl_torrent.integrations.loop_schedulers import LoopScheduler
-from p2pfl_torrent.integrations.round_counts import check_plan
+from p2pfl_torrent.integrations.round_counts import check_plan, how_to_set_rounds
 from p2pfl_torrent.integrations.training import Training
 from p2pfl_torrent.peer import DistributedPeer, Peer
 from p2pfl_torrent.peer.entry_point import PeerPlan
@@ -42,7 +45,20 @@ STEPS_LOST = (
     "the run has the length that you want, leave the loop when site.is_finished. To tune the model "
     "at this site, call site.close() first."
 )
-SPARE_STEPS = 0.1  # of a stated length, which may have missed each epoch's last, short batch
+MISCOUNTED = 0.05  # of the steps; a loop that lacks no more has probably skipped some batches
+MISCOUNT_ADVICE = (
+    "Correct total_steps, and call site.step() also for a batch that the loop skips. Or pass "
+    "epochs= and sync=True to attach, and call site.sync() after each epoch, also after the last. "
+    "The exit code is not 0 unless the program calls site.close()."
+)
+STOPPED = (
+    "This site has stopped after round {} of {}, with the swarm's model of that round. Any site "
+    "that trains on does so without it."
+)
+NO_COMMON_MODEL = (
+    "In this mode, each site averages what it has received, so site.sync() returns this site's "
+    "average, and the other sites have others. For one model, leave out federate.mode."
+)
 SCHEDULER_LAGS = (
     "This site has missed rounds, and cannot tell how the loop would have stepped its scheduler in "
     "them, so its learning rate may lag behind the other sites'. Step it with each site.step(), or "
@@ -51,10 +67,10 @@ SCHEDULER_LAGS = (
 
 
 class LoopSchedule(ExchangeSchedule):
-    """Ends the last round with the loop's last step, and leaves the swarm in that step.
+    """Ends the last round with the loop's last step, and settles the final model in that step.
 
-    A peer may adopt the others' final model while it leaves, so it must leave before the program
-    saves its last checkpoint.
+    A peer may still adopt the others' final model then, so that must precede the program's last
+    checkpoint. The peer stays connected afterwards, for means of that model.
 
     Args:
         peer: a peer that has joined, or the plan of one to run until the last round.
@@ -65,6 +81,8 @@ class LoopSchedule(ExchangeSchedule):
     Raises:
         ConfigError: the loop does not fit the swarm's rounds.
     """
+
+    how_to_save = "Call site.sync() before each validation and each save."
 
     def __init__(
         self,
@@ -87,7 +105,9 @@ class LoopSchedule(ExchangeSchedule):
         self._has_total = total_steps is not None
         has_length = self._has_total or steps_per_round is not None
         self._most_calls = total * (1 + SPARE_STEPS) if has_length else total
-        self._has_left = self._has_undone = False
+        self._has_left = False
+        self._is_settled = False
+        self._has_undone = False
         self._has_checkpoints = has_checkpoints
         self._has_raised = False  # for being stranded
         self._calls = 0  # of `step`
@@ -99,16 +119,20 @@ class LoopSchedule(ExchangeSchedule):
         self._is_unaware = not knows_rounds and total > rounds
         self._validation: ValidationCheck | None = None
         self._has_warned_of_validation = False
-        self._epochs = epochs
+        self._num_epochs = epochs or 1
+        self._has_epochs = epochs is not None
         self._has_set_rounds = not proposes_rounds(peer.config)
         self._pauses: LoopPauses | None = None
         self._stops: Stops = ()  # those that the plan follows
-        self._means = 0  # calls of `Site.mean` since the last step
-        self._usual_means = 0  # between two steps, when there last were any
+        self._syncs = SyncCalls(0)
+        self._synced_at = 0  # the calls of `step` before the last one of `sync`
+        self._is_told = False  # whether `sync` has ended a round, so that nothing is guessed
+        self._has_skipped = False
         self._token = object()  # in `unfinished_loops`
 
     def advance_schedulers(self, steps: int) -> None:
         """Advance the loop's schedulers past the steps of missed rounds."""
+        self._has_skipped = True
         for scheduler in self._schedulers:
             scheduler.miss(max(0, steps))
 
@@ -117,6 +141,48 @@ class LoopSchedule(ExchangeSchedule):
         self._validation = None
         if self._pauses is not None:
             self._pauses.trust()
+
+    @property
+    def steps_done(self) -> int:
+        """The count that the loop gets."""
+        return self.step_count
+
+    @property
+    def last_round(self) -> int:
+        """The last round that has ended, while the run goes on."""
+        return self._round - 1
+
+    @property
+    def is_trained(self) -> bool:
+        """Whether the model has training that this site has yet to share."""
+        return not self.is_over and (self.step_count > self._round_begin or self._has_unshared)
+
+    @property
+    def is_underway(self) -> bool:
+        """Whether overlap has left the last round's exchange under way."""
+        has_overlap = self.config.federate.overlap and not self.is_over
+        return has_overlap and self._has_own_training and not self._has_unshared
+
+    @property
+    def can_meet(self) -> bool:
+        """Whether the other sites may be at the same place of their programs."""
+        return True
+
+    def _is_awaited(self) -> bool:
+        """Whether every round waits for this site."""
+        return not (self._link.swarm_facts("attach").has_deadline or self.config.federate.sample)
+
+    @property
+    def has_plain_count(self) -> bool:
+        """Whether nothing but the loop itself has moved its count against the plan."""
+        has_repeated = any(report.solo for report in self.reports)
+        has_short_rounds = self.config.federate.min_work < 1
+        return not (self._has_skipped or self._stored or has_repeated or has_short_rounds)
+
+    def is_undisturbed(self) -> bool:
+        """Whether only the programs can be at fault if sites come to a call in different rounds."""
+        has_lost_site = self._link.swarm_facts("mean").has_lost_site
+        return self.has_plain_count and self._is_awaited() and not has_lost_site
 
     @property
     def has_peer(self) -> bool:
@@ -142,7 +208,7 @@ class LoopSchedule(ExchangeSchedule):
         return self._plan
 
     def _known_stops(self) -> list[int]:
-        return epoch_ends(self._plan.total, self._epochs or 1)
+        return epoch_ends(self._plan.total, self._num_epochs)
 
     def _take_rounds(self, rounds: int) -> None:
         super()._take_rounds(rounds)
@@ -170,6 +236,31 @@ class LoopSchedule(ExchangeSchedule):
             f"again from a checkpoint of step {start} or earlier, or without one."
         )
         return start
+
+    def _missed_steps(self, round: int) -> int:
+        """After a restart, skip only whole epochs, since a loop over epochs begins one anew.
+
+        The steps up to the epoch's end then share the rounds up to its end.
+        """
+        missed = super()._missed_steps(round)
+        is_restart = missed > 0 and not (self._calls or self.reports)
+        if not is_restart or self.may_shorten or self.config.federate.sample:
+            return missed
+        plan = self._plan
+        periods = [period for _, period in plan.pauses]
+        period = plan.total // self._num_epochs if self._has_epochs else max(periods, default=0)
+        stop = min(each for each in self._pause_steps() if plan.round_of(each) >= round)
+        if not 0 < period < plan.total or not missed % period:
+            return missed
+        missed -= missed % period
+        self._plan = plan.shared(round, self.step_count + missed, stop)
+        return missed
+
+    def _pause_steps(self) -> list[int]:
+        """Return the ends of rounds at which the loop is expected to validate, with the last."""
+        plan = self._plan
+        steps = {*self._known_stops(), *steps_of(plan.pauses, plan.total), plan.total}
+        return sorted(filter(plan.ends_round, steps))
 
     def _check_changed_total(self) -> None:
         """Warn if it is unknown whether the loop has more epochs now, or more steps in each."""
@@ -208,6 +299,8 @@ class LoopSchedule(ExchangeSchedule):
         self._link.set_phase(TrainerPhase.NONE)  # the calling line identifies a sum
         if not self.is_over:
             self._check_changed_total()
+        self._syncs = SyncCalls(self.step_count)
+        self._is_told = self._plan.has_spare
         unfinished_loops.add(self._token)
         if self.config.bittorrent.enable and not self.is_over:
             self._validation = ValidationCheck(
@@ -219,17 +312,15 @@ class LoopSchedule(ExchangeSchedule):
     def _watch_pauses(self) -> None:
         link = self._link
         plan = self._plan
-        if (
-            not link.is_first_rank or self.config.federate.overlap
-        ):  # then only the last model is common
+        if not link.is_first_rank or self.config.federate.overlap:
             return
         is_even = self._has_set_rounds and plan.total % plan.rounds == 0
         self._pauses = LoopPauses(
             self._training.model,
             lambda: not self.is_between_rounds or link.has_trained(),
             Forecast(self.step_count, keeps_even_ends=is_even),
-            can_move_ends=self._can_move_ends,
-            guesses_epoch=not (self._epochs or plan.ends),
+            sees_passes=self._can_move_ends or self._has_epochs,
+            guesses_epoch=self._can_move_ends and not (self._has_epochs or plan.ends),
         )
 
     @property
@@ -239,25 +330,36 @@ class LoopSchedule(ExchangeSchedule):
         federate = self.config.federate
         is_divided = plan.steps_per_round is None and plan.total > plan.rounds > 1
         is_plain = self.config.bittorrent.enable and federate.min_work == 1 and not federate.overlap
-        return is_divided and is_plain
+        return is_divided and is_plain and not self._is_told
 
     def _follow_pauses(self) -> None:
         """Record what the loop has done since its last step, and move the ends of rounds to fit.
 
         Ends move only at a round's first step, where the ranks agree on rank 0's forecast.
         """
-        pauses = self._pauses
-        plan = self._plan
-        if pauses is not None and (warning := pauses.begin_step(self.step_count, plan)):
-            # A loop that can resume may well mean to save its checkpoints within rounds.
-            self._warn_of_validation(warning, is_meant=self._has_checkpoints)
+        self._take_pauses()
         if not (self._can_move_ends and self._is_at_planned_start):
             return
-        forecast = partial(pauses.stops, self.step_count, plan) if pauses else tuple
+        pauses = self._pauses
+        forecast = partial(pauses.stops, self.step_count, self._plan) if pauses else tuple
         stops: Stops = self._link.at_first_rank(forecast, Stops)
         if stops != self._stops:
             self._stops = stops
-            self._move_ends(steps_of(stops, plan.total))
+            self._plan = replace(self._plan, pauses=stops)
+            self._move_ends(steps_of(stops, self._plan.total))
+
+    def _take_pauses(self) -> None:
+        if self._pauses is None:
+            return
+        if self._pauses.begin_step(self.step_count, self._plan):
+            self._note_pause()
+        if self._pauses.has_saved_own:
+            warning = f"{SAVED_WITHIN_ROUND.format(self.steps_done)} {self.how_to_save}"
+            # A loop that can resume may well mean to save its checkpoints within rounds.
+            self._warn_of_validation(warning, is_meant=self._has_checkpoints)
+
+    def _note_pause(self) -> None:
+        """Record that the loop has validated or saved after its last step."""
 
     def _warn_of_validation(self, warning: str, *, is_meant: bool = False) -> None:
         if self._has_warned_of_validation:
@@ -268,27 +370,14 @@ class LoopSchedule(ExchangeSchedule):
         else:
             self._warn_of_result(warning)
 
-    def step(self, loss: Callable[[], float | None]) -> bool:
+    def step(self, loss: Loss) -> bool:
         self._calls += 1
-        if not self.is_over:
-            self._usual_means = self._means or self._usual_means
-            self._means = 0
         if self.awaits_restart:
             self.peer.restore_weights()
             self._raise_if_stranded()
         if self.is_over:
-            is_undone = self.config.bittorrent.enable and self.peer.restore_weights()
-            # Without the checkpoint's steps, since a resumed loop may repeat a part of an epoch.
-            if is_undone and self._calls > self._most_calls and self.ending is Ending.FINISHED:
-                raise ConfigError(STEPS_LOST.format(self.planned_steps))
-            if is_undone and self._first_step + self._calls > self.planned_steps:
-                self._warn_of_result(TOO_MANY_STEPS.format(self.planned_steps))
-            elif is_undone and not self._has_undone:
-                self._has_undone = True
-                cause = "Too few sites are left"
-                if self.ending is Ending.FINISHED:
-                    cause = "The swarm's last round is over"
-                warn_user(UNDONE.format(cause))
+            if self.config.bittorrent.enable and self.peer.restore_weights():
+                self._check_undone_step()
             return True
         self._follow_pauses()
         self._watch_schedulers()
@@ -306,6 +395,129 @@ class LoopSchedule(ExchangeSchedule):
         if not self._has_checkpoints or self.step_count >= self.planned_steps:
             self._raise_if_stranded()
         return self.is_over
+
+    def _check_undone_step(self) -> None:
+        # Without the checkpoint's steps, since a resumed loop may repeat a part of an epoch.
+        if self._calls > self._most_calls and self.ending is Ending.FINISHED:
+            raise ConfigError(STEPS_LOST.format(self.planned_steps))
+        if self._first_step + self._calls > self.planned_steps:
+            self._warn_of_result(TOO_MANY_STEPS.format(self.planned_steps))
+        else:
+            self._warn_of_undoing()
+
+    def _warn_of_undoing(self) -> None:
+        if not self._has_undone:
+            self._has_undone = True
+            cause = "Too few sites are left"
+            if self.ending is Ending.FINISHED:
+                cause = "The swarm's last round is over"
+            warn_user(UNDONE.format(cause))
+
+    def sync(self, loss: Loss) -> None:
+        """As ``Site.sync``."""
+        self._synced_at = self._calls
+        if not self.is_over:
+            self._validation = None
+            has_common_model = self._link.swarm_facts("sync").has_common_model
+            if self.config.bittorrent.enable and not has_common_model:
+                self._warn_of_validation(NO_COMMON_MODEL)
+            with self._between_steps():
+                self._end_rounds_for_sync(loss)
+        self._raise_if_stranded()
+
+    @contextmanager
+    def _between_steps(self) -> Iterator[None]:
+        """Surround the library's use of the model in another call than ``step``."""
+        if self._calls:
+            self._take_pauses()
+        yield
+        if self._pauses is not None:
+            self._pauses.end_step()
+        self._leave_if_over()
+
+    def _end_rounds_for_sync(self, loss: Loss) -> None:
+        step = self.step_count
+        self._syncs.record(step)
+        last = self._forget_guesses()
+        if self.is_trained:
+            if rounds := self._syncs.needed_rounds(self._plan, self._round):
+                raise ConfigError(
+                    f"Each call of site.sync() within a round ends one, so the loop would use up "
+                    f"the run's {self._plan.rounds} rounds before its last step: "
+                    f"{how_to_set_rounds(rounds)}, and start a new run. Or call it less often."
+                )
+            self._is_told = True
+            self.end_round_at(step)  # if that fails, the few steps after this round are undone
+        self._end_rounds(last, loss)
+
+    def _forget_guesses(self) -> int:
+        """Return to the stated plan, which sites with equal steps share whatever they have guessed.
+
+        Returns:
+            The round that ends with the current step there; 0 if the plan stays as it is.
+        """
+        step = self.step_count
+        if not self._plan.pauses or (step in self._pause_steps() and not self.is_trained):
+            return 0
+        stops = self._known_stops()
+        stated = self._stated_plan()
+        last = stated.round_of(step)
+        further = last - self._round + (not self.is_trained)
+        plan = stated.with_end(step, stops)
+        if plan is None or further < 0 or (further and self._hides_updates):
+            return 0
+        self._is_told = True
+        self._plan = plan if plan is stated else plan.with_spare_round(last, stops)
+        self._round_end = max(self._plan.end_of(self._round), step + 1)
+        self._restart.save_plans(self._history)
+        return last
+
+    def _end_rounds(self, last: int, loss: Loss) -> None:
+        """Share any training, sit out the rounds up to the last, and load the swarm's model."""
+        self._may_repeat = False
+        if self.is_trained:
+            self._end_round(loss)
+        while not self.is_over and self._round <= last:
+            if self._hides_updates and self._num_samples and self.peer.is_drawn:
+                raise ConfigError(
+                    f"The loop has taken too few steps for round {self._round}, and with secure "
+                    "sums or noise, no round may lack a site's training. "
+                    + self._how_to_avoid_empty_rounds()
+                )
+            self._link.allow_empty_rounds()
+            self._end_round(loss, is_trained=False)
+        while self.is_underway and (report := self._link.calls.await_average()) is not None:
+            self._go_on_after(self._review(report), is_underway=False)
+        self._may_repeat = True
+
+    def _how_to_avoid_empty_rounds(self) -> str:
+        return (
+            "Pass epochs=, sync=True and as many rounds as epochs to attach, and call site.sync() "
+            "after each epoch."
+        )
+
+    def realign(self, loss: Loss) -> bool:
+        """Go to the end of an epoch that the loop's count has narrowly missed, if there is one."""
+        step = self.step_count
+        ends = [0, *self._pause_steps()]
+        index = bisect_left(ends, step)
+        if self._is_told or not self._calls or not 2 < len(ends) > index or ends[index] == step:
+            return False
+        before, after = ends[index - 1 : index + 1]
+        tolerance = max(1, SPARE_STEPS * (after - before))
+        is_short = after - step <= tolerance
+        if not is_short and not (before and before == self._round_begin >= step - tolerance):
+            return False
+        with self._between_steps():
+            if is_short:
+                self._round_begin += after - step
+                self.step_count = after
+                self._end_rounds(self._plan.round_of(after), loss)
+            else:
+                self.step_count = before
+                self.peer.restore_weights()
+        self._raise_if_stranded()
+        return True
 
     def _raise_if_stranded(self) -> None:
         if (error := self.stranding_error()) is not None:
@@ -347,22 +559,20 @@ class LoopSchedule(ExchangeSchedule):
             self._pauses = None
 
     def _leave_if_over(self) -> None:
-        if self.is_over:
-            self._release_optimizer()
-            if not (self.ending is Ending.FINISHED and self._means < self._usual_means):
-                self._leave()
-            if not self.awaits_restart:
-                self.allow_early_end()
-
-    def count_mean(self) -> None:
-        """Record a call of ``Site.mean``. The site leaves after the last validation's last one."""
-        self._means += 1
-        self._leave_if_over()
-
-    def _leave_if_finished(self) -> None:
-        """Leave in order if the site has only stayed for calls of ``Site.mean``."""
-        if self.has_peer and self.ending is Ending.FINISHED:
+        if not self.is_over or self._is_settled or self._has_left:
+            return
+        self._release_optimizer()
+        if self.ending is Ending.FINISHED and self._joins:
+            self._unregister()
+            self._has_left = True  # also if this raises
+            self._is_settled = self._link.calls.settle()
+            self._has_left = not self._is_settled
+            self._watch_final_model(self.peer)
+            self._link.leave_with(self)
+        else:
             self._leave()
+        if not self.awaits_restart:
+            self.allow_early_end()
 
     def allow_early_end(self) -> None:
         """Leave the exit code to the program, which knows where its loop has ended."""
@@ -370,7 +580,6 @@ class LoopSchedule(ExchangeSchedule):
 
     def abandon(self) -> None:
         self.allow_early_end()
-        self._leave_if_finished()
         super().abandon()
 
     def _leave(self) -> None:
@@ -379,24 +588,54 @@ class LoopSchedule(ExchangeSchedule):
             return
         self._has_left = True
         self._unregister()
-        self._link.leave()
+        self._link.calls.leave()
         self._watch_final_model(self.peer)
 
-    def end(self, error: BaseException | None) -> None:
-        """Leave in order, with a warning if rounds are left; at once if there is an error."""
+    def end(self, error: BaseException | None, *, is_meant: bool = False) -> None:
+        """Leave in order, with a warning if rounds are left; at once if there is an error.
+
+        Args:
+            is_meant: whether the program knows that its loop may have ended early.
+        """
         try:
-            if self.has_peer and not self.is_over:
+            is_orderly = isinstance(error, StopIteration | None) and not self._has_missed_its_steps
+            if self.has_peer and not self.is_over and is_orderly:
+                self._stop_early(is_meant=is_meant)
+            elif self.has_peer and not self.is_over:
                 self._warn_of_early_end()
-                is_orderly = isinstance(error, StopIteration | None)
-                if is_orderly and not self._has_missed_its_steps:
-                    self._leave()
-            elif error is None:
-                self._leave_if_finished()
         finally:
             self.close()
             self.allow_tuning()
         if error is None and not self._has_raised:
             self._raise_if_stranded()
+
+    def _stop_early(self, *, is_meant: bool) -> None:
+        has_chosen = self._synced_at == self._calls or self.step_count in self._pause_steps()
+        is_common = bool(self.reports) and self.has_aggregate
+        if is_meant and is_common and (has_chosen or not self._is_nearly_done):
+            self._leave()
+            self._output.note_farewell(STOPPED.format(self.last_round, self._plan.rounds))
+            return
+        self._warn_of_early_end()
+        self._hand_in()
+        self._leave()
+
+    @property
+    def _is_nearly_done(self) -> bool:
+        return self.step_count >= (1 - MISCOUNTED) * self.planned_steps
+
+    def _hand_in(self) -> None:
+        """End the rounds for which a miscounted loop has no steps, as far as others need that."""
+        if not (self._is_nearly_done and self.config.bittorrent.enable):
+            return
+        self._take_pauses()
+        self._may_repeat = False
+        while not self.is_over:
+            facts = self._link.swarm_facts("close")
+            spare_sites = facts.running - facts.needed
+            if spare_sites < 0 or (spare_sites and not self.is_trained):
+                return
+            self._end_round(lambda: None, is_trained=self.is_trained)
 
     def close(self, cause: BaseException | None = None) -> None:
         if self.has_peer:
@@ -407,14 +646,17 @@ class LoopSchedule(ExchangeSchedule):
 
     def _close_at_exit(self, cause: BaseException) -> None:
         if self.is_over:
-            with suppress(P2PFLError, RuntimeError):  # the ranks or the threads may have ended
-                self._leave_if_finished()
             self.close(cause)
             return
-        is_mistaken = isinstance(cause, LoopEnded) and self._has_missed_its_steps
-        self.close(SystemExit() if is_mistaken else cause)  # so that the others wait for it
+        has_ended = isinstance(cause, LoopEnded)
         if uncaught_error() is None:  # an error tells the user enough
             self._warn_of_early_end()
+        if has_ended and self._is_nearly_done:
+            with suppress(P2PFLError, RuntimeError):  # the ranks or the threads may have ended
+                self._hand_in()
+                self._leave()
+        # The others should wait for a site whose checkpoint is at fault.
+        self.close(SystemExit() if has_ended and self._has_missed_its_steps else cause)
 
     def _warn_of_early_end(self) -> None:
         advice = (
@@ -422,6 +664,8 @@ class LoopSchedule(ExchangeSchedule):
             "total_steps, and call site.step() after each step. The exit code is not 0 unless the "
             "program calls site.close()."
         )
+        if self._is_nearly_done:
+            advice = MISCOUNT_ADVICE
         if self._has_missed_its_steps:
             advice = (
                 "Its checkpoint is ahead of the swarm. Start it again without that checkpoint, or "

@@ -10,6 +10,8 @@ from typing import Any
 from p2pfl_torrent.config import ConfigSources
 from p2pfl_torrent.core.errors import ConfigError, PeerStoppedError, SumError, UpdateError, quoted
 from p2pfl_torrent.core.parsing.number_conversion import as_float, as_int
+from p2pfl_torrent.integrations.epoch_schedule import EpochSchedule
+from p2pfl_torrent.integrations.loop_means import LoopMeans
 from p2pfl_torrent.integrations.loop_schedule import LoopSchedule
 from p2pfl_torrent.integrations.loop_schedulers import list_schedulers
 from p2pfl_torrent.integrations.round_counts import with_default_rounds
@@ -23,7 +25,6 @@ from p2pfl_torrent.peer.entry_point import Addresses, Deadline, PeerPlan, given_
 from p2pfl_torrent.peer.member.inputs import metric_values
 from p2pfl_torrent.peer.model.local_model import Evaluate
 from p2pfl_torrent.peer.outputs.error_output import print_errors_briefly
-from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 
 
 class _Omitted(int):
@@ -32,10 +33,6 @@ class _Omitted(int):
 
 _NO_CHECKPOINTS = _Omitted(0)
 SAVED_COPY = "This site is a saved copy, and is in no swarm: call attach again."
-OWN_MEAN = (
-    "This site has left the swarm, so site.mean returns its own value. For further means after the "
-    "last round, join in a with block, and give attach that peer in place of the model."
-)
 
 
 def attach(
@@ -45,6 +42,7 @@ def attach(
     num_samples: int,
     total_steps: int | None = None,
     epochs: int | None = None,
+    sync: bool = False,
     steps_per_round: int | None = None,
     steps_done: int = _NO_CHECKPOINTS,
     scheduler: Any = None,
@@ -64,10 +62,12 @@ def attach(
 ) -> Site:
     """Join a swarm now, and return a `Site` that exchanges the model from your own loop::
 
-        site = attach(model, address, num_samples=len(data), epochs=epochs)
+        steps = epochs * len(loader)
+        site = attach(model, num_samples=len(data), total_steps=steps, epochs=epochs, sync=True)
         for epoch in range(epochs):
-            train(model)
-            site.step()
+            for batch in loader:
+                site.step(train(model, batch))
+            site.sync()
             validate_and_save(model)
 
     Call it after you have loaded your checkpoint, and at every rank. The model then holds the
@@ -76,18 +76,20 @@ def attach(
 
     Unless you pass ``steps_per_round`` or ``rounds``, the sites agree on a number of rounds that
     suits their ``total_steps``, usually 100. Within a round, the model contains this site's own
-    training. So rounds end where the loop's epochs do, and where it is seen to validate or save.
+    training, so call ``Site.sync`` before you validate or save.
 
     Args:
-        model: any ``torch.nn.Module``. Or a peer inside its ``with`` block, which then stays in the
-            swarm after the last round, for example for a ``sum``. If you keep a moving average,
+        model: any ``torch.nn.Module``. Or a peer inside its ``with`` block, for example after a
+            ``sum``. If you keep a moving average,
             pass ``torch.nn.ModuleList([model, average])``.
         address: as ``join``.
         num_samples: this site's training samples, over all ranks: its weight in the average.
         total_steps: the whole loop's calls of ``Site.step``. The last one ends the last round.
-        epochs: how many epochs these steps are, if `attach` cannot find that, or if there are more
-            of them than rounds. Each gets a round or more, unless there is noise or you set
-            ``rounds``. Without ``total_steps``, each step is an epoch.
+        epochs: how many epochs these steps are. Each gets a round or more, unless there is noise or
+            you set ``rounds``. Without ``total_steps``, each step is an epoch.
+        sync: declares that the loop calls ``Site.sync`` once after each of its ``epochs``. That
+            call then ends the epoch's last round, and the last call ends the run. ``total_steps``
+            is only an estimate then.
         steps_per_round: the steps between two averages; with ``total_steps``, it gives the number
             of rounds. By default, ``total_steps`` is divided evenly among the rounds; without
             ``total_steps``, each step is a round.
@@ -126,6 +128,8 @@ def attach(
                 f"total_steps is {total_steps}, which is less than a step for each of {epochs} "
                 "epochs: pass the calls of site.step() in the whole loop."
             )
+    elif sync:
+        raise ConfigError("sync=True needs epochs=, the number of calls of site.sync().")
     peer: Peer | DistributedPeer | PeerPlan
     if isinstance(model, (Peer, DistributedPeer)):
         if address or options:
@@ -138,8 +142,8 @@ def attach(
         if total_steps is not None:
             peer = with_default_rounds(peer, total_steps, steps_per_round, epochs)
     rounds = rounds or options.get("federate__total_round_num")
-    knows_rounds = bool(steps_per_round or rounds) or peer is model
-    schedule = LoopSchedule(
+    knows_rounds = bool(steps_per_round or rounds or sync) or peer is model
+    schedule = (EpochSchedule if sync else LoopSchedule)(
         peer,
         steps_per_round,
         total_steps,
@@ -175,8 +179,9 @@ class Site:
 
     def __init__(self, schedule: LoopSchedule, steps_done: int) -> None:
         self._schedule = schedule
-        self._steps_done = steps_done if schedule.is_over else schedule.step_count
+        self._steps_done = steps_done if schedule.is_over else schedule.steps_done
         self._loss = RunningLoss()
+        self._means = LoopMeans(schedule)
         self._is_closed = False
         self.reports = schedule.reports
 
@@ -225,9 +230,6 @@ class Site:
 
         That is so at the start of a round, and after the last. It is not after a round that had too
         few members, nor with ``federate.overlap`` between the first step and the last.
-
-        It stays true if part of this site's update came too late for the round, although the model
-        then keeps that change for the next round. ``evaluate`` scores the average without it.
         """
         self._schedule.trust_validation()
         self._schedule.short_round_check.record_position_read()
@@ -238,16 +240,15 @@ class Site:
         """The peer, for calls such as ``sum``; `PeerStoppedError` once it has left the swarm."""
         if not self._schedule.is_in_swarm:
             raise self._schedule.stranding_error() or PeerStoppedError(
-                "This site has left the swarm. For calls after the last round, join in a with "
-                "block, and give attach that peer in place of the model."
+                "This site has left the swarm: make this call before site.close()."
             )
         return self._schedule.peer
 
     def step(self, loss: Any = None) -> int:
         """Count a step, and exchange the model if the step ends a round.
 
-        Call it after each step, before you validate or save. In the last round, it loads the final
-        model and leaves the swarm. Each later call loads that model again, until ``close``.
+        Call it after each step, also for a batch that the loop skips. When it ends the last round,
+        it loads the final model. Each later call loads that model again, until ``close``.
 
         If other sites stay away and too few remain, this site is *stranded*: the call loads the
         last average, and the run stays unfinished.
@@ -270,17 +271,47 @@ class Site:
         schedule = self._schedule
         count = self._steps_done + 1
         if not self._is_closed:
-            if not schedule.has_peer:
-                raise PeerStoppedError(
-                    "This site has left the swarm, because attach was called again in its thread. "
-                    "To exchange several models, attach one torch.nn.ModuleList of them."
-                )
+            self._check_attached()
+            if schedule.is_over:
+                self._means.record_spare_step()
             self._add_loss(loss)
             is_over = schedule.step(self._loss.take_own_mean)
             skips_rest = is_over and not schedule.awaits_restart
-            count = max(count, schedule.planned_steps if skips_rest else schedule.step_count)
+            count = max(count, schedule.planned_steps if skips_rest else schedule.steps_done)
         self._steps_done = count
         return count
+
+    def sync(self) -> None:
+        """End the round now, and return when the model is the swarm's.
+
+        Call it before you validate or save, and at every rank.
+
+        With ``sync=True``, call it once after each epoch. All sites then get the same model,
+        whatever their steps. Otherwise call it after any step: sites with equal steps and
+        calls get the same model. Between two rounds, and after the last, it then returns at once.
+
+        With ``federate.overlap``, it also waits for the exchange that is under way.
+
+        Raises:
+            ConfigError: the calls do not fit ``epochs``, or would use up the rounds. Or, with
+                secure sums or noise, a round would lack this site's training.
+            P2PFLError: as ``step``.
+        """
+        if not self._is_closed:
+            self._check_attached()
+            self._schedule.short_round_check.record_position_read()
+            self._schedule.sync(self._loss.take_own_mean)
+            self._follow_count()
+
+    def _follow_count(self) -> None:
+        self._steps_done = max(self._steps_done, self._schedule.steps_done)
+
+    def _check_attached(self) -> None:
+        if not self._schedule.has_peer:
+            raise PeerStoppedError(
+                "This site has left the swarm, because attach was called again in its thread. "
+                "To exchange several models, attach one torch.nn.ModuleList of them."
+            )
 
     def _add_loss(self, loss: Any) -> None:
         try:
@@ -297,15 +328,18 @@ class Site:
             loss = site.mean(validate(model), weight=len(held_out))
 
         All sites get the same result, so their schedulers, best checkpoints and early stopping
-        agree. Every site calls this at the same place, between two rounds. It works after the last
-        step too, as often as the loop has called it between two earlier steps. A further call
-        warns, and returns this site's own value.
+        agree. Every site calls this at the same place: after ``sync``, or after the loop. There it
+        waits until each site has called it, has closed or has exited.
+
+        If the mean lacks a site, all sites warn. If no other site takes part, it warns and returns
+        NaN: it never returns this site's value in place of the swarm's.
 
         Args:
             value: a number, or a tensor with one. It is ignored if the weight is 0.
             weight: usually the number of samples behind the value.
 
         Raises:
+            SumError: the call is within a round, or the other sites make none at this place.
             P2PFLError: as ``Peer.sum``, on which it is built.
         """
         number = as_float(value)
@@ -315,14 +349,9 @@ class Site:
                 f"site.mean got {quoted(value)} with the weight {quoted(weight)}: pass a single "
                 "number, and a weight of 0 or more."
             )
-        schedule = self._schedule
-        if not schedule.is_in_swarm:
-            if schedule.config.bittorrent.enable and not schedule.awaits_restart:
-                warn_user(OWN_MEAN)
-            return number
-        sums = schedule.peer.sum({"values": number * share if share else 0.0, "weights": share})
-        schedule.count_mean()
-        return float(sums["values"] / sums["weights"]) if sums["weights"] else math.nan
+        mean = self._means.mean(number, share, self._loss.take_own_mean)
+        self._follow_count()
+        return mean
 
     def share_metrics(self, metrics: Mapping[str, float]) -> None:
         """Share the results of a validation that ``federate.shared_metrics`` names.
@@ -333,7 +362,7 @@ class Site:
         self._schedule.evaluated(metric_values(metrics))
 
     def close(self) -> None:
-        """Leave the swarm, with a warning if rounds are left. From now on, ``step`` only counts.
+        """Leave the swarm, with a warning if that is within a round. Then ``step`` only counts.
 
         Call this if the program leaves the loop early on purpose, or its exit code is not 0. Also
         call it before you tune the final model. During an exception, as in a ``finally`` clause,
@@ -342,7 +371,7 @@ class Site:
         self._schedule.allow_early_end()
         if not self._is_closed:
             self._is_closed = True
-            self._schedule.end(sys.exc_info()[1])
+            self._schedule.end(sys.exc_info()[1], is_meant=True)
 
 
 class SavedSite(Site):
@@ -375,6 +404,10 @@ class SavedSite(Site):
             raise PeerStoppedError(SAVED_COPY)
         self._steps_done += 1
         return self._steps_done
+
+    def sync(self) -> None:
+        if not self._is_finished:
+            raise PeerStoppedError(SAVED_COPY)
 
     def share_metrics(self, metrics: Mapping[str, float]) -> None:
         pass

@@ -47,6 +47,7 @@ from p2pfl_torrent.peer.outputs.replaced_model import cancel_watch
 from p2pfl_torrent.peer.peer_runner import PeerRunner
 from p2pfl_torrent.peer.progress_output import ProgressOutput
 from p2pfl_torrent.peer.restart import Restart
+from p2pfl_torrent.peer.settled_peers import end_settled
 
 
 class BasePeer(ABC):
@@ -71,8 +72,9 @@ class BasePeer(ABC):
         show_progress: bool = False,
         same: Mapping[str, Any] | None = None,
     ) -> None:
-        free_ended_peers()
         config = read_config(config, show_progress=show_progress)
+        end_settled(config.storage.state_dir)
+        free_ended_peers()
         cancel_watch()
         self._feed = feed = EventFeed(SiteNames(config))
         if continues_open_run(config):

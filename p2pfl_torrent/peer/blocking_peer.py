@@ -9,6 +9,7 @@ from typing import Any
 
 from p2pfl_torrent.core.errors import PeerStoppedError
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
+from p2pfl_torrent.core.round.round_runner import ExchangeResult
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.value_sums.messages import Result
 from p2pfl_torrent.peer.base_peer import BasePeer
@@ -22,7 +23,8 @@ from p2pfl_torrent.peer.model.weak_calls import weakly
 from p2pfl_torrent.peer.output_link import OutputLink
 from p2pfl_torrent.peer.progress_output import EXCHANGING, JOINING, LEAVING, SUMMING
 from p2pfl_torrent.peer.restart_link import RestartLink
-from p2pfl_torrent.peer.schedule_link import ScheduleLink
+from p2pfl_torrent.peer.schedule_link import PeerCalls, ScheduleLink
+from p2pfl_torrent.peer.settled_peers import add_settled
 from p2pfl_torrent.peer.site_parts import SiteParts
 from p2pfl_torrent.peer.stop_link import StopLink
 from p2pfl_torrent.peer.sum_arguments import SumArguments
@@ -83,8 +85,14 @@ class Peer(BasePeer):
         self._parts = SiteParts(
             self._model, self._runner, self._restart, self._output, self._thread, self._feed
         )
-        leave = partial(weakly(self.__exit__), None, None, None)
-        self.schedule_link = ScheduleLink(self._parts, self._origins, leave)
+        self._is_settled = False
+        calls = PeerCalls(
+            leave=partial(weakly(self.__exit__), None, None, None),
+            settle=weakly(self._settle),
+            await_average=weakly(self._await_average),
+            sum=partial(weakly(self._sum), is_checked=False),
+        )
+        self.schedule_link = ScheduleLink(self._parts, self._origins, calls)
         self.output_link = OutputLink(self._parts)
         self.stop_link = StopLink(self._parts)
         self.restart_link = RestartLink(self._parts)
@@ -123,6 +131,9 @@ class Peer(BasePeer):
         thread = self._thread
         if thread.is_forked:  # a child leaves the peer to its parent
             return
+        if self._is_settled:
+            thread.finish(lambda: None)
+            return
         if thread.is_interrupted or (kind is None and thread.is_away):
             error = SystemExit()
             kind = SystemExit
@@ -144,6 +155,30 @@ class Peer(BasePeer):
                 self._load_final(has_failed=kind is not None)
         finally:
             self._feed.warnings.issue()
+
+    def _settle(self) -> bool:
+        """As the end of the block, but stay connected if sums can follow. Returns whether so."""
+        member = self._member
+        if not member.can_settle or self._thread.is_interrupted:
+            self.__exit__(None, None, None)
+            return False
+        self._model.end_corrections()
+        try:
+            with self._output.shown(LEAVING):
+                self._thread.call(member.settle)
+            self._score_adopted()
+        except BaseException:  # Ctrl-C during the last uploads
+            self._leave_at_once()
+            raise
+        self._release()
+        self._is_settled = True
+        add_settled(self._thread, self._runner.local.state_dir)
+        try:
+            self.output_link.correct_report(member.departure.adopted)
+            self._load_final(has_failed=False)
+        finally:
+            self._feed.warnings.issue()
+        return True
 
     def _leave_in_order(self) -> None:
         """Upload what the neighbours still need, and leave."""
@@ -229,6 +264,17 @@ class Peer(BasePeer):
         self._feed.warnings.issue()  # before the update leaves: a filter may turn them into errors
         with self._output.shown(EXCHANGING):
             result = self._thread.call(self._member.exchange, arrays, samples, values)
+        return self._take_result(result, before)
+
+    def _await_average(self) -> RoundReport | None:
+        """Load the average of the round that overlap has left under way, if there is one."""
+        with self._output.shown(EXCHANGING):
+            result = self._thread.call(self._member.await_average)
+        return None if result is None else self._take_result(result, None)
+
+    def _take_result(
+        self, result: ExchangeResult, before: Mapping[str, float] | None
+    ) -> RoundReport:
         finished = partial(self._thread.call_soon, self._member.reports.finished)
         with self._reading_state():
             report = self._apply_result(result, before, finished)
@@ -265,7 +311,7 @@ class Peer(BasePeer):
         arguments = SumArguments(values, show, self._origins.current(name))
         return arguments.convert(self._sum(arguments), self.config)
 
-    def _sum(self, arguments: SumArguments) -> Result:
+    def _sum(self, arguments: SumArguments, *, is_checked: bool = True) -> Result:
         self._thread.running_token()
         self._thread.raise_if_interrupted()
         with self._output.shown(SUMMING):
@@ -275,6 +321,7 @@ class Peer(BasePeer):
                 arguments.shown,
                 arguments.origin,
                 arguments.labels,
+                is_checked,
             )
         self._feed.warnings.issue()
         return result

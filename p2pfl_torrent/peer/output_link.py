@@ -4,6 +4,7 @@ from p2pfl_torrent.core.program.advice import Advice
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.learning.weight_sample import WeightSample
+from p2pfl_torrent.peer.outputs.error_output import note_farewell
 from p2pfl_torrent.peer.outputs.replaced_model import ReplacementWatch
 from p2pfl_torrent.peer.outputs.user_warnings import UserWarnings
 from p2pfl_torrent.peer.site_parts import SiteParts
@@ -50,6 +51,11 @@ class OutputLink:
         """Print a line at rank 0, if progress is shown."""
         if self._parts is not None:
             self._parts.output.print(text)
+
+    def note_farewell(self, sentences: str) -> None:
+        """Replace what the program's last line says of a site that has left early."""
+        if self._parts is not None:
+            note_farewell(sentences)
 
     def describe_corrections(self) -> list[str]:
         """As ``LocalModel.describe_corrections``; nothing at a further rank."""

@@ -1,14 +1,58 @@
 """What the schedules of `attach` and the callbacks need from a peer to drive its rounds."""
 
+import weakref
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from p2pfl_torrent.core.lifecycle.ending import Ending
-from p2pfl_torrent.core.value_sums.origins import TrainerPhase
+from p2pfl_torrent.core.round_report import RoundReport
+from p2pfl_torrent.core.value_sums.messages import Result
+from p2pfl_torrent.core.value_sums.origins import Origin, TrainerPhase
 from p2pfl_torrent.learning.corrections.corrected_steps import CorrectedSteps
 from p2pfl_torrent.peer.call_origins import CallOrigins
+from p2pfl_torrent.peer.member.swarm_member import SwarmMember
 from p2pfl_torrent.peer.model.same_values import meanings
 from p2pfl_torrent.peer.site_parts import SiteCall, SiteParts, ask_first_rank, call_directly
+from p2pfl_torrent.peer.sum_arguments import SumArguments
+
+
+@dataclass(frozen=True, slots=True)
+class PeerCalls:
+    """A peer's methods that only schedules call. None of them keeps the peer alive.
+
+    Attributes:
+        leave: leaves the swarm in order. ``restore_weights`` still works afterwards.
+        settle: as ``leave``, but stays connected if sums can follow, and returns whether it does.
+        await_average: loads the average of the round that overlap has left under way, and returns
+            its report; None if there is no such round.
+        sum: as ``Peer.sum``, but returns a result that has failed or lacks sites without a warning.
+    """
+
+    leave: Callable[[], None]
+    settle: Callable[[], bool]
+    await_average: Callable[[], RoundReport | None]
+    sum: Callable[[SumArguments], Result]
+
+
+@dataclass(frozen=True, slots=True)
+class SwarmFacts:
+    """What a schedule needs to know of the other sites.
+
+    Attributes:
+        running: the sites that run, with this one.
+        needed: the sites without which a round has no average.
+        has_deadline: whether rounds go on without a site that is slow.
+        has_lost_site: whether any site has been out of reach since this one joined.
+        has_common_model: whether all sites get the same model in a round.
+    """
+
+    running: int
+    needed: int
+    has_deadline: bool
+    has_lost_site: bool
+    has_common_model: bool
 
 
 class ScheduleLink:
@@ -22,7 +66,7 @@ class ScheduleLink:
         steps: this rank's, if the site has several.
 
     Attributes:
-        leave: leaves the swarm in order. ``restore_weights`` still works afterwards.
+        calls: the peer's own.
         is_first_rank: whether this process runs the peer.
     """
 
@@ -30,7 +74,7 @@ class ScheduleLink:
         self,
         parts: SiteParts | None,
         origins: CallOrigins,
-        leave: Callable[[], None],
+        calls: PeerCalls,
         call: SiteCall = call_directly,
         steps: CorrectedSteps | None = None,
     ) -> None:
@@ -38,7 +82,7 @@ class ScheduleLink:
         self._origins = origins
         self._call = call
         self._steps = steps if parts is None else parts.model.steps
-        self.leave = leave
+        self.calls = calls
         self.is_first_rank = parts is not None
 
     def begin(self, *, places_rounds: bool) -> None:
@@ -61,6 +105,11 @@ class ScheduleLink:
         """As ``SwarmMember.expect_metrics_every``."""
         if self._parts is not None:
             self._parts.member.expect_metrics_every(rounds)
+
+    def allow_empty_rounds(self) -> None:
+        """Record that sites sit out rounds when their loops have fewer steps than planned."""
+        if self._parts is not None:
+            self._parts.member.reports.allows_empty = True
 
     def check_round_length(self, steps: int) -> None:
         """As ``RoundWork.check_length``, and issue the warning."""
@@ -105,6 +154,32 @@ class ScheduleLink:
     def has_trained(self) -> bool:
         """Whether an optimizer of the model has taken a step in this round, at rank 0."""
         return self._parts is not None and self._parts.model.has_trained
+
+    def swarm_facts(self, name: str) -> SwarmFacts:
+        """Return the current facts. All ranks must be in the user's call of this name."""
+
+        def read(member: SwarmMember) -> SwarmFacts:
+            life = member.life
+            return SwarmFacts(
+                running=len(life.live),
+                needed=life.round_terms.min_members,
+                has_deadline=life.round_terms.has_deadline,
+                has_lost_site=member.status.has_lost_member,
+                has_common_model=life.has_common_model,
+            )
+
+        return self._ask(
+            name, lambda parts: parts.thread.call_sync(partial(read, parts.member)), SwarmFacts
+        )
+
+    def caller(self) -> Origin:
+        """Return the place in the user's program from which the current call comes."""
+        return self._origins.current("")
+
+    def leave_with(self, owner: object) -> None:
+        """Let a peer that has settled leave once an object is freed, since no call can follow."""
+        if self._parts is not None:
+            weakref.finalize(owner, self._parts.thread.finish_soon).atexit = False
 
     def at_first_rank[T](self, function: Callable[[], T], kind: Any) -> T:
         """Return at every rank what a function returns at rank 0; ``kind`` is its type."""

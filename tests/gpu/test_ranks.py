@@ -294,8 +294,9 @@ def test_ranks_connect_despite_old_keys():
 
 
 def time_limits_of_collectives():
-    group = Mock(wraps=rank_group.connect_ranks())
-    with patch.object(rank_group, "connect_ranks", lambda: group):
+    connected, store = rank_group.connect_ranks()
+    group = Mock(wraps=connected)
+    with patch.object(rank_group, "connect_ranks", lambda: (group, store)):
         with DistributedPeer(alone(), network()) as peer:
             peer.exchange(1)
     return [options.timeout for _, (_, options), _ in group.method_calls]

@@ -9,7 +9,7 @@ from torch import nn
 from torch.optim import SGD
 from torch.utils.data import DataLoader
 
-from p2pfl_torrent import P2PFLWarning, SumError, attach
+from p2pfl_torrent import P2PFLWarning, attach
 from p2pfl_torrent.integrations.sample_counts import SampleCount
 from p2pfl_torrent.integrations.trainer_schedule import TrainerSchedule
 from p2pfl_torrent.integrations.training import Training
@@ -117,7 +117,7 @@ def test_an_epoch_of_tokens_is_found_if_the_epochs_are_a_multiple_of_the_batch_s
 
 @pytest.mark.thorough
 def test_a_loop_may_state_more_epochs_than_it_would_get_rounds():
-    with pytest.warns(P2PFLWarning, match="pass epochs="):
+    with pytest.warns(P2PFLWarning, match=r"Call site.sync\(\) before"):
         first, second = at_two_sites(over_epochs((4, 4), pause=save, epochs=4))
     assert first != second
     first, second = at_two_sites(over_epochs((4, 4), pause=save, epochs=4), epochs=4)
@@ -152,7 +152,9 @@ def test_other_periods_are_followed_from_their_second_time_on(pause, start):
     assert first[0] != second[0]
     assert first[1:] == second[1:]
     assert len(messages) == (2 if pause is save else 0)
-    assert all("has this site's own training" in each and "epochs=" in each for each in messages)
+    assert all(
+        "has this site's own training" in each and "site.sync()" in each for each in messages
+    )
 
 
 def keep_best(model):
@@ -283,37 +285,3 @@ def test_a_callback_gives_each_epoch_several_rounds(epochs, options, rounds):
     assert schedule.peer.config.rounds == rounds
     assert schedule._plan.ends_round(501) == (rounds >= epochs)
     schedule.close()
-
-
-# --- one score at all sites ----------------------------------------------------------------------
-
-
-def test_a_mean_is_the_same_at_all_sites_up_to_the_last_epoch():
-    def program(number, options):
-        site = attach(network(), num_samples=1, epochs=2, **options)
-        means = []
-        for epoch in range(2):
-            site.step()
-            means.append(site.mean(torch.tensor(epoch + 4.0 * number), weight=1 + 2 * number))
-            means.append(site.mean([float("nan"), 7][number], weight=number))
-        return means, site._schedule.is_in_swarm
-
-    assert at_two_sites(program) == [([3, 7, 4, 7], False)] * 2
-
-
-@pytest.mark.thorough
-def test_a_mean_after_the_site_has_left_says_that_it_is_its_own():
-    def program(number, options):
-        site = attach(network(), num_samples=1, epochs=1, **options)
-        site.step()
-        return site.mean(number)
-
-    with pytest.warns(P2PFLWarning, match="returns its own value"):
-        assert at_two_sites(program) == [0, 1]
-
-
-def test_a_mean_needs_a_number():
-    site = alone(rounds=1)
-    with pytest.raises(SumError, match="a weight of 0 or more"):
-        site.mean(1, weight=-1)
-    round_ends(site)

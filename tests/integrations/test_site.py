@@ -318,7 +318,9 @@ def test_the_count_jumps_to_the_end_when_the_swarm_stops_early():
             model.learn()
             counts.append(site.step())
             site.share_metrics({"error": model.value})
-        with pytest.raises(PeerStoppedError, match="give attach that peer"):
+        assert site.peer.sum({"sites": 1})["sites"] == 2
+        site.close()
+        with pytest.raises(PeerStoppedError, match="has left the swarm"):
             site.peer.sum({"sites": 1})
         return counts
 

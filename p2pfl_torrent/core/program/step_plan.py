@@ -176,11 +176,14 @@ class PlanHistory:
 
     Attributes:
         changed_at: the step of the checkpoint with which the site began the current plan.
+        epoch_counts: the loop's own count at the ends of its first epochs, if it reports those ends
+            and they differ from the plan's.
     """
 
     current: StepPlan
     previous: StepPlan | None = None
     changed_at: int = 0
+    epoch_counts: tuple[int, ...] = ()
 
     def followed_by(self, plan: StepPlan, step: int) -> PlanHistory:
         """Return the history after a restart with this plan, from a checkpoint of this step."""

@@ -21,6 +21,7 @@ class SumAttendance:
         live: returns the live members, each with the round from which it takes part.
         expected: the number of members to wait for, even if some of them are dead now.
         drawn: the members that train in this round; empty if all do.
+        finished: returns the members that have left with the final model.
 
     Attributes:
         offers: of the members that are known to wait in the sum, this one included.
@@ -36,6 +37,7 @@ class SumAttendance:
         expected: int,
         now: float,
         drawn: Set[PeerId] = frozenset(),
+        finished: Callable[[], Set[PeerId]] = frozenset,
     ) -> None:
         terms = pace.terms
         self.offers = {local: own}
@@ -44,7 +46,10 @@ class SumAttendance:
         self._local, self._place, self._terms, self._expected = local, own.place, terms, expected
         self._deadline = now + terms.train_timeout
         self._leads_itself_at = self._deadline + LEAD_TIMEOUTS * terms.exchange_timeout
-        self._pace, self._drawn = pace, drawn
+        self._pace = pace
+        self._drawn = drawn
+        self._finished = finished
+        self._finished_before = finished()
         self._began_at = self._advanced_at = now
         self._has_quorum = self._is_held = self._lacks_members = False
         self._excluded: set[PeerId] = set()
@@ -123,8 +128,8 @@ class SumAttendance:
             self._deadline = min(self._deadline, now + self._terms.exchange_timeout)
         if self._place.is_in_loop:  # one that joins in this round may skip the place
             unknown = [m for m in unknown if live[m] <= self._place.round or m not in self._pauses]
-        given_up = self._pace.absences.num_given_up()
-        is_lacking = unknown or len(live) + given_up < self._expected or self._lacks_members
+        gone = self._pace.absences.num_given_up() + len(self._finished() - self._finished_before)
+        is_lacking = unknown or len(live) + gone < self._expected or self._lacks_members
         return now >= self._deadline or not is_lacking
 
     def pending(self, now: float) -> Pending:

@@ -29,6 +29,7 @@ from p2pfl_torrent.core.value_sums.warnings import (
     check_fields,
     describe_failure,
     left_out_warning,
+    missing_warning,
     result_warnings,
 )
 
@@ -95,7 +96,8 @@ class ValueSums:
         self._call: SumCall | None = None
         self._offered: dict[Place, set[Fingerprint]] = {}  # only for the latest place
         self._has_trained = False  # whether this process has joined before the end of the run
-        self._last_seen = -1, 0  # the round and the live members of the last sum outside the loop
+        # The round and the live members of the last sum outside the loop.
+        self._last_seen: tuple[int, frozenset[PeerId]] = -1, frozenset()
 
     def joined(self) -> None:
         """Record that this peer has joined, before its program makes any call."""
@@ -108,6 +110,7 @@ class ValueSums:
         shown: Mapping[str, float],
         origin: Origin,
         labels: Mapping[str, bytes],
+        is_checked: bool = True,
     ) -> m.Result:
         """Return the sum of all members' arrays. A cancelled call may be repeated.
 
@@ -115,6 +118,7 @@ class ValueSums:
 
         Args:
             labels: a hash of the labels of each array that has any.
+            is_checked: if not, a result that has failed or lacks members is left to the caller.
 
         Raises:
             SumError: the arrays cannot be summed, which does not count as a call. Or they differ
@@ -131,15 +135,21 @@ class ValueSums:
         was_stored = stage.claim(call, result)
         self.places.count_sum(place)
         if not place.is_in_loop:
-            self._last_seen = place.round, len(self._life.live)
+            self._last_seen = place.round, frozenset(self._life.live)
         check_fields(call.fields, result)
         is_repeated = was_stored and place.is_in_loop and place.round == self.places.repeated_round
+        problem = ""
         if result.is_failed:
-            result = self._fail(call, place, describe_failure(call, result, self._least))
+            problem = describe_failure(call, result, self._least)
         elif is_repeated and not call.is_in(place, result.calls):
-            result = self._fail(call, place, "the round is repeated")
+            problem = "the round is repeated"
+        if problem and not is_checked:
+            return replace(result, is_failed=True)
+        if problem:
+            result = self._fail(call, place, problem)
         else:
-            for warning in result_warnings(self._local, call, result):
+            missing = missing_warning(self._local, call, result) if is_checked else None
+            for warning in filter(None, (missing, *result_warnings(self._local, call, result))):
                 self._life.runtime.emit(warning)
         for member, scores in result.shown.items():
             if finite := {name: value for name, value in scores.items() if math.isfinite(value)}:
@@ -209,7 +219,14 @@ class ValueSums:
             local=self._local,
             values=values,
             attendance=SumAttendance(
-                self._local, offer, life.pace, self._live, self._expected(place), now, drawn
+                self._local,
+                offer,
+                life.pace,
+                self._live,
+                self._expected(place),
+                now,
+                drawn,
+                life.membership.finished,
             ),
             requests=self._requests,
             finished=life.membership.finished,
@@ -255,7 +272,7 @@ class ValueSums:
         if place.is_in_loop or not life.is_networked:
             return 0
         if self._last_seen[0] == place.round:  # a dead member costs only one time-out
-            return self._last_seen[1]
+            return len(self._last_seen[1] - life.membership.finished())
         if not self._has_trained:
             return life.gatherer(0.0).needed
         return len(set(life.last_members) - life.membership.left())

@@ -49,12 +49,18 @@ def describe_failure(call: OwnCall, result: m.Result, least: int) -> str:
     return f"{count} in time" + (f" with name={call.origin.name!r}" if call.origin.name else "")
 
 
+def missing_warning(local: PeerId, call: OwnCall, result: m.Result) -> WarningIssued | None:
+    """Return a warning if a result lacks the values of some site."""
+    if not (missing := _describe_missing(local, call.fields, result)):
+        return None
+    message = f"A sum lacks the values of {missing}. The result's members show whose it has."
+    return _warning("incomplete", result.place, m.shapes_of(result.fields), message)
+
+
 def result_warnings(local: PeerId, call: OwnCall, result: m.Result) -> Iterator[WarningIssued]:
-    """Yield a warning for each way in which a result may not be the sum of all sites' calls."""
-    place, shapes = result.place, m.shapes_of(result.fields)
-    if missing := _describe_missing(local, call.fields, result):
-        message = f"A sum lacks the values of {missing}. The result's members show whose it has."
-        yield _warning("incomplete", place, shapes, message)
+    """Yield a warning for each way in which a result may be that of other calls."""
+    place = result.place
+    shapes = m.shapes_of(result.fields)
     if local not in result.odd and call.has_other_arguments(place, result.calls):
         message = (
             f"The sum of {_listed(shapes)} is a stored result, for which this site passed other "

@@ -6,6 +6,7 @@ import os
 import secrets
 import socket
 import time
+import weakref
 import zlib
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -19,6 +20,7 @@ import torch.distributed as dist
 from p2pfl_torrent.core.errors import ConfigError, P2PFLError, shorten
 from p2pfl_torrent.core.lifecycle.backoff import doubling_pauses
 from p2pfl_torrent.core.model.tensors import Array
+from p2pfl_torrent.learning.ranks.deadlock_watch import DeadlockWatch
 
 # The swarm has deadlines of its own, and a rank that dies closes its connections.
 TIMEOUT = timedelta(days=365)
@@ -52,12 +54,20 @@ class RankGroup:
 
     def __init__(self) -> None:
         self.is_first = dist.get_rank() == 0
-        self._group: Any = connect_ranks()
+        self._group, store = connect_ranks()
         self._is_waiting = False
+        self._deadlocks = DeadlockWatch(store)
+        self._purpose = ""  # of the meeting in which this rank waits
+        weakref.finalize(self, self._deadlocks.close)
 
     def meet(self, purpose: str) -> bool:
         """Wait for all ranks, and return whether they all have the same purpose."""
-        return not self.differ([zlib.crc32(purpose.encode())])[0]
+        self._purpose = purpose
+        self._deadlocks.begin_meeting()
+        is_same = not self.differ([zlib.crc32(purpose.encode())])[0]
+        self._deadlocks.end_meeting()
+        self._purpose = ""
+        return is_same
 
     def at_any_rank(self, flags: Sequence[bool]) -> list[bool]:
         """Return for each flag whether any rank has set it."""
@@ -104,6 +114,7 @@ class RankGroup:
 
     def close(self) -> None:
         """Close the connections, so that ranks which wait for this one get an error."""
+        self._deadlocks.close()
         group, self._group = self._group, None
         if group is not None and self._is_waiting:
             _ABANDONED.append(group)
@@ -125,14 +136,21 @@ class RankGroup:
         """Wait for a collective in short pauses, because ``wait`` would not notice Ctrl-C."""
         self._is_waiting, pause = True, 1e-4
         while not work.is_completed():
+            if self._purpose and self._deadlocks.poll():
+                self.close()
+                raise RankError(
+                    f"This rank calls {self._purpose}, but another rank has gone on without that "
+                    "call, and waits for this one in its training: make the same calls at every "
+                    "rank, also if only rank 0 validates or saves."
+                )
             time.sleep(pause)
             pause = min(MAX_PAUSE, 1.25 * pause)
         self._is_waiting = False
         work.wait()
 
 
-def connect_ranks() -> Any:
-    """Return a new ``ProcessGroupGloo`` of all ranks. Every rank must call this.
+def connect_ranks() -> tuple[Any, Any]:
+    """Return a new ``ProcessGroupGloo`` of all ranks, and its store. Every rank must call this.
 
     Raises:
         ConfigError: the ranks cannot reach each other.
@@ -160,7 +178,7 @@ def connect_ranks() -> Any:
     # A rank that closed the group at once, as after a refusal, would break another's connecting.
     with suppress(RuntimeError):  # the next collective reports a failed rank
         group.barrier().wait()
-    return group
+    return group, store
 
 
 def _welcome_ranks(store: Any, size: int) -> str:

@@ -50,6 +50,7 @@ from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 from p2pfl_torrent.peer.peer_runner import check_main_guard
 from p2pfl_torrent.peer.progress_output import open_status_line
 from p2pfl_torrent.peer.ranks.site_ranks import SiteRanks
+from p2pfl_torrent.peer.settled_peers import end_settled
 
 RANK_VARIABLES = ("RANK", "LOCAL_RANK", "SLURM_PROCID")
 _Agreed = tuple[Result, str, dict[str, bool], Booleans]  # with its directory and ``_tensors_in``
@@ -153,6 +154,7 @@ def agree(
             f"agree takes no {min(unused)}=: pass it to attach, join or the callback."
         )
     check_main_guard()
+    end_settled(plan.config.storage.state_dir)
 
     def at_first_rank() -> _Agreed:
         own = SiteInput(names, sums, table, label)

@@ -61,7 +61,7 @@ class Departure:
     Attributes:
         adopted: the last round's new report, if this peer took the others' model when it left, or
             joined only after the last round.
-        final_weights: the swarm's weights after ``leave``; None if nothing is exchanged.
+        final_weights: the swarm's, from ``settle`` or ``leave`` on; None if nothing is exchanged.
     """
 
     def __init__(
@@ -92,6 +92,7 @@ class Departure:
         self._rounds = rounds
         self._arrival = arrival
         self._farewell = Farewell.ENDED  # why this peer leaves, unless the run is over
+        self._is_settled = False
         self.adopted: RoundReport | None = None
         self.final_weights: FinalWeights | None = None
 
@@ -103,11 +104,17 @@ class Departure:
         """Upload what the neighbours still need, then leave."""
         if self._rounds.is_cancelled:  # this peer may only be cut off, so the others should wait
             self._farewell = Farewell.STOPPED
-        else:
-            await self._finish_last_round()
+        elif not self._is_settled:
+            await self._finish_last_round(stays=False)
         await self.leave()
 
-    async def _finish_last_round(self) -> None:
+    async def settle(self) -> None:
+        """Do all that may change the final model, but stay a member until ``finish``."""
+        await self._finish_last_round(stays=True)
+        self._is_settled = True
+        self._keep_final_weights()
+
+    async def _finish_last_round(self, *, stays: bool) -> None:
         self._life.pace.set_ends_if_alone(False)  # nothing would end such a wait from here on
         self._life.runtime.feed(Tick())
         with self._life.activity.call(Task.WAITING):
@@ -115,7 +122,7 @@ class Departure:
         self._life.end_training()
         has_model = self._arrival.was_finished or self._reports.last is not None
         if self._life.is_networked and has_model:
-            with self._life.activity.call(Task.LEAVING):
+            with self._life.activity.call(Task.LEAVING, stays=stays):
                 overdue = await self._hand_over()
             await self._keeper.complete()
             for event in participation(self._life, self._sites.counts, self._listed_sites, overdue):
@@ -158,11 +165,15 @@ class Departure:
         self._reports.release()
         self._sites.leave()
         self._life.set_farewell(self._farewell if error is None else farewell_after(error))
+        if not self._is_settled:
+            self._keep_final_weights()
+        await self._membership.leave()
+
+    def _keep_final_weights(self) -> None:
         if self._life.round and self._life.is_networked:
             with suppress(StoreError):  # after a disk has failed, which the user knows already
                 self.final_weights = self._final_weights()
                 self._accountant.record_round(self._life.round - 1)
-        await self._membership.leave()
 
     def report_end(self) -> None:
         """Tell the user whether the others wait for this peer, and which model it has adopted."""

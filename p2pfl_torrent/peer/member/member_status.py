@@ -56,6 +56,7 @@ class MemberStatus:
         self._life = life
         self._connection = connection
         self._refusals = refusals
+        self.has_lost_member = False  # whether any has been out of reach since this peer joined
         self._departures = Departures(life, lists_sites=bool(local.config.swarm.sites))
         self._has_reported_joining = False
         self._has_joined = False
@@ -147,6 +148,7 @@ class MemberStatus:
     def note_member_change(self, event: MemberChanged) -> None:
         """Follow a member's arrival or departure."""
         if self._has_joined:
+            self.has_lost_member |= event.change != "joined"
             self._departures.note(event)
             self._warn_of_departures()
 

@@ -1,6 +1,7 @@
 """The state directory and the worker threads, as the stages of a round use them."""
 
 import os
+import threading
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -223,6 +224,9 @@ def map_in_threads[Item, T](
     function: Callable[[Item], T], items: Sequence[Item], threads: int
 ) -> Iterator[T]:
     """Yield a function's results in order. At most ``threads`` further ones are begun meanwhile."""
+    if not threading.main_thread().is_alive():  # Python's executors refuse work from then on
+        yield from map(function, items)
+        return
     with ThreadPoolExecutor(threads, "p2pfl-torrent coding") as pool:
         yield from pool.map(function, items, buffersize=threads)
 

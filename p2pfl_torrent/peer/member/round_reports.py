@@ -37,6 +37,7 @@ class RoundReports:
     Attributes:
         last: of the last round that the user has been told about.
         waits_for_scores: whether a report without scores waits for those of a trainer's validation.
+        allows_empty: whether it is normal that no site has trained in a round.
     """
 
     def __init__(
@@ -62,6 +63,7 @@ class RoundReports:
         self._held: RoundReport | None = None
         self.last: RoundReport | None = None
         self.waits_for_scores = False
+        self.allows_empty = False
         self._slow_trainings = SlowTrainings(
             machine.state, machine.route, may_advise=could_use_min_work(local.config)
         )
@@ -98,6 +100,7 @@ class RoundReports:
                 state.num_chunks,
                 stuck,
                 is_new=is_new,
+                allows_empty=self.allows_empty,
                 keeps_training=has_update or life.activity.has_late_weights,
             ):
                 self._feed.emit(self._slow_trainings.with_advice(warning, report))

@@ -284,14 +284,32 @@ class SwarmMember:
         result = await self.member_rounds.run(arrays, weight, metrics, started_at)
         if result is None:
             return await self.member_rounds.give_up(metrics, started_at)
-        with trio.CancelScope(shield=True):  # the round is over, so the caller must get its result
-            await self.member_rounds.confirm_record()
-            await self.outliers.review(result)
+        await self._confirm(result)
         report = replace(result.report, num_samples=num_samples)
         if short is not None:
             report = replace(report, steps_done=short.done, steps_planned=short.planned)
         self.reports.advise_on_speed(report, started_at)
         return replace(result, report=self.reports.review(report))
+
+    async def await_average(self) -> ExchangeResult | None:
+        """As ``exchange``, for the round that overlap has left under way; None if there is none."""
+        self.exchanges += 1
+        started_at = trio.current_time()
+        result = await self.member_rounds.catch_up_model()
+        if result is not None:
+            await self._confirm(result)
+            result = replace(result, report=self.reports.review(result.report))
+        elif self.member_rounds.is_cancelled:
+            result = await self.member_rounds.give_up({}, started_at)
+        else:
+            return None
+        self._begin_training()
+        return self.member_rounds.with_own_tensors(result)
+
+    async def _confirm(self, result: ExchangeResult) -> None:
+        with trio.CancelScope(shield=True):  # the round is over, so the caller must get its result
+            await self.member_rounds.confirm_record()
+            await self.outliers.review(result)
 
     async def sum(
         self,
@@ -299,6 +317,7 @@ class SwarmMember:
         shown: Mapping[str, float],
         origin: Origin,
         labels: Mapping[str, bytes],
+        is_checked: bool = True,
     ) -> Result:
         """Sum named arrays over all members; see ``ValueSums.sum``."""
         done, planned = self.work.steps
@@ -307,7 +326,7 @@ class SwarmMember:
         if done and not (has_trained and self.layout.is_masked):
             self.work.warn(SUM_BEFORE_EXCHANGE)
         with self._stranding.summing():
-            return await self.value_sums.sum(arrays, shown, origin, labels)
+            return await self.value_sums.sum(arrays, shown, origin, labels, is_checked)
 
     # --- what a schedule sets ----------------------------------------------------------------
 
@@ -342,6 +361,18 @@ class SwarmMember:
             self.decisions.expect_gaps(rounds)
 
     # --- leaving -----------------------------------------------------------------------------
+
+    @property
+    def can_settle(self) -> bool:
+        """Whether the run has ended with the others, and sums with them are allowed."""
+        is_over = self.life.round > self.life.total and not self.departure.is_left_alone
+        return is_over and self.life.is_networked and not self.plan.has_noise
+
+    async def settle(self) -> None:
+        """Agree on the final model with the others, and stay for sums until ``finish``."""
+        self.reports.release()
+        await self.departure.settle()
+        self.classes.compare()
 
     async def finish(self) -> None:
         """Upload what the neighbours still need, then leave."""

@@ -38,6 +38,7 @@ class NetworkThread:
         error: what has ended the thread, if it has failed.
         is_interrupted: whether ``interrupt`` was called.
         is_away: whether the peer leaves as a stopped one, even if its block ends without an error.
+        is_ending: whether the peer was asked to leave.
         is_abandoned: whether ``cancel`` returns without waiting, since the thread does not end.
     """
 
@@ -53,7 +54,7 @@ class NetworkThread:
         self._has_joined = _Flag()
         self._has_left = _Flag()
         self._has_ended = _Flag()
-        self._is_ending = False
+        self.is_ending = False
         self.error: BaseException | None = None
         self.is_interrupted = False
         self.is_away = False
@@ -75,7 +76,7 @@ class NetworkThread:
     async def _main(self) -> None:
         self._token = trio.lowlevel.current_trio_token()
         with self._scope:
-            if self._is_ending or self.is_interrupted:  # before there was a token
+            if self.is_ending or self.is_interrupted:  # before there was a token
                 self._scope.cancel()
             async with self._run_peer(self._wait_for_scores), trio.open_nursery() as self._calls:
                 self._has_joined.set()
@@ -136,7 +137,7 @@ class NetworkThread:
         try:
             self._thread.start()
         except BaseException:
-            self._is_ending = True  # in case the thread did start
+            self.is_ending = True  # in case the thread did start
             raise
 
     def wait_until_joined(self, meanwhile: Callable[[], object]) -> None:
@@ -222,13 +223,20 @@ class NetworkThread:
             if thread.is_alive():
                 thread.join()
 
+    def finish_soon(self) -> None:
+        """Let a peer that has its final model leave, without waiting. Any thread may call this."""
+        if not (self.is_forked or self.is_ending):
+            self.is_ending = True
+            self._request(self._is_finishing.set)
+            self._request(self._is_scored.set)
+
     def finish(self, score_adopted: Callable[[], object]) -> None:
         """Let the peer leave in order, and wait until everything is closed.
 
         Args:
             score_adopted: is called before the logs are closed, if the peer took the others' model.
         """
-        self._is_ending = True
+        self.is_ending = True
         self._request(self._is_finishing.set)
         _wait(self._has_left)
         if not self._has_ended.is_set:
@@ -238,7 +246,7 @@ class NetworkThread:
 
     def cancel(self) -> None:
         """Let the peer leave at once, and wait until everything is closed."""
-        self._is_ending = True
+        self.is_ending = True
         self._request(self._scope.cancel)
         if not self.is_abandoned:
             self._wait_for_end()

@@ -29,6 +29,7 @@ def round_warnings(
     stuck: Collection[PeerId] = (),
     *,
     is_new: bool = False,
+    allows_empty: bool = False,
     keeps_training: bool = True,
 ) -> Iterator[WarningIssued]:
     """Yield the warnings of a finished round.
@@ -38,6 +39,7 @@ def round_warnings(
             no update had no data, which is no fault.
         stuck: the members whose programs give no sign of work.
         is_new: whether this is the peer's first round in the swarm.
+        allows_empty: whether it is normal that no site has trained in a round.
         keeps_training: whether the peer still has what it has trained in the round.
     """
     for member in sorted(stuck):
@@ -54,6 +56,8 @@ def round_warnings(
         )
         yield WarningIssued("late return", message)
         report = replace(report, late=False)
+    if allows_empty and not report.solo and set(_lacking_data(report, terms, live)) == set(live):
+        return
     for topic, problem in _problems(report, terms, local, live, num_chunks, keeps_training):
         yield WarningIssued(topic, f"In round {report.round}, {problem}")
 

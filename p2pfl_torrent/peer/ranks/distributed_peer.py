@@ -28,7 +28,7 @@ from p2pfl_torrent.peer.output_link import OutputLink
 from p2pfl_torrent.peer.ranks.first_rank import FirstRankPeer, WrappedPeer, check_config, rank_tasks
 from p2pfl_torrent.peer.ranks.site_ranks import RankSteps, SiteRanks
 from p2pfl_torrent.peer.restart_link import RestartLink
-from p2pfl_torrent.peer.schedule_link import ScheduleLink
+from p2pfl_torrent.peer.schedule_link import PeerCalls, ScheduleLink
 from p2pfl_torrent.peer.stop_link import StopLink
 from p2pfl_torrent.peer.sum_arguments import SumArguments
 from p2pfl_torrent.peer.sum_result import SumResult
@@ -113,8 +113,14 @@ class DistributedPeer:
             self._call("DistributedPeer", create, None)
         self._is_first = self._group is None or self._group.is_first
         parts = self._peer.parts if self._is_first else None
+        calls = PeerCalls(
+            leave=weakly(self._leave_swarm),
+            settle=weakly(self._settle),
+            await_average=weakly(self._await_average),
+            sum=partial(weakly(self._sum), is_checked=False),
+        )
         self.schedule_link = ScheduleLink(
-            parts, self._origins, weakly(self._leave_swarm), weakly(self._call), self._steps
+            parts, self._origins, calls, weakly(self._call), self._steps
         )
         self.output_link = OutputLink(parts)
         self.stop_link = StopLink(parts, weakly(self._call))
@@ -169,6 +175,25 @@ class DistributedPeer:
         with self._closed_on_error():
             self.output_link.correct_report(self._call("__exit__", leave, RoundReport | None))
         self._release_optimizer()
+
+    def _settle(self) -> bool:
+        """As ``PeerCalls.settle``. Rank 0 can leave later without the other ranks."""
+
+        def settle() -> tuple[bool, RoundReport | None]:
+            self._is_running = False
+            self._is_running = self._peer.schedule_link.calls.settle()
+            return self._is_running, self._peer.adopted
+
+        with self._closed_on_error():
+            stays, adopted = self._call("step", settle, tuple[bool, RoundReport | None])
+        self.output_link.correct_report(adopted)
+        self._release_optimizer()
+        return stays
+
+    def _await_average(self) -> RoundReport | None:
+        return self._call(
+            "sync", lambda: self._peer.schedule_link.calls.await_average(), RoundReport | None
+        )
 
     def _release_optimizer(self) -> None:
         if self._steps is not None:
@@ -260,17 +285,19 @@ class DistributedPeer:
     ) -> SumResult:
         """As ``Peer.sum``. Every rank passes the values of the whole site, which count once."""
         arguments = SumArguments(values, show, self._origins.current(name))
+        return arguments.convert(self._sum(arguments), self._config)
 
+    def _sum(self, arguments: SumArguments, *, is_checked: bool = True) -> Result:
         def run() -> Result:
             if self._ranks is not None and not self._ranks.run("same sum"):
                 raise SumError(
                     "The ranks of this site passed different values to sum: add them up with "
                     "torch.distributed.all_reduce first, and pass the result at every rank."
                 )
-            return self._peer.sum_arguments(arguments)
+            return self._peer.sum_arguments(arguments, is_checked=is_checked)
 
         self._summed = arguments.digest()
-        return arguments.convert(self._call("sum", run, Result), self._config)
+        return self._call("sum", run, Result)
 
     def restore_weights(self) -> bool:
         """As ``Peer.restore_weights``."""

@@ -118,9 +118,9 @@ class WrappedPeer(Peer):
         """As ``Departure.adopted``."""
         return self._member.departure.adopted
 
-    def sum_arguments(self, arguments: SumArguments) -> Result:
+    def sum_arguments(self, arguments: SumArguments, *, is_checked: bool) -> Result:
         """As ``sum``, with checked arguments, and a result that can be sent to the other ranks."""
-        return self._sum(arguments)
+        return self._sum(arguments, is_checked=is_checked)
 
 
 class FirstRankPeer(WrappedPeer):

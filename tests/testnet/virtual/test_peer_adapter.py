@@ -16,6 +16,7 @@ REPLACED = {"runlog/recorder.py", "kernels/loading.py"}
 WITHOUT_INFLUENCE = {
     "cli/exit_with_parent.py",
     "kernels/compiler.py",
+    "learning/ranks/deadlock_watch.py",  # sites with several ranks are refused
     "peer/member/peer_storage.py",  # the peer waits for these
     "peer/outputs/run_outputs.py",  # only reads events
     "system/files.py",  # only closes files that are deleted
