@@ -48,6 +48,7 @@ TRAINED = (
     "lightning",
 )
 FAILING = ("nan", "other sum", "other call", "stopped", "raises", "dies")
+QUIET = {"show_progress": False, "on_address": None}
 FORK = multiprocessing.get_context("fork")
 
 
@@ -218,6 +219,39 @@ class Rank:
             site.step()
         return steps
 
+    def epochs(self):
+        """Return the weights and the mean after each epoch. The sites' epochs miss their plans."""
+        model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+        config = self.config("epochs").with_values(chunk__architecture="auto")
+        options = {"config": config, "on_address": self.announce, "show_progress": False}
+        site = attach(model, num_samples=1, total_steps=6, epochs=2, sync=True, **options)
+        optimizer = torch.optim.SGD(model.parameters(), lr=LR)
+        seen = []
+        for _ in range(2):
+            for _ in range(2 + 2 * self.site):
+                model(torch.ones(1)).sum().backward()
+                optimizer.step()
+                site.step()
+            site.sync()
+            seen.append([model.module.weight.item(), site.mean(self.site)])
+        site.close()
+        return seen
+
+    def lone_sync(self):
+        """Return the error of a rank, if only rank 0 calls ``sync``. No case can follow."""
+        model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+        site = attach(model, num_samples=1, total_steps=9, bittorrent__enable=False, **QUIET)
+        with pytest.raises((P2PFLError, RuntimeError)) as raised, site:
+            while True:
+                model(torch.ones(1)).sum().backward()
+                site.step()
+                if not self.rank:
+                    site.sync()
+        return str(raised.value)
+
+    def write(self, case, result):
+        Path(sys.argv[1], f"{case}-{self.site}-{self.rank}.json").write_text(json.dumps(result))
+
     def huggingface(self, case):
         model, x = make_model(case, self.site), samples(self.site)
         arguments = TrainingArguments(
@@ -264,8 +298,8 @@ class Rank:
             ranks | sizes, MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port), GLOO_SOCKET_IFNAME="lo"
         )
         dist.init_process_group("gloo")
-        steps = json.dumps(self.short_rounds())
-        Path(sys.argv[1], f"short-{self.site}-{self.rank}.json").write_text(steps)
+        self.write("short", self.short_rounds())
+        self.write("epochs", self.epochs())
         for case in (*TRAINED, *(() if self.site else FAILING)):
             self.reports = []
             try:
@@ -281,7 +315,9 @@ class Rank:
                     "distance": max((state[k] - right[k]).abs().max().item() for k in right),
                     "report": [last.model_hash, last.members, last.loss_after, last.shared_metrics],
                 }
-            Path(sys.argv[1], f"{case}-{self.site}-{self.rank}.json").write_text(json.dumps(result))
+            self.write(case, result)
+        if self.site:
+            self.write("lone sync", self.lone_sync())
 
 
 def main():

@@ -25,6 +25,10 @@ def test_two_sites_of_two_ranks(tmp_path):
         return [json.loads(path.read_text()) for path in sorted(tmp_path.glob(f"{case}-*"))]
 
     assert results("short") == [[3, 3], [3, 3], [11, 11], [11, 11]]  # every fifth step is checked
+    assert results("epochs") == [results("epochs")[0]] * 4
+    assert [mean for _, mean in results("epochs")[0]] == [0.5, 0.5]
+    first, _ = results("lone sync")
+    assert first.startswith("This rank calls sync, but another rank has gone on")
     loops = ("ddp", "fsdp2", "fsdp2 beside plain", "lora", "late", "attach")
     for case in (*loops, "huggingface", "lightning"):
         found = results(case)

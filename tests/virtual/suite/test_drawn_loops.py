@@ -10,7 +10,7 @@ pytestmark = pytest.mark.slow
 @pytest.mark.parametrize(
     "seeds", [pytest.param(range(3), marks=pytest.mark.first_level), range(3, 15)], ids=str
 )
-def test_all_sites_that_are_present_for_an_epoch_get_one_model(seeds, _seed):
-    outcomes = list(run_seeds(1000 * _seed + seed for seed in seeds))
+def test_all_sites_that_are_present_for_an_epoch_get_one_model(seeds):
+    outcomes = list(run_seeds(seeds))
     assert [each["problems"] for each in outcomes] == [[]] * len(seeds)
     assert any(each["kills"] for each in outcomes)
