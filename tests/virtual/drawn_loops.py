@@ -3,12 +3,12 @@
 ``python -m tests.virtual.drawn_loops 0 200`` runs the seeds from 0 to 199.
 """
 
+import gc
 import math
 import os
 import random
 import shutil
 import sys
-import traceback
 import warnings
 from contextvars import ContextVar, copy_context
 from dataclasses import dataclass, field
@@ -42,6 +42,7 @@ AFTER_KILLS = (
     "is a stored result",
 )
 """Warnings that are true if a site was away."""
+FEW_FOR_SECURE_SUMS = "To protect it better, add members"
 
 
 @dataclass(frozen=True)
@@ -136,12 +137,12 @@ def train(site, options, on_epoch):
 
     run = site.run
     loop = run.loops[site.number]
-    model = torch.nn.Linear(4, 1)
+    model = torch.nn.Linear(4, 1, bias=False)
+    torch.nn.init.zeros_(model.weight)
     first_epoch, first_step, count, weights = site.checkpoint
     if weights is not None:
         model.weight.data.copy_(weights)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-    model.bias.requires_grad_(False).zero_()
 
     def digest(model):
         return (model.weight.detach().double() * torch.tensor([1, 3, 9, 27])).sum().item()
@@ -220,8 +221,8 @@ async def run_site(site, ids, nursery):
         _SITE.set(site)
         try:
             await threads.Thread(partial(train, site, options, partial(on_epoch, ended))).run()
-        except Exception:  # noqa: BLE001 - reported as a problem of the run
-            site.error = traceback.format_exc()
+        except Exception as error:  # noqa: BLE001 - reported as a problem of the run
+            site.error = repr(error)
         ended.set()
 
     def on_epoch(ended, epoch, attached):
@@ -268,7 +269,8 @@ def problems_of(run, sites):
             if call.model not in averages | {each.final[0] for each in sites if each.final}:
                 yield f"{name} has its own model after epoch {call.epoch}"
         for warning in site.warnings:
-            if not (has_kills and any(each in warning for each in AFTER_KILLS)):
+            is_true = has_kills and any(each in warning for each in AFTER_KILLS)
+            if not (is_true or FEW_FOR_SECURE_SUMS in warning):
                 yield f"{name} is warned: {warning}"
     calls = [call for site in sites for call in site.calls if call.is_in_step]
     for epoch in range(run.epochs if is_awaited else 0):
@@ -310,13 +312,18 @@ def serve():
     import torch
 
     from p2pfl_torrent import attach  # noqa: F401 - once for all forks
+    from p2pfl_torrent.core.round.arithmetic_check import check_arithmetic
     from p2pfl_torrent.peer import base_peer
     from p2pfl_torrent.peer.model.program_sensor import ProgramSensor
+    from tests import arithmetic_once
 
     threads.install()
+    arithmetic_once.install()
+    check_arithmetic()
     base_peer.ProgramSensor = lambda: ProgramSensor(processor_seconds=lambda: 0.0)
     torch.set_num_threads(1)
     torch.optim.SGD([torch.zeros(1)]).step()  # imports its modules once for all forks
+    gc.freeze()  # or each search of the heap would copy the memory of all imports
     for line in lines:
         if code := run_in_fork(partial(_run_and_exit, int(line)), CPU_LIMIT):
             answer({"problems": [f"the run has ended with exit code {code}"], "kills": 0})
