@@ -184,17 +184,18 @@ class ExchangeSchedule(ABC):
         is_uneven = bool(stops) or plan.total < plan.rounds
         return plan.with_stops(stops) if is_uneven and plan.steps_per_round is None else plan
 
-    def end_round_at(self, step: int) -> bool:
+    def end_round_at(self, step: int, *, adds_spare: bool = True) -> bool:
         """Let the current round end with this step, unless no round would be left for the rest.
 
         Args:
             step: the last one that was counted, or the next. All ranks must pass the same.
+            adds_spare: whether to keep a round in reserve for such a step near the end.
         """
         if self._plan.round_of(step) == self._round and not self._plan.ends_round(step):
             stops = set(self._known_stops())
             if (plan := self._plan.with_end(step, stops)) is None:
                 return False
-            self._plan = plan.with_spare_round(self._round, stops)
+            self._plan = plan.with_spare_round(self._round, stops) if adds_spare else plan
             self._restart.save_plans(self._history)
         elif self._round == self._plan.rounds and step < self._round_end:
             return False
