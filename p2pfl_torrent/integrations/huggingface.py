@@ -154,7 +154,7 @@ class HuggingFaceCallback(TrainerCallback):
         self._awaits_loss = False
         self._flow = PlannedFlow(epoch)
         self._sigterm.start()
-        validation_steps = _validation_steps(args, state, epoch)
+        validation_steps, saving_steps = self._flow.intervals(args, state)
         training = Training(
             kwargs["model"],
             partial(count_samples, loader),
@@ -168,7 +168,7 @@ class HuggingFaceCallback(TrainerCallback):
             counts_epochs=args.max_steps <= 0,
             validates=args.eval_strategy != "no",
             validation_steps=validation_steps,
-            saving_steps=_saving_steps(args, state, epoch),
+            intervals=(validation_steps, saving_steps),
             adds_validations=_shares_validations(self._schedule),
             how_to_share=HOW_TO_SHARE,
             is_stopping=partial(self._is_stopping, args),
@@ -210,7 +210,7 @@ class HuggingFaceCallback(TrainerCallback):
     ) -> None:
         """Count a step. A round's last one counts when the trainer has logged its loss."""
         self._losses.count_step()
-        if skipped := self._schedule.shorten_if_due():
+        if skipped := self._schedule.end_round_if_due(partial(self._flow.interval_at, args, state)):
             _skip(state, kwargs["lr_scheduler"], self._losses, skipped)
         self._flow.count_step(args, state, control, skipped)
         if self._schedule.is_last_step:
@@ -251,8 +251,8 @@ class HuggingFaceCallback(TrainerCallback):
             # epochs and validations would no longer end with the rounds.
             control.should_save = True
         elif schedule.shares_validation and args.eval_strategy != "no":
-            is_needed = _shares_validations(schedule)
-            control.should_evaluate |= is_needed and not _validates_epoch(args, state)
+            is_scheduled = self._flow.scheduled(args, state).should_evaluate
+            control.should_evaluate |= _shares_validations(schedule) and not is_scheduled
 
     def on_epoch_end(
         self,
@@ -283,6 +283,17 @@ class HuggingFaceCallback(TrainerCallback):
         self._schedule.evaluated(metrics)
         if self._is_training and args.metric_for_best_model and args.save_strategy != "no":
             self._schedule.check_best_checkpoint()
+
+    def on_save(
+        self,
+        args: TrainingArguments,
+        state: TrainerState,
+        control: TrainerControl,
+        **kwargs: Any,
+    ) -> None:
+        """Tell the user once if a checkpoint has the site's own training."""
+        if self._is_training:
+            self._schedule.check_checkpoint()
 
     def on_log(
         self,
@@ -328,29 +339,10 @@ def _shares_validations(schedule: TrainerSchedule) -> bool:
     return any(name.startswith("eval_") for name in schedule.given_config.federate.shared_metrics)
 
 
-def _validation_steps(args: TrainingArguments, state: TrainerState, epoch: float) -> float:
-    """Return ``Training.validation_steps``."""
-    if args.eval_strategy == "steps":
-        return float(state.eval_steps)  # unlike the argument, it is never a share of all steps
-    return epoch if args.eval_strategy == "epoch" else math.inf
-
-
-def _saving_steps(args: TrainingArguments, state: TrainerState, epoch: float) -> float:
-    """Return ``Training.saving_steps``."""
-    if args.save_strategy == "steps":
-        return float(state.save_steps)
-    return epoch if args.save_strategy == "epoch" else math.inf
-
-
 def _obstacle(steps_by_metric: bool, validation_steps: float, plan: StepPlan) -> str:
     """Return ``Training.obstacle``. A short round makes up for only one validation."""
-    return FOLLOWS_METRIC if steps_by_metric and plan.repeats_within_round(validation_steps) else ""
-
-
-def _validates_epoch(args: TrainingArguments, state: TrainerState) -> bool:
-    """Whether the last step has ended an epoch, which the trainer is about to validate."""
-    epochs = float(state.epoch or 0)
-    return args.eval_strategy == "epoch" and epochs.is_integer() and epochs >= args.eval_delay
+    is_frequent = validation_steps * plan.rounds < plan.total
+    return FOLLOWS_METRIC if steps_by_metric and is_frequent else ""
 
 
 def _skip(state: TrainerState, scheduler: Any, losses: LoggedLosses, steps: int) -> None:

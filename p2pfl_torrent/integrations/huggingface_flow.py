@@ -1,8 +1,9 @@
-"""Keeps the validations and checkpoints of Hugging Face's trainer in place after short rounds."""
+"""Asks Hugging Face's trainer when it validates and saves, and keeps that after short rounds."""
 
+import copy
 import math
 
-from transformers import TrainerControl, TrainerState, TrainingArguments
+from transformers import DefaultFlowCallback, TrainerControl, TrainerState, TrainingArguments
 
 
 class PlannedFlow:
@@ -19,6 +20,42 @@ class PlannedFlow:
         self._epoch = epoch
         self._is_shifted = False
         self._has_ended_epoch = False  # a planned one, with the last step
+
+    def intervals(self, args: TrainingArguments, state: TrainerState) -> tuple[float, float]:
+        """Return the steps between two validations, and between two checkpoints; or infinity."""
+        # Unlike the arguments, the state's numbers are never a share of all steps.
+        validations = {"steps": state.eval_steps, "epoch": self._epoch}
+        checkpoints = {"steps": state.save_steps, "epoch": self._epoch}
+        return (
+            validations.get(args.eval_strategy, math.inf),
+            checkpoints.get(args.save_strategy, math.inf),
+        )
+
+    def scheduled(
+        self, args: TrainingArguments, state: TrainerState, ahead: int = 0
+    ) -> TrainerControl:
+        """Return what the trainer's schedule requests after the last step, or a later one.
+
+        The trainer's own flags will not do, since other callbacks set them by time or at one rank.
+        """
+        state = copy.copy(state)
+        state.global_step += ahead
+        if self._is_shifted or ahead:
+            state.epoch = state.global_step / self._epoch
+        flow = DefaultFlowCallback()
+        control = TrainerControl()
+        flow.on_step_end(args, state, control)
+        if state.epoch and float(state.epoch).is_integer():
+            flow.on_epoch_end(args, state, control)
+        return control
+
+    def interval_at(self, args: TrainingArguments, state: TrainerState, ahead: int) -> float:
+        """Implement ``IntervalAt``."""
+        control = self.scheduled(args, state, ahead)
+        validations, checkpoints = self.intervals(args, state)
+        return max(
+            validations if control.should_evaluate else 0, checkpoints if control.should_save else 0
+        )
 
     def count_step(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, skipped: int

@@ -15,6 +15,7 @@ from p2pfl_torrent.core.lifecycle.ending import Ending
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.integrations.callback_arguments import PeerSource
 from p2pfl_torrent.integrations.forked_reports import ForkedReports
+from p2pfl_torrent.integrations.lightning_flow import LightningFlow, batches_in
 from p2pfl_torrent.integrations.lightning_progress import LightningProgress
 from p2pfl_torrent.integrations.sample_counts import SampleCount, count_samples
 from p2pfl_torrent.integrations.trainer_schedule import RESUME, TrainerSchedule
@@ -83,6 +84,7 @@ class LightningCallback(Callback):
         self._has_fixed_rounds = steps_per_round is not None
         self._metrics_before: dict[str, Any] = {}  # the trainer's, when a validation began
         self._progress: LightningProgress | None = None
+        self._flow: LightningFlow  # while the trainer trains
         self._is_training = False
 
     @property
@@ -105,7 +107,7 @@ class LightningCallback(Callback):
         """Leave out the trainer, and the module's methods that Lightning has added."""
         self._forked.take(self._schedule.reports)
         state = {name: each for name, each in vars(self).items() if name not in ("log", "log_dict")}
-        return state | {"_progress": None, "_is_training": False}
+        return state | {"_progress": None, "_flow": None, "_is_training": False}
 
     def state_dict(self) -> dict[str, Any]:
         """Return the number of batches so far, for the trainer's checkpoints."""
@@ -123,13 +125,14 @@ class LightningCallback(Callback):
         epoch = trainer.num_training_batches
         epochs = math.inf if trainer.max_epochs in (None, -1) else trainer.max_epochs
         steps = math.inf if trainer.max_steps == -1 else trainer.max_steps
-        total = min(epochs * epoch, _batches_in(trainer, steps))
+        total = min(epochs * epoch, batches_in(trainer, steps))
         is_by_epochs = 0 < epoch < math.inf and total == epochs * epoch
         done = self._batches_done(trainer, is_by_epochs=is_by_epochs)
         if trainer.ckpt_path and trainer.should_stop and done < total and _is_out_of_time(trainer):
             raise ConfigError(f"This trainer can take no step. {RAISE_MAX_TIME}")
         skipped = self._loaded_skips if trainer.ckpt_path else 0
         progress = self._progress = LightningProgress(trainer, skipped)
+        self._flow = LightningFlow(trainer, progress, self._schedule)
         training = Training(
             pl_module,
             partial(_count_samples, trainer),
@@ -144,8 +147,7 @@ class LightningCallback(Callback):
             converts_steps=True,
             validates=trainer.enable_validation,
             validation_steps=_validation_steps(trainer),
-            saving_steps=_saving_steps(trainer),
-            skipped=skipped,
+            intervals=self._flow.intervals(),
             accumulation=trainer.accumulate_grad_batches,
             how_to_share=HOW_TO_SHARE,
             is_stopping=partial(self._is_stopping, trainer),
@@ -188,6 +190,7 @@ class LightningCallback(Callback):
     ) -> None:
         """Report the last round, now that its validation is over."""
         self._schedule.release_report()
+        self._flow.begin_batch()
 
     def _skip(self, progress: LightningProgress, batches: int) -> None:
         progress.skip(self._schedule.step_count, batches)
@@ -208,8 +211,7 @@ class LightningCallback(Callback):
         if self._progress is not None:
             done = self._schedule.step_count
             self._progress.count_batch(done)
-            can_end = self._schedule.may_shorten and not self._progress.is_accumulating
-            if can_end and (skipped := self._schedule.shorten_if_due()):
+            if skipped := self._flow.end_batch():
                 self._progress.end_round_early(done + 1, skipped)
         sum_ranks = partial(trainer.strategy.reduce, reduce_op="sum")
         if self._schedule.step(
@@ -231,6 +233,8 @@ class LightningCallback(Callback):
         """Let a trainer that has stopped within an epoch resume with the rest of it."""
         if self._progress is not None:
             self._progress.keep_epoch_open(checkpoint)
+        if self._is_training and self._flow.is_trained:
+            self._schedule.check_checkpoint()
 
     def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         """Note the metrics so far, to tell those of the validation from them."""
@@ -299,26 +303,6 @@ def _validation_steps(trainer: Trainer) -> float:
     if epochs is None or (epochs == 1 and trainer.num_training_batches % batches == 0):
         return batches
     return epochs * batches if batches == trainer.num_training_batches else math.inf
-
-
-def _saving_steps(trainer: Trainer) -> float:
-    """Return ``Training.saving_steps``."""
-    periods = []
-    for saver in trainer.checkpoint_callbacks:
-        if steps := getattr(saver, "_every_n_train_steps", 0):
-            periods.append(steps * trainer.accumulate_grad_batches)
-        elif epochs := getattr(saver, "_every_n_epochs", 0):
-            periods.append(epochs * trainer.num_training_batches)
-    return float(min(periods, default=math.inf))
-
-
-def _batches_in(trainer: Trainer, steps: float) -> float:
-    """Return the batches of so many optimizer steps. An epoch's last step may have fewer."""
-    epoch, parts = trainer.num_training_batches, trainer.accumulate_grad_batches
-    if math.inf in (epoch, steps) or not epoch:
-        return steps * parts
-    epochs, rest = divmod(steps, math.ceil(epoch / parts))
-    return epochs * epoch + rest * parts
 
 
 def _callbacks(trainer: Trainer) -> list[Callback]:

@@ -74,10 +74,9 @@ class LightningProgress:
         epoch = self._trainer.num_training_batches
         if config.interval == "epoch":  # a short round makes up for the end of one epoch
             return plan.repeats_within_round(config.frequency * epoch)
-        return any(
-            (done % epoch + 1) % config.frequency == 0 and not plan.ends_round(done + 1)
-            for done in range(plan.total)
-        )
+        due = (done + 1 for done in range(plan.total) if (done % epoch + 1) % config.frequency == 0)
+        follows = not plan.steps_per_round and plan.can_follow(config.frequency)
+        return not all(plan.ends_round(n) or (follows and self.plans_validation(n)) for n in due)
 
     def count_batch(self, done: int) -> None:
         """Count a batch that was trained after ``done`` others, skipped ones included."""
@@ -87,11 +86,6 @@ class LightningProgress:
         for config in self._trainer.lr_scheduler_configs:
             if id(config.scheduler) in self._taken_over:
                 self._advance(config, self._epochs(start), self._epochs(end))
-
-    @property
-    def is_accumulating(self) -> bool:
-        """Whether the last batch has left gradients that no optimizer has used yet."""
-        return self._trainer.fit_loop.epoch_loop._should_accumulate()
 
     def end_round_early(self, done: int, batches: int) -> None:
         """Skip the rest of a round after ``done`` batches. Call this in ``on_train_batch_end``.
@@ -116,7 +110,7 @@ class LightningProgress:
             _continue_loader(trainer.fit_loop._data_fetcher, within)
         epoch = trainer.current_epoch
         self.skip(done + within, batches - within)
-        if any(map(self._plans_validation, range(done, done + batches + 1))):
+        if any(map(self.plans_validation, range(done, done + batches + 1))):
             _validate_after_batch(loop)
         is_manual = not trainer.lightning_module.automatic_optimization
         configs = trainer.lr_scheduler_configs
@@ -129,7 +123,7 @@ class LightningProgress:
         if trainer.current_epoch > epoch:
             self._warn_once(SKIPPED_EPOCHS)
 
-    def _plans_validation(self, done: int) -> bool:
+    def plans_validation(self, done: int) -> bool:
         """Whether a trainer that skips nothing validates after so many batches."""
         trainer = self._trainer
         interval = getattr(trainer, "val_check_batch", None)  # no number if it validates by time
@@ -139,6 +133,13 @@ class LightningProgress:
             return done % interval == 0
         epoch, batch = divmod(done - 1, trainer.num_training_batches)
         return (epoch + 1) % trainer.check_val_every_n_epoch == 0 and (batch + 1) % interval == 0
+
+    def step_after(self, batches: int) -> int:
+        """Return the global step that the trainer gets by skipping so many batches."""
+        trainer = self._trainer
+        start = trainer.fit_loop.epoch_loop.batch_progress.current.ready
+        steps = self._steps(start + batches) - self._steps(start)
+        return trainer.global_step + steps * len(trainer.optimizers)
 
     def save_skipped_checkpoints(self) -> None:
         """Save the checkpoints by steps that a short round has skipped, after its exchange."""

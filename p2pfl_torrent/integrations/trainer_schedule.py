@@ -15,7 +15,6 @@ from p2pfl_torrent.config.open_keys import ROUNDS, is_given
 from p2pfl_torrent.core.errors import ConfigError, PeerStoppedError
 from p2pfl_torrent.core.parsing.number_conversion import as_float
 from p2pfl_torrent.core.program.advice import Advice
-from p2pfl_torrent.core.program.pauses import steps_of
 from p2pfl_torrent.core.program.step_plan import StepPlan
 from p2pfl_torrent.integrations.callback_arguments import CallbackArguments, PeerSource
 from p2pfl_torrent.integrations.caller_advice import advice_for_trainer
@@ -48,6 +47,15 @@ SAVES_WITHIN_ROUNDS = (
     "  some checkpoints are saved within a round, and have this site's own training: use the final "
     "model, or save less often than rounds end"
 )
+
+MOST_LEAD = 2  # intervals of a validation or checkpoint, by which rounds may get ahead for its sake
+
+IntervalAt = Callable[[int], float]
+"""Gets a number of steps after the one that the trainer has just taken; usually 0.
+
+If the trainer's schedule has a validation or a checkpoint then, it returns the steps between two
+such, of the rarest kind; otherwise 0. All ranks must answer alike.
+"""
 
 
 class TrainerSchedule(ExchangeSchedule):
@@ -82,7 +90,7 @@ class TrainerSchedule(ExchangeSchedule):
         self._steps_per_round = steps_per_round
         self._follows_trainer = False  # whether the last round ends with the trainer's last step
         self._awaits_scores = False
-        self._lag = 0  # of the loader, behind the steps that count
+        self._has_saved_within_round = False
         self.is_interrupted = False
 
     # --- copies ------------------------------------------------------------------------------
@@ -123,8 +131,7 @@ class TrainerSchedule(ExchangeSchedule):
             self._arguments.note_training()
         elif self._joins:
             raise ConfigError(SAVED_COPY)
-        self.is_interrupted = self._awaits_scores = False
-        self._lag = training.skipped
+        self.is_interrupted = self._awaits_scores = self._has_saved_within_round = False
         try:
             super().begin(training)
         except PeerStoppedError:
@@ -136,7 +143,6 @@ class TrainerSchedule(ExchangeSchedule):
         self._output.hold_reports(is_on=training.validates)
         if not self.is_over:
             self._check_validations()
-            self._check_checkpoints()
 
     def _check_validations(self) -> None:
         """Warn if ``federate.evaluate_every`` does not fit the trainer's own validations."""
@@ -151,14 +157,6 @@ class TrainerSchedule(ExchangeSchedule):
         if not training.adds_validations:  # or the peer would warn of the same cause again
             self._link.expect_metrics_every(rounds_between_validations(even, steps))
         warn_user(SiteNames(self.config).in_text(mismatch))
-
-    def _check_checkpoints(self) -> None:
-        """Add a line to the plan if the trainer will save within rounds."""
-        plan = self._plan
-        period = self._training.saving_steps
-        if self.config.bittorrent.enable and 1 <= period < plan.total:
-            if not all(map(plan.ends_round, range(int(period), plan.total, int(period)))):
-                self._output.print(SAVES_WITHIN_ROUNDS)
 
     def _advice(self) -> Advice:
         return advice_for_trainer(self._training.how_to_share, joins=self._joins)
@@ -204,12 +202,24 @@ class TrainerSchedule(ExchangeSchedule):
         return plan.with_rounds(rounds, is_proposal=True)
 
     def _known_stops(self) -> Iterable[int]:
-        training = self._training
+        """Return the ends of epochs, unless they would leave no round for rarer checkpoints."""
         plan = self._plan
-        periods = training.validation_steps, training.saving_steps, plan.epoch or math.inf
-        finite = [int(each) for each in periods if 1 <= each < plan.total]
-        followed = list(filter(plan.can_follow, finite)) or sorted(finite)[-1:]
-        return steps_of(tuple((each, each) for each in followed), plan.total)
+        if not plan.epoch or (not plan.can_follow(plan.epoch) and self._rare_intervals()):
+            return ()
+        return range(plan.epoch, plan.total, plan.epoch)
+
+    def _rare_intervals(self) -> list[int]:
+        """Return those of the trainer's intervals for which there are enough rounds."""
+        intervals = (int(each) for each in self._training.intervals if each < self._plan.total)
+        return list(filter(self._plan.can_follow, intervals))
+
+    def _stated_plan(self) -> StepPlan:
+        """Keep a round in reserve, since the first checkpoint may fall into the last one."""
+        plan = super()._stated_plan()
+        steps = (step for each in self._rare_intervals() for step in range(each, plan.total, each))
+        if all(map(plan.ends_round, steps)):
+            return plan
+        return plan.with_spare_round(0, set(self._known_stops()))
 
     def _may_stop_trainer(self) -> bool:
         """Whether the rounds may end before a trainer that has a limit, instead of covering it."""
@@ -249,19 +259,52 @@ class TrainerSchedule(ExchangeSchedule):
 
     # --- rounds ------------------------------------------------------------------------------
 
-    def _begin_round(self) -> None:
-        """Also follow the loader's epochs, which missed rounds shift against the planned ones."""
-        before = self.step_count
-        super()._begin_round()
-        skipped = self.step_count - before
-        self._lag += skipped
-        epoch = self._plan.epoch
-        if skipped and epoch and self._is_at_planned_start and not self.may_shorten:
-            if self._lag % epoch and self._plan.can_follow(epoch):
-                self._move_ends(range(self._lag % epoch, self._plan.total, epoch))
+    def end_round_if_due(self, interval_at: IntervalAt, *, may_skip: bool = True) -> int:
+        """Let the next ``step`` end the round, if the trainer then validates or saves, or is slow.
 
-    def shorten_if_due(self) -> int:
-        return 0 if self.is_interrupted else super().shorten_if_due()
+        Args:
+            interval_at: is also asked about the steps that a short round would skip.
+            may_skip: whether a short round may end with this step.
+
+        Returns:
+            The number of steps that this skips. The caller must advance its trainer by them.
+        """
+        if self.is_over or self.is_interrupted:
+            return 0
+        step = self.step_count + 1
+        self._end_round_for(step, interval_at(0))
+        skipped = self.shorten_if_due() if may_skip else 0
+        for ahead in range(1, skipped):  # the other sites may end the round at a skipped step
+            if self._end_round_for(step + ahead, interval_at(ahead)):
+                self.step_count -= skipped - ahead
+                return ahead
+        return skipped
+
+    def _end_round_for(self, step: int, interval: float) -> bool:
+        """Let the round end at a validation or checkpoint if it can. Returns whether it does.
+
+        The answer depends on no earlier call, so it is the same after a restart.
+        """
+        plan = self._plan
+        if not interval or plan.steps_per_round:
+            return False
+        if step >= self._round_end or plan.round_of(step) != self._round:
+            return False
+        if plan.can_follow(round(interval)):  # but several kinds together may need more rounds
+            lead = self._round * plan.total / plan.rounds - step
+            return lead < MOST_LEAD * interval and self.end_round_at(step)
+        # Of those that are more frequent than rounds, only a round's last one moves its end.
+        is_reserved = self._round + plan.has_spare >= plan.rounds
+        if self._round_end - step >= interval or is_reserved:
+            return False
+        is_free = self._round_end not in self._known_stops()
+        return is_free and self.end_round_at(step, adds_spare=False)
+
+    @property
+    def hides_updates(self) -> bool:
+        """Whether updates get masks or noise, so that none may be without training."""
+        config = self.given_config
+        return config.federate.secure_sums or config.privacy.noise_multiplier > 0
 
     def step(self, loss: Callable[[], float | None]) -> bool:
         if self.is_interrupted:
@@ -299,6 +342,14 @@ class TrainerSchedule(ExchangeSchedule):
         if self._awaits_scores and self._peer is not None:
             self._output.release_report(self.reports[-1])
         self._awaits_scores = False
+
+    def check_checkpoint(self) -> None:
+        """Print a line the first time that the trainer saves within a round, unless it stops."""
+        if self.is_over or self.is_between_rounds or self._has_saved_within_round:
+            return
+        if self.config.bittorrent.enable and not self._training.is_stopping():
+            self._has_saved_within_round = True
+            self._output.print(SAVES_WITHIN_ROUNDS)
 
     def check_best_checkpoint(self) -> None:
         """Warn if a validation that chooses the best checkpoint is not of the swarm's model."""

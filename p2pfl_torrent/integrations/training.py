@@ -1,7 +1,7 @@
 """What a loop or a trainer tells its schedule, and whether a peer can serve such a training."""
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -38,8 +38,8 @@ class Training:
         classes: the ``class_to_idx`` of the training set, if it has one.
         obstacle: returns why the site must take all steps of a plan, and what to do; or else "".
         unfreezes: whether the trainer plans to train parameters that are frozen now.
-        saving_steps: between two of the trainer's checkpoints; infinite as ``validation_steps``.
-        skipped: of ``step``, those by which the loader lags behind.
+        intervals: roughly the steps between two validations or checkpoints, for each of the
+            trainer's schedules. They only decide whether rounds are kept in reserve.
         accumulation: the steps in one step of the optimizer.
     """
 
@@ -62,8 +62,7 @@ class Training:
     classes: Mapping[Any, Any] | None = None
     obstacle: Callable[[StepPlan], str] = lambda plan: ""
     unfreezes: bool = False
-    saving_steps: float = math.inf
-    skipped: int = 0
+    intervals: Collection[float] = ()
     accumulation: int = 1
 
 
