@@ -91,7 +91,9 @@ class Lightning:
             {"val_check_interval": draw.randint(15, batches), "check_val_every_n_epoch": 2},
             {"val_check_interval": draw.randint(15, 50), "check_val_every_n_epoch": None},
         ])  # fmt: skip
-        savers = [{"every_n_train_steps": draw.randint(steps // 5, steps // 2)}]
+        period = draw.randint(steps // 5, steps // 2)
+        period -= period % max(1, optimizers)  # or the global step could jump over each multiple
+        savers = [{"every_n_train_steps": period}]
         savers += draw.choice([
             [],
             [{"every_n_train_steps": draw.randint(steps // 3, steps - 1)}],
