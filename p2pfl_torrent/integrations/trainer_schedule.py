@@ -293,9 +293,9 @@ class TrainerSchedule(ExchangeSchedule):
         if plan.can_follow(round(interval)):  # but several kinds together may need more rounds
             lead = self._round * plan.total / plan.rounds - step
             return lead < MOST_LEAD * interval and self.end_round_at(step)
-        # Of those that are more frequent than rounds, only a round's last one moves its end.
-        is_reserved = self._round + plan.has_spare >= plan.rounds
-        if self._round_end - step >= interval or is_reserved:
+        # Of those that are more frequent than rounds, a round's last one moves its end, unless a
+        # rarer one may need that end.
+        if self._round_end - step >= interval or plan.has_spare or self._rare_intervals():
             return False
         is_free = self._round_end not in self._known_stops()
         return is_free and self.end_round_at(step, adds_spare=False)

@@ -91,7 +91,7 @@ def test_an_epoch_whose_last_step_has_fewer_batches_shifts_no_checkpoint(tmp_pat
         pytest.param(37, None, [13, 26, 37, 40], id="the first checkpoint in the last round"),
         pytest.param(1, 1, [10, 20, 30, 40], id="after each step"),
         pytest.param(40, 3, [9, 18, 30, 40], id="frequent validations"),
-        pytest.param(19, 3, [12, 19, 38, 40], id="frequent validations and rare checkpoints"),
+        pytest.param(19, 3, [13, 19, 38, 40], id="frequent validations and rare checkpoints"),
     ],
 )
 def test_where_the_rounds_end(kind, saves, validates, ends, tmp_path, exchanged):
