@@ -34,8 +34,9 @@ class LightningFlow:
         for saver in self._savers:
             if steps := saver._every_n_train_steps:
                 intervals.append(batches_in(trainer, steps) / max(1, len(trainer.optimizers)))
-            elif saver._every_n_epochs:
-                intervals.append(saver._every_n_epochs * trainer.num_training_batches)
+            epochs = saver._every_n_epochs  # if 1, it may save after each validation instead
+            if epochs > 1 or (epochs and saver._should_save_on_train_epoch_end(trainer)):
+                intervals.append(epochs * trainer.num_training_batches)
         return intervals
 
     @property
