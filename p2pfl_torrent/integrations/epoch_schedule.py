@@ -8,14 +8,14 @@ from p2pfl_torrent.core.program.epoch_plan import EpochPlan
 from p2pfl_torrent.core.program.step_plan import PlanHistory, StepPlan
 from p2pfl_torrent.core.value_sums.origins import Origin
 from p2pfl_torrent.integrations.exchange_schedule import Loss
-from p2pfl_torrent.integrations.loop_schedule import LoopSchedule
 from p2pfl_torrent.integrations.round_counts import how_to_set_rounds
+from p2pfl_torrent.integrations.sync_schedule import SyncSchedule
 
 ONCE = "With sync=True, call site.sync() once after each epoch, before you validate or save."
 LONGEST_EPOCH = 10  # times the estimate; the loop has then forgotten the call
 
 
-class EpochSchedule(LoopSchedule):
+class EpochSchedule(SyncSchedule):
     """Leaves each epoch's last round open, until the loop reports the epoch's end.
 
     ``step_count`` is the loop's place in the plan, and returns to the plan with each epoch.
@@ -149,11 +149,18 @@ class EpochSchedule(LoopSchedule):
 
     # --- the loop's calls --------------------------------------------------------------------
 
-    def sync(self, loss: Loss) -> None:
-        is_empty = self._calls == self._synced_at and self._num_samples != 0
+    def _has_uncounted_training(self) -> bool:
+        """A loop may leave out ``step``, and its optimizer may be none of torch's."""
+        if self._calls == self._synced_at and self._num_samples != 0:
+            return self._link.is_model_changed()
+        return super()._has_uncounted_training()
+
+    def _count_call(self) -> bool:
+        has_steps = self._calls > self._synced_at or self.is_trained
+        is_empty = not has_steps and self._num_samples != 0
         if is_empty and self._last_caller is None:
-            return  # before the first epoch, as for a first validation
-        caller = self._link.caller() if self.has_peer else None
+            return False  # before the first epoch, as for a first validation
+        caller = self._link.caller()
         # A loop that comes to the same line again has had an epoch without a batch.
         if self._calls_left < 1 or (is_empty and caller != self._last_caller):
             raise ConfigError(
@@ -162,7 +169,7 @@ class EpochSchedule(LoopSchedule):
             )
         self._last_caller = caller
         self._calls_left -= 1
-        super().sync(loss)
+        return True
 
     def _end_rounds_for_sync(self, loss: Loss) -> None:
         epochs = self._epochs

@@ -6,7 +6,7 @@ from p2pfl_torrent.core.errors import SumError
 from p2pfl_torrent.core.value_sums.exact import unpack
 from p2pfl_torrent.core.value_sums.origins import Origin
 from p2pfl_torrent.integrations.exchange_schedule import Loss
-from p2pfl_torrent.integrations.loop_schedule import LoopSchedule
+from p2pfl_torrent.integrations.sync_schedule import SyncSchedule
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 from p2pfl_torrent.peer.sum_arguments import SumArguments
 
@@ -39,7 +39,7 @@ OVERLAPPED = (
 class LoopMeans:
     """The means of one loop."""
 
-    def __init__(self, schedule: LoopSchedule) -> None:
+    def __init__(self, schedule: SyncSchedule) -> None:
         self._schedule = schedule
         self._has_met = False
         self._warnings: set[str] = set()

@@ -1,8 +1,6 @@
 """The schedule of a loop that, unlike a trainer, cannot be stopped and does not report its end."""
 
-from bisect import bisect_left
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -13,14 +11,14 @@ from p2pfl_torrent.core.lifecycle.ending import Ending
 from p2pfl_torrent.core.program.advice import Advice
 from p2pfl_torrent.core.program.pauses import Forecast, epoch_ends, steps_of
 from p2pfl_torrent.core.program.step_plan import StepPlan, Stops
-from p2pfl_torrent.core.program.sync_calls import SPARE_STEPS, SyncCalls
+from p2pfl_torrent.core.program.sync_calls import SPARE_STEPS
 from p2pfl_torrent.core.value_sums.origins import TrainerPhase
 from p2pfl_torrent.integrations.caller_advice import advice_for_loop
 from p2pfl_torrent.integrations.exchange_schedule import ExchangeSchedule, Loss
 from p2pfl_torrent.integrations.loop_checks import ShortRoundCheck, ValidationCheck
 from p2pfl_torrent.integrations.loop_pauses import SAVED_WITHIN_ROUND, LoopPauses
 from p2pfl_torrent.integrations.loop_schedulers import LoopScheduler
-from p2pfl_torrent.integrations.round_counts import check_plan, how_to_set_rounds
+from p2pfl_torrent.integrations.round_counts import check_plan
 from p2pfl_torrent.integrations.training import Training
 from p2pfl_torrent.peer import DistributedPeer, Peer
 from p2pfl_torrent.peer.entry_point import PeerPlan
@@ -54,10 +52,6 @@ MISCOUNT_ADVICE = (
 STOPPED = (
     "This site has stopped after round {} of {}, with the swarm's model of that round. Any site "
     "that trains on does so without it."
-)
-NO_COMMON_MODEL = (
-    "In this mode, each site averages what it has received, so site.sync() returns this site's "
-    "average, and the other sites have others. For one model, leave out federate.mode."
 )
 SCHEDULER_LAGS = (
     "This site has missed rounds, and cannot tell how the loop would have stepped its scheduler in "
@@ -124,7 +118,6 @@ class LoopSchedule(ExchangeSchedule):
         self._has_set_rounds = not proposes_rounds(peer.config)
         self._pauses: LoopPauses | None = None
         self._stops: Stops = ()  # those that the plan follows
-        self._syncs = SyncCalls(0)
         self._synced_at = 0  # the calls of `step` before the last one of `sync`
         self._is_told = False  # whether `sync` has ended a round, so that nothing is guessed
         self._has_skipped = False
@@ -156,33 +149,6 @@ class LoopSchedule(ExchangeSchedule):
     def is_trained(self) -> bool:
         """Whether the model has training that this site has yet to share."""
         return not self.is_over and (self.step_count > self._round_begin or self._has_unshared)
-
-    @property
-    def is_underway(self) -> bool:
-        """Whether overlap has left the last round's exchange under way."""
-        has_overlap = self.config.federate.overlap and not self.is_over
-        return has_overlap and self._has_own_training and not self._has_unshared
-
-    @property
-    def can_meet(self) -> bool:
-        """Whether the other sites may be at the same place of their programs."""
-        return True
-
-    def _is_awaited(self) -> bool:
-        """Whether every round waits for this site."""
-        return not (self._link.swarm_facts("attach").has_deadline or self.config.federate.sample)
-
-    @property
-    def has_plain_count(self) -> bool:
-        """Whether nothing but the loop itself has moved its count against the plan."""
-        has_repeated = any(report.solo for report in self.reports)
-        has_short_rounds = self.config.federate.min_work < 1
-        return not (self._has_skipped or self._stored or has_repeated or has_short_rounds)
-
-    def is_undisturbed(self) -> bool:
-        """Whether only the programs can be at fault if sites come to a call in different rounds."""
-        has_lost_site = self._link.swarm_facts("mean").has_lost_site
-        return self.has_plain_count and self._is_awaited() and not has_lost_site
 
     @property
     def has_peer(self) -> bool:
@@ -299,7 +265,6 @@ class LoopSchedule(ExchangeSchedule):
         self._link.set_phase(TrainerPhase.NONE)  # the calling line identifies a sum
         if not self.is_over:
             self._check_changed_total()
-        self._syncs = SyncCalls(self.step_count)
         self._is_told = self._plan.has_spare
         unfinished_loops.add(self._token)
         if self.config.bittorrent.enable and not self.is_over:
@@ -412,112 +377,6 @@ class LoopSchedule(ExchangeSchedule):
             if self.ending is Ending.FINISHED:
                 cause = "The swarm's last round is over"
             warn_user(UNDONE.format(cause))
-
-    def sync(self, loss: Loss) -> None:
-        """As ``Site.sync``."""
-        self._synced_at = self._calls
-        if not self.is_over:
-            self._validation = None
-            has_common_model = self._link.swarm_facts("sync").has_common_model
-            if self.config.bittorrent.enable and not has_common_model:
-                self._warn_of_validation(NO_COMMON_MODEL)
-            with self._between_steps():
-                self._end_rounds_for_sync(loss)
-        self._raise_if_stranded()
-
-    @contextmanager
-    def _between_steps(self) -> Iterator[None]:
-        """Surround the library's use of the model in another call than ``step``."""
-        if self._calls:
-            self._take_pauses()
-        yield
-        if self._pauses is not None:
-            self._pauses.end_step()
-        self._leave_if_over()
-
-    def _end_rounds_for_sync(self, loss: Loss) -> None:
-        step = self.step_count
-        self._syncs.record(step)
-        last = self._forget_guesses()
-        if self.is_trained:
-            if rounds := self._syncs.needed_rounds(self._plan, self._round):
-                raise ConfigError(
-                    f"Each call of site.sync() within a round ends one, so the loop would use up "
-                    f"the run's {self._plan.rounds} rounds before its last step: "
-                    f"{how_to_set_rounds(rounds)}, and start a new run. Or call it less often."
-                )
-            self._is_told = True
-            self.end_round_at(step)  # if that fails, the few steps after this round are undone
-        self._end_rounds(last, loss)
-
-    def _forget_guesses(self) -> int:
-        """Return to the stated plan, which sites with equal steps share whatever they have guessed.
-
-        Returns:
-            The round that ends with the current step there; 0 if the plan stays as it is.
-        """
-        step = self.step_count
-        if not self._plan.pauses or (step in self._pause_steps() and not self.is_trained):
-            return 0
-        stops = self._known_stops()
-        stated = self._stated_plan()
-        last = stated.round_of(step)
-        further = last - self._round + (not self.is_trained)
-        plan = stated.with_end(step, stops)
-        if plan is None or further < 0 or (further and self._hides_updates):
-            return 0
-        self._is_told = True
-        self._plan = plan if plan is stated else plan.with_spare_round(last, stops)
-        self._round_end = max(self._plan.end_of(self._round), step + 1)
-        self._restart.save_plans(self._history)
-        return last
-
-    def _end_rounds(self, last: int, loss: Loss) -> None:
-        """Share any training, sit out the rounds up to the last, and load the swarm's model."""
-        self._may_repeat = False
-        if self.is_trained:
-            self._end_round(loss)
-        while not self.is_over and self._round <= last:
-            if self._hides_updates and self._num_samples and self.peer.is_drawn:
-                raise ConfigError(
-                    f"The loop has taken too few steps for round {self._round}, and with secure "
-                    "sums or noise, no round may lack a site's training. "
-                    + self._how_to_avoid_empty_rounds()
-                )
-            self._link.allow_empty_rounds()
-            self._end_round(loss, is_trained=False)
-        while self.is_underway and (report := self._link.calls.await_average()) is not None:
-            self._go_on_after(self._review(report), is_underway=False)
-        self._may_repeat = True
-
-    def _how_to_avoid_empty_rounds(self) -> str:
-        return (
-            "Pass epochs=, sync=True and as many rounds as epochs to attach, and call site.sync() "
-            "after each epoch."
-        )
-
-    def realign(self, loss: Loss) -> bool:
-        """Go to the end of an epoch that the loop's count has narrowly missed, if there is one."""
-        step = self.step_count
-        ends = [0, *self._pause_steps()]
-        index = bisect_left(ends, step)
-        if self._is_told or not self._calls or not 2 < len(ends) > index or ends[index] == step:
-            return False
-        before, after = ends[index - 1 : index + 1]
-        tolerance = max(1, SPARE_STEPS * (after - before))
-        is_short = after - step <= tolerance
-        if not is_short and not (before and before == self._round_begin >= step - tolerance):
-            return False
-        with self._between_steps():
-            if is_short:
-                self._round_begin += after - step
-                self.step_count = after
-                self._end_rounds(self._plan.round_of(after), loss)
-            else:
-                self.step_count = before
-                self.peer.restore_weights()
-        self._raise_if_stranded()
-        return True
 
     def _raise_if_stranded(self) -> None:
         if (error := self.stranding_error()) is not None:

@@ -12,9 +12,9 @@ from p2pfl_torrent.core.errors import ConfigError, PeerStoppedError, SumError, U
 from p2pfl_torrent.core.parsing.number_conversion import as_float, as_int
 from p2pfl_torrent.integrations.epoch_schedule import EpochSchedule
 from p2pfl_torrent.integrations.loop_means import LoopMeans
-from p2pfl_torrent.integrations.loop_schedule import LoopSchedule
 from p2pfl_torrent.integrations.loop_schedulers import list_schedulers
 from p2pfl_torrent.integrations.round_counts import with_default_rounds
+from p2pfl_torrent.integrations.sync_schedule import SyncSchedule
 from p2pfl_torrent.integrations.training import Training
 from p2pfl_torrent.learning.gradient_stats import GradientStats
 from p2pfl_torrent.learning.ranks.rank_group import count_ranks
@@ -143,7 +143,7 @@ def attach(
             peer = with_default_rounds(peer, total_steps, steps_per_round, epochs)
     rounds = rounds or options.get("federate__total_round_num")
     knows_rounds = bool(steps_per_round or rounds or sync) or peer is model
-    schedule = (EpochSchedule if sync else LoopSchedule)(
+    schedule = (EpochSchedule if sync else SyncSchedule)(
         peer,
         steps_per_round,
         total_steps,
@@ -177,7 +177,7 @@ class Site:
         reports: the reports of all rounds so far.
     """
 
-    def __init__(self, schedule: LoopSchedule, steps_done: int) -> None:
+    def __init__(self, schedule: SyncSchedule, steps_done: int) -> None:
         self._schedule = schedule
         self._steps_done = steps_done if schedule.is_over else schedule.steps_done
         self._loss = RunningLoss()

@@ -155,6 +155,10 @@ class ScheduleLink:
         """Whether an optimizer of the model has taken a step in this round, at rank 0."""
         return self._parts is not None and self._parts.model.has_trained
 
+    def is_model_changed(self) -> bool:
+        """Whether the model has other weights than those from which its round starts."""
+        return self._ask("sync", lambda parts: parts.model.is_changed(), bool)
+
     def swarm_facts(self, name: str) -> SwarmFacts:
         """Return the current facts. All ranks must be in the user's call of this name."""
 

@@ -65,6 +65,15 @@ def test_only_the_call_ends_an_epoch_and_the_run():
         site.sync()
 
 
+def test_a_loop_without_steps_shares_each_epoch():
+    site = alone(model := Counter(), epochs=2, sync=True)
+    for epoch in (1, 2):
+        model.learn()
+        site.sync()
+        assert [report.num_samples for report in site.reports] == [1] * epoch
+    assert site.is_finished
+
+
 def test_a_second_call_after_an_epoch_is_refused_at_once():
     with (
         pytest.raises(ConfigError, match="once too often"),
@@ -203,6 +212,21 @@ def test_calls_that_would_use_up_the_rounds_are_refused_early(calls, rounds, ref
     assert site.steps_done == refused_at
     advised = int(str(raised.value).partition("rounds=")[2].split()[0])
     assert ends_with_calls(calls, total_steps=100, rounds=advised)[-1] == 100
+
+
+@pytest.mark.thorough
+def test_a_call_before_the_step_returns_no_own_model():
+    def program(number, _, options):
+        model = network()
+        site = attach(model, num_samples=1, total_steps=8, **options)
+        learn(model, number, torch.ones(1, 2))
+        site.sync()
+        seen = save(model)
+        site.close()
+        return seen
+
+    first, second = together(program, rounds=4)
+    assert first == second
 
 
 @pytest.mark.thorough
