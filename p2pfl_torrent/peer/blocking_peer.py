@@ -270,7 +270,11 @@ class Peer(BasePeer):
         """Load the average of the round that overlap has left under way, if there is one."""
         with self._output.shown(EXCHANGING):
             result = self._thread.call(self._member.await_average)
-        return None if result is None else self._take_result(result, None)
+        if result is None:
+            return None
+        if self._member.ending is not None:  # there is no training to keep for a restart
+            return result.report
+        return self._take_result(result, None)
 
     def _take_result(
         self, result: ExchangeResult, before: Mapping[str, float] | None
