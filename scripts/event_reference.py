@@ -265,8 +265,9 @@ def completed_line() -> str:
 def markdown() -> str:
     """Return the page."""
     parts = [INTRODUCTION]
+    names: dict[str, str] = {A: "north", B: "south"}
     for event in EXAMPLES:
-        named = user_events.with_site_names(event, {A: "north", B: "south"}.__getitem__)
+        named = user_events.with_site_names(event, names.__getitem__)
         parts += section(type(event), encode_event(T, named).decode())
     parts += [*report_section(), *properties(RoundReport)]
     parts += [*section(OwnerReport), *section(PrivacyLoss)]

@@ -71,6 +71,16 @@ def test_no_schedule_uses_a_private_name_of_a_peer() -> None:
     assert foreign_private_names("self._peer._print(super()._text).__exit__()") == {"_print"}
     of_other_libraries = {
         "flower.py": {"_call", "_registered_funcs"},
+        "lightning_flow.py": {
+            "_data_fetcher",
+            "_every_n_epochs",
+            "_every_n_train_steps",
+            "_num_ready_batches_reached",
+            "_should_accumulate",
+            "_should_check_val_fx",
+            "_should_save_on_train_epoch_end",
+            "_val_check_time_interval",
+        },
         "lightning_progress.py": {
             "_batches_that_stepped",
             "_data_fetcher",

@@ -10,8 +10,13 @@ from p2pfl_torrent.core.value_sums.origins import Origin
 from p2pfl_torrent.integrations.exchange_schedule import Loss
 from p2pfl_torrent.integrations.round_counts import how_to_set_rounds
 from p2pfl_torrent.integrations.sync_schedule import SyncSchedule
+from p2pfl_torrent.integrations.training import Training
 
 ONCE = "With sync=True, call site.sync() once after each epoch, before you validate or save."
+TOO_OFTEN = (
+    f"site.sync() was called once too often for epochs={{}}. {ONCE} Another validation or save "
+    "right after that needs no second call."
+)
 LONGEST_EPOCH = 10  # times the estimate; the loop has then forgotten the call
 
 
@@ -28,7 +33,9 @@ class EpochSchedule(SyncSchedule):
     _counts: tuple[int, ...] = ()  # as in `PlanHistory`
     _is_replay = False  # whether the loop repeats the epoch that the swarm has just ended
     _has_paused_at_end = False  # whether it has validated or saved where this epoch should end
+    _lacks_call = False  # whether the checkpoint is from between an epoch's last step and its call
     _last_caller: Origin | None = None
+    how_to_count = f"{ONCE} The first epoch needs a step."
     how_to_save = "Save it after the epoch's site.sync()."
 
     @property
@@ -49,6 +56,16 @@ class EpochSchedule(SyncSchedule):
 
     # --- the beginning -----------------------------------------------------------------------
 
+    def begin(self, training: Training) -> None:
+        """Also make a call that a restart has cut short, since the loop may not repeat it."""
+        super().begin(training)
+        if self._lacks_call:
+            self._calls_left -= 1
+            if not self.is_over:
+                with self._between_steps():
+                    self._end_rounds_for_sync(lambda: None)
+            self._raise_if_stranded()
+
     def _make_plan(self) -> StepPlan:
         return self._stated_plan()
 
@@ -62,19 +79,39 @@ class EpochSchedule(SyncSchedule):
             )
         return replace(self._plan, ends=epochs.ends())
 
+    @property
+    def _keeps_own_count(self) -> bool:
+        """Whether the checkpoint's step is the loop's own count, whose epochs can be found."""
+        is_known = self._stored is not None or self._training.epochs_done is not None
+        return is_known and not self._history.is_resized
+
+    def _epochs_done(self, round: int) -> int:
+        if self._training.epochs_done is not None:
+            return self._training.epochs_done
+        if not self._keeps_own_count:
+            return self._epochs.after_step(super()._checkpoint_step(round)) - 1
+        return self._epochs.epochs_done(self._training.step, self._stored_counts, round)
+
+    @property
+    def _stored_counts(self) -> tuple[int, ...]:
+        return () if self._stored is None else self._stored.epoch_counts
+
     def _checkpoint_step(self, round: int) -> int:
-        if self._stored is None or super()._history.is_resized:
+        if not self._keeps_own_count:
             return super()._checkpoint_step(round)
-        return self._epochs.place(self._training.step, self._stored.epoch_counts, round)
+        done = self._epochs_done(round)
+        return self._epochs.place(self._training.step, self._stored_counts, round, done)
 
     def _step_to_resume(self, round: int) -> int:
         step = self._checkpoint_step(round)
-        if self._stored is not None and not self._history.is_resized:
-            self._counts = self._stored.epoch_counts
+        self._epoch = self._epochs_done(round) + 1
+        self._calls_left = self._num_epochs - self._epoch + 1
+        if self._keeps_own_count:
+            self._counts = self._stored_counts
+            if self._training.epochs_done is None:
+                self._lacks_call = self._epochs.awaits_call(self.step_count, self._counts, round)
             self._surplus = self.step_count - step
             self.step_count = step
-        self._epoch = self._epochs.after_step(step)
-        self._calls_left = self._num_epochs - self._epoch + 1
         return step
 
     # --- rounds ------------------------------------------------------------------------------
@@ -155,18 +192,21 @@ class EpochSchedule(SyncSchedule):
             return self._link.is_model_changed()
         return super()._has_uncounted_training()
 
-    def _count_call(self) -> bool:
+    @property
+    def _is_empty(self) -> bool:
+        """Whether a site with data has not trained since the loop's last call."""
         has_steps = self._calls > self._synced_at or self.is_trained
-        is_empty = not has_steps and self._num_samples != 0
-        if is_empty and self._last_caller is None:
-            return False  # before the first epoch, as for a first validation
+        is_within = not self.is_over and self.step_count > self._epochs.last_step(self._epoch - 1)
+        return not (has_steps or is_within) and self._num_samples != 0
+
+    def _count_call(self) -> bool:
         caller = self._link.caller()
         # A loop that comes to the same line again has had an epoch without a batch.
-        if self._calls_left < 1 or (is_empty and caller != self._last_caller):
-            raise ConfigError(
-                f"site.sync() was called once too often for epochs={self._num_epochs}. {ONCE} "
-                "Another validation or save right after that needs no second call."
-            )
+        is_extra = self._is_empty and caller != self._last_caller
+        if is_extra and (self._last_caller is None or self.is_over):
+            return False  # before the first epoch, or after the last
+        if is_extra or self._calls_left < 1:
+            raise ConfigError(TOO_OFTEN.format(self._num_epochs))
         self._last_caller = caller
         self._calls_left -= 1
         return True
@@ -176,13 +216,13 @@ class EpochSchedule(SyncSchedule):
         end = epochs.last_step(self._epoch)
         if self.may_shorten and (self._saved_steps or self.peer.is_due):
             self._skip(max(0, end - self.step_count))
-        self._record_count(end)
+        self._record_count()
         if self._is_replay:
             loss()
             self.peer.restore_weights()
             self.peer.progress(0, self._round_end - self._round_begin)
         else:
-            self._end_rounds(epochs.last_round(self._epoch), loss)
+            self._end_epoch(loss)
         self._surplus += self.step_count - end
         self.step_count = end
         self._epoch += 1
@@ -193,12 +233,19 @@ class EpochSchedule(SyncSchedule):
             self._follow_swarm()
             self._place_round()
 
-    def _record_count(self, planned: int) -> None:
-        """Store the loop's count before its checkpoint has it, if the plan does not show it."""
-        if self._counts or self.steps_done != planned:
-            earlier = self._epochs.own_counts(self._counts, self._epoch - 1)[1:]
-            self._counts = (*earlier, self.steps_done)
-            self._restart.save_plans(self._history)
+    def _end_epoch(self, loss: Loss) -> None:
+        is_empty = self._is_empty and bool(self._calls)
+        first = len(self.reports)
+        self._end_rounds(self._epochs.last_round(self._epoch), loss)
+        reports = self.reports[first:]
+        if is_empty and reports and all(report.is_idle for report in reports):
+            raise ConfigError(TOO_OFTEN.format(self._num_epochs))  # no site has had a batch
+
+    def _record_count(self) -> None:
+        """Store the loop's count at this epoch's end, before any checkpoint of the next has it."""
+        earlier = self._epochs.own_counts(self._counts, self._epoch - 1)[1:]
+        self._counts = (*earlier, self.steps_done)
+        self._restart.save_plans(self._history)
 
     def _how_to_avoid_empty_rounds(self) -> str:
         return (

@@ -585,18 +585,13 @@ class ExchangeSchedule(ABC):
         """Begin the next round, and record what the model has beside the swarm's weights."""
         is_solo = self._is_solo(report)
         is_open = is_solo and report.next_round == report.round
-        self._has_unshared = is_open and not self._hides_updates
+        self._has_unshared = is_open and not hides_updates(self.config)
         if not self.is_over:
             self._begin_round()
         if self.ending is None:
             self._has_own_training = is_solo or (is_underway and self.config.bittorrent.enable)
         else:
             self._has_own_training = is_solo and self.ending is Ending.FINISHED
-
-    @property
-    def _hides_updates(self) -> bool:
-        """Whether updates get masks or noise. Training that no round has taken is then undone."""
-        return self.config.federate.secure_sums or self.config.privacy.noise_multiplier > 0
 
     def _sit_out(self) -> RoundReport:
         return self._exchange(0, {})
@@ -672,6 +667,11 @@ class ExchangeSchedule(ABC):
     def _unregister(self) -> None:
         atexit.unregister(self._at_exit)
         _joined.pop(self, None)
+
+
+def hides_updates(config: PeerConfig) -> bool:
+    """Whether updates get masks or noise, so that none may be without training."""
+    return config.federate.secure_sums or config.privacy.noise_multiplier > 0
 
 
 def _close_abandoned() -> None:

@@ -10,6 +10,7 @@ from p2pfl_torrent.integrations.sync_schedule import SyncSchedule
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 from p2pfl_torrent.peer.sum_arguments import SumArguments
 
+MOST = 1e25  # a sum takes no larger value, so that counts as infinite
 BY_EPOCHS = "pass epochs= and sync=True to attach, and call site.sync() after each epoch"
 WITHIN_ROUND = (
     "site.mean was called within a round, so its value is a score of this site's own training. "
@@ -112,7 +113,13 @@ class LoopMeans:
         schedule = self._schedule
         link = schedule.peer.schedule_link
         total = value * weight if value is not None and weight else 0.0
-        values = {"values": total, "weights": weight, "scores": int(value is not None)}
+        is_finite = abs(total) < MOST
+        values = {
+            "values": total if is_finite else 0.0,
+            "weights": weight,
+            "scores": int(value is not None),
+            "not finite": int(not is_finite),
+        }
         result = link.calls.sum(SumArguments(values, None, link.caller()))
         sums = {} if result.is_failed else unpack(result.fields, result.data)
         scores = int(sums.get("scores", 0))
@@ -127,7 +134,9 @@ class LoopMeans:
         )
         if scores < expected:
             self._warn_once(LACKS_SITES.format(scores, expected))
-        return float(sums["values"] / sums["weights"]) if sums["weights"] else math.nan
+        if sums["not finite"] or not sums["weights"]:
+            return math.nan
+        return float(sums["values"] / sums["weights"])
 
     def _no_mean(self, warning: str) -> float:
         self._warn_once(warning)

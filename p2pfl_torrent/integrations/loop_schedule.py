@@ -44,11 +44,6 @@ STEPS_LOST = (
     "at this site, call site.close() first."
 )
 MISCOUNTED = 0.05  # of the steps; a loop that lacks no more has probably skipped some batches
-MISCOUNT_ADVICE = (
-    "Correct total_steps, and call site.step() also for a batch that the loop skips. Or pass "
-    "epochs= and sync=True to attach, and call site.sync() after each epoch, also after the last. "
-    "The exit code is not 0 unless the program calls site.close()."
-)
 STOPPED = (
     "This site has stopped after round {} of {}, with the swarm's model of that round. Any site "
     "that trains on does so without it."
@@ -76,6 +71,10 @@ class LoopSchedule(ExchangeSchedule):
         ConfigError: the loop does not fit the swarm's rounds.
     """
 
+    how_to_count = (
+        "If the loop is complete, correct total_steps, and call site.step() also for a batch that "
+        "it skips. Or pass epochs= and sync=True to attach, and call site.sync() after each epoch."
+    )
     how_to_save = "Call site.sync() before each validation and each save."
 
     def __init__(
@@ -519,12 +518,10 @@ class LoopSchedule(ExchangeSchedule):
 
     def _warn_of_early_end(self) -> None:
         advice = (
-            f"Start it again to continue. {STOP_TOGETHER} If the loop is complete, correct "
-            "total_steps, and call site.step() after each step. The exit code is not 0 unless the "
-            "program calls site.close()."
+            f"{self.how_to_count} The exit code is not 0 unless the program calls site.close()."
         )
-        if self._is_nearly_done:
-            advice = MISCOUNT_ADVICE
+        if not self._is_nearly_done:
+            advice = f"Start it again to continue. {STOP_TOGETHER} {advice}"
         if self._has_missed_its_steps:
             advice = (
                 "Its checkpoint is ahead of the swarm. Start it again without that checkpoint, or "

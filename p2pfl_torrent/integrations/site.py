@@ -45,6 +45,7 @@ def attach(
     sync: bool = False,
     steps_per_round: int | None = None,
     steps_done: int = _NO_CHECKPOINTS,
+    epochs_done: int | None = None,
     scheduler: Any = None,
     peers: int | None = None,
     rounds: int | None = None,
@@ -95,6 +96,8 @@ def attach(
             ``total_steps``, each step is a round.
         steps_done: the steps that the loaded checkpoint has done. A loop that can resume passes it
             at every start, also as 0: see ``Site.step``.
+        epochs_done: with ``sync=True``, the calls of ``Site.sync`` before that checkpoint. It can
+            replace ``steps_done``. Pass both if you save within epochs whose lengths vary.
         scheduler: a learning rate scheduler, or a list of them. It is advanced past the steps that
             this site skips, as often as the loop would have stepped it.
         peers, rounds, topology, importance, deadline, state_dir, site, listen, config: as `join`.
@@ -130,6 +133,13 @@ def attach(
             )
     elif sync:
         raise ConfigError("sync=True needs epochs=, the number of calls of site.sync().")
+    if epochs_done is not None:
+        epochs_done = _count("epochs_done", epochs_done, least=0)
+        if not (sync and epochs and total_steps and epochs_done <= epochs):
+            raise ConfigError(f"epochs_done={epochs_done} needs sync=True, and as many epochs=.")
+        if not has_checkpoints:
+            steps_done = math.ceil(epochs_done * total_steps / epochs)
+        has_checkpoints = True
     peer: Peer | DistributedPeer | PeerPlan
     if isinstance(model, (Peer, DistributedPeer)):
         if address or options:
@@ -160,6 +170,7 @@ def attach(
         total=schedule.planned_steps,
         processes=processes,
         step=steps_done,
+        epochs_done=epochs_done,
         skip=schedule.advance_schedulers,
     )
     schedule.begin(training)
@@ -335,7 +346,8 @@ class Site:
         NaN: it never returns this site's value in place of the swarm's.
 
         Args:
-            value: a number, or a tensor with one. It is ignored if the weight is 0.
+            value: a number, or a tensor with one. It is ignored if the weight is 0. If it is NaN or
+                infinite, all sites get NaN.
             weight: usually the number of samples behind the value.
 
         Raises:

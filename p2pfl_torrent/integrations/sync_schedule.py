@@ -5,11 +5,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from p2pfl_torrent.core.errors import ConfigError
-from p2pfl_torrent.core.program.sync_calls import SPARE_STEPS, SyncCalls
-from p2pfl_torrent.integrations.exchange_schedule import Loss
+from p2pfl_torrent.core.program.sync_calls import MOST_UNDONE, SPARE_STEPS, SyncCalls
+from p2pfl_torrent.integrations.exchange_schedule import Loss, hides_updates
 from p2pfl_torrent.integrations.loop_schedule import LoopSchedule
 from p2pfl_torrent.integrations.round_counts import how_to_set_rounds
 from p2pfl_torrent.integrations.training import Training
+from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 
 NO_COMMON_MODEL = (
     "In this mode, each site averages what it has received, so site.sync() returns this site's "
@@ -56,7 +57,7 @@ class SyncSchedule(LoopSchedule):
         if not self.is_over:
             has_common_model = self._link.swarm_facts("sync").has_common_model
             if self.config.bittorrent.enable and not has_common_model:
-                self._warn_of_validation(NO_COMMON_MODEL)
+                self._warn_of_result(NO_COMMON_MODEL)
             self._validation = None
             if not self.is_trained and self._has_uncounted_training():
                 self.step(loss)
@@ -88,15 +89,27 @@ class SyncSchedule(LoopSchedule):
     def _end_rounds_for_sync(self, loss: Loss) -> None:
         last = self._forget_guesses()
         if self.is_trained:
-            if rounds := self._syncs.needed_rounds(self._plan, self._round):
-                raise ConfigError(
-                    f"Each call of site.sync() within a round ends one, so the loop would use up "
-                    f"the run's {self._plan.rounds} rounds before its last step: "
-                    f"{how_to_set_rounds(rounds)}, and start a new run. Or call it less often."
-                )
             self._is_told = True
-            self.end_round_at(self.step_count)  # if that fails, the few later steps are undone
+            self._make_room()
         self._end_rounds(last, loss)
+
+    def _make_room(self) -> None:
+        """Let the round end here. Late in the run, that may cost some steps, but no error."""
+        plan = self._plan
+        is_too_fast = self._syncs.exceed(plan, self._round)
+        if not is_too_fast and self.end_round_at(self.step_count):
+            return
+        remedy = how_to_set_rounds(self._syncs.advised_rounds(plan))
+        if is_too_fast or plan.total - self.step_count > MOST_UNDONE * plan.total:
+            raise ConfigError(
+                "Each call of site.sync() within a round ends one, so the loop would use up the "
+                f"run's {plan.rounds} rounds before its last step: {remedy}, and start a new run."
+            )
+        self._has_undone = True
+        warn_user(
+            f"No round is left for the call of site.sync() after step {self.step_count}, so the "
+            f"run ends {self._round_end - self.step_count} steps early. In the next run, {remedy}."
+        )
 
     def _forget_guesses(self) -> int:
         """Return to the stated plan, which sites with equal steps share whatever they have guessed.
@@ -112,7 +125,7 @@ class SyncSchedule(LoopSchedule):
         last = stated.round_of(step)
         further = last - self._round + (not self.is_trained)
         plan = stated.with_end(step, stops)
-        if plan is None or further < 0 or (further and self._hides_updates):
+        if plan is None or further < 0 or (further and hides_updates(self.config)):
             return 0
         self._is_told = True
         self._plan = plan if plan is stated else plan.with_spare_round(last, stops)
@@ -126,7 +139,7 @@ class SyncSchedule(LoopSchedule):
         if self.is_trained:
             self._end_round(loss)
         while not self.is_over and self._round <= last:
-            if self._hides_updates and self._num_samples and self.peer.is_drawn:
+            if hides_updates(self.config) and self._num_samples and self.peer.is_drawn:
                 raise ConfigError(
                     f"The loop has taken too few steps for round {self._round}, and with secure "
                     "sums or noise, no round may lack a site's training. "

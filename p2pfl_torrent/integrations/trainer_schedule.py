@@ -18,7 +18,7 @@ from p2pfl_torrent.core.program.advice import Advice
 from p2pfl_torrent.core.program.step_plan import StepPlan
 from p2pfl_torrent.integrations.callback_arguments import CallbackArguments, PeerSource
 from p2pfl_torrent.integrations.caller_advice import advice_for_trainer
-from p2pfl_torrent.integrations.exchange_schedule import ExchangeSchedule
+from p2pfl_torrent.integrations.exchange_schedule import ExchangeSchedule, hides_updates
 from p2pfl_torrent.integrations.round_counts import (
     advised_rounds,
     check_plan,
@@ -302,9 +302,8 @@ class TrainerSchedule(ExchangeSchedule):
 
     @property
     def hides_updates(self) -> bool:
-        """Whether updates get masks or noise, so that none may be without training."""
-        config = self.given_config
-        return config.federate.secure_sums or config.privacy.noise_multiplier > 0
+        """Whether updates get masks or noise, as far as is known before the training."""
+        return hides_updates(self.given_config)
 
     def step(self, loss: Callable[[], float | None]) -> bool:
         if self.is_interrupted:

@@ -24,6 +24,7 @@ class Training:
         total: steps after which the trainer stops; infinite if it has no limit.
         processes: number of processes that the trainer uses.
         step: steps that the trainer has done, according to the checkpoint that it has loaded.
+        epochs_done: the epochs that this checkpoint has ended, if a loop has stated them.
         skip: advances the trainer's step and its schedule by so many steps.
         counts_epochs: whether ``total`` is a number of epochs times ``epoch``.
         converts_steps: whether ``step`` is right even if the epochs have changed their length.
@@ -64,6 +65,7 @@ class Training:
     unfreezes: bool = False
     intervals: Collection[float] = ()
     accumulation: int = 1
+    epochs_done: int | None = None
 
 
 def check_training(training: Training, peer: Peer | DistributedPeer | None) -> None:

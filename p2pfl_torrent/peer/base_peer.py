@@ -20,7 +20,7 @@ from p2pfl_torrent.learning.optimizers import Optimizers
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.learning.state_dicts import outline_of
 from p2pfl_torrent.peer.call_origins import CallOrigins
-from p2pfl_torrent.peer.export.common_weights import (
+from p2pfl_torrent.peer.export.round_weights import (
     CommonWeights,
     read_common_weights,
     weights_of_result,

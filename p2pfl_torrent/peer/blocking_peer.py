@@ -268,13 +268,14 @@ class Peer(BasePeer):
 
     def _await_average(self) -> RoundReport | None:
         """Load the average of the round that overlap has left under way, if there is one."""
+        before = self._score_if_due()
         with self._output.shown(EXCHANGING):
             result = self._thread.call(self._member.await_average)
         if result is None:
             return None
         if self._member.ending is not None:  # there is no training to keep for a restart
             return result.report
-        return self._take_result(result, None)
+        return self._take_result(result, before)
 
     def _take_result(
         self, result: ExchangeResult, before: Mapping[str, float] | None

@@ -21,9 +21,13 @@ def test_a_mean_is_the_same_at_all_sites_also_after_the_loop():
             site.step()
             means.append(site.mean(torch.tensor(epoch + 4.0 * number), weight=1 + 2 * number))
             means.append(site.mean([math.nan, 7][number], weight=number))
-        return means, [site.mean(number + each) for each in range(3)]
+        return (
+            means,
+            [site.mean(number + each) for each in range(3)],
+            str(site.mean([1, math.inf][number])),
+        )
 
-    assert together(program) == [([3, 7, 4, 7], [0.5, 1.5, 2.5])] * 2
+    assert together(program) == [([3, 7, 4, 7], [0.5, 1.5, 2.5], "nan")] * 2
 
 
 @pytest.mark.thorough

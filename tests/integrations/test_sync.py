@@ -61,6 +61,8 @@ def test_only_the_call_ends_an_epoch_and_the_run():
         assert (len(site.reports), site.is_finished) == (2 * epoch - 1, False)
         site.sync()
     assert (len(site.reports), site.is_finished) == (4, True)
+    site.sync()  # as before the final save
+    site.step()
     with pytest.raises(ConfigError, match="once too often for epochs=2"):
         site.sync()
 
@@ -83,6 +85,20 @@ def test_a_second_call_after_an_epoch_is_refused_at_once():
         site.sync()
         site.sync()
     assert len(site.reports) == 1
+
+
+@pytest.mark.thorough
+def test_a_second_call_from_the_same_line_is_refused_if_no_site_has_trained():
+    def program(number, model, options):
+        with attach(model, num_samples=1, epochs=3, sync=True, **options) as site:
+            with pytest.raises(ConfigError, match="once too often"):
+                for length in (1, 0):
+                    steps(site, model, length)
+                    site.sync()
+            site.close()
+
+    with recorded_warnings():
+        together(program)
 
 
 def test_a_loop_that_forgets_the_call_does_not_run_for_ever():
@@ -119,6 +135,7 @@ def test_a_forgotten_call_is_noticed_by_what_the_loop_does_instead(pause, notice
 @pytest.mark.parametrize(
     ("options", "error"),
     [
+        ({"epochs": 2, "epochs_done": 3}, "epochs_done=3 needs sync=True, and as many epochs="),
         ({"total_steps": 9}, "sync=True needs epochs="),
         ({"epochs": 5, "rounds": 4}, "each of the 5 epochs needs a round.* pass rounds=5"),
         ({"epochs": 20, "total_steps": 400, **NOISE}, "only 10: pass rounds=20"),
@@ -166,6 +183,24 @@ def test_a_restarted_loop_continues_with_the_swarms_epoch(
     assert (seen, site.is_finished) == (last_rounds, True)
 
 
+@pytest.mark.thorough
+@pytest.mark.parametrize("repeats_call", [False, True])
+def test_a_checkpoint_from_just_before_the_call_ends_its_epoch(repeats_call, tmp_path):
+    plan = {"total_steps": 12, "epochs": 3, "rounds": 6, "sync": True, "state_dir": tmp_path}
+    with pytest.raises(KeyboardInterrupt), alone(model := Counter(), **plan) as site:
+        steps(site, model, 4)
+        site.sync()
+        steps(site, model, 4)
+        raise KeyboardInterrupt
+    site = alone(model, steps_done=8, **plan)
+    if repeats_call:
+        site.sync()
+    assert ([report.round for report in site.reports], model.value) == ([4], 8)
+    steps(site, model, 4)
+    site.sync()
+    assert (site.is_finished, model.value) == (True, 12)
+
+
 # --- after any step ------------------------------------------------------------------------------
 
 
@@ -188,30 +223,39 @@ def ends_with_calls(calls, **options):
         ([3, 47], {}, [3, 25, 37, 47, 50]),
         ([23], {"steps_per_round": 10}, [10, 20, 23, 40, 50]),
         ([13], {"epochs": 2}, [10, 13, 25, 49, 50]),
-        ([47], {}, [10, 20, 30, 40, 47]),
     ],
-    ids=["between", "within", "late too", "fixed length", "epochs stay", "only in the last round"],
+    ids=["between", "within", "late too", "fixed length", "epochs stay"],
 )
 def test_a_call_takes_the_next_free_end_of_a_round(calls, options, ends):
     assert ends_with_calls(calls, total_steps=50, rounds=5, **options) == ends
 
 
+def test_a_burst_of_early_calls_is_not_refused():
+    calls = [1, 2, 3, 100, 200]
+    assert {*calls, 300} < set(ends_with_calls(calls, total_steps=300, rounds=12))
+
+
+def test_a_first_call_in_the_last_round_ends_the_run_with_a_warning():
+    with pytest.warns(P2PFLWarning, match="ends 8 steps early. In the next run, pass rounds=10"):
+        assert ends_with_calls([42], total_steps=50, rounds=5) == [10, 20, 30, 40, 42]
+
+
 @pytest.mark.parametrize(
-    ("calls", "rounds", "refused_at"),
-    [(range(3, 100, 3), 20, 9), ([55], 2, 55)],
-    ids=["regular", "no round left"],
+    ("calls", "rounds", "epochs", "refused_at"),
+    [(range(3, 100, 3), 20, None, 9), ([55], 2, None, 55), ([12], 5, 5, 12)],
+    ids=["regular", "no round left", "only epochs end rounds"],
 )
-def test_calls_that_would_use_up_the_rounds_are_refused_early(calls, rounds, refused_at):
+def test_calls_that_would_use_up_the_rounds_are_refused_early(calls, rounds, epochs, refused_at):
     with (
         pytest.raises(ConfigError, match=r"use up the run's .* pass rounds=(\d+)") as raised,
-        alone(total_steps=100, rounds=rounds) as site,
+        alone(total_steps=100, rounds=rounds, epochs=epochs) as site,
     ):
         while True:
             if site.step() in calls:
                 site.sync()
     assert site.steps_done == refused_at
     advised = int(str(raised.value).partition("rounds=")[2].split()[0])
-    assert ends_with_calls(calls, total_steps=100, rounds=advised)[-1] == 100
+    assert ends_with_calls(calls, total_steps=100, rounds=advised, epochs=epochs)[-1] == 100
 
 
 @pytest.mark.thorough

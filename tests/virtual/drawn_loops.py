@@ -40,6 +40,10 @@ AFTER_KILLS = (
     "The swarm's last round is over, so",
     "does not answer",
     "is a stored result",
+    "which had been away",
+    "the average lacks members that were not running",
+    "The last round lacks",
+    "The other sites have finished the run",
 )
 """Warnings that are true if a site was away."""
 FEW_FOR_SECURE_SUMS = "To protect it better, add members"
@@ -53,7 +57,7 @@ class Loop:
         estimate: the steps that it states for an epoch.
         lengths: the steps that each epoch has.
         resumes: what it passes as ``steps_done``: its "epochs" times the estimate, its own "count"
-            after an epoch, that count after any "step", or "nothing".
+            after an epoch, that count and its epochs after any "step", or "nothing".
         kills: for each, the epoch after whose beginning it comes, and after how many seconds.
     """
 
@@ -138,7 +142,7 @@ def train(site, options, on_epoch):
     run = site.run
     loop = run.loops[site.number]
     model = torch.nn.Linear(4, 1, bias=False)
-    torch.nn.init.zeros_(model.weight)
+    torch.nn.init.constant_(model.weight, 2.0)
     first_epoch, first_step, count, weights = site.checkpoint
     if weights is not None:
         model.weight.data.copy_(weights)
@@ -157,6 +161,7 @@ def train(site, options, on_epoch):
         epochs=run.epochs,
         sync=True,
         steps_done=first_epoch * loop.estimate if loop.resumes == "epochs" else count,
+        epochs_done=first_epoch if loop.resumes == "step" else None,
         evaluate=lambda model: {"digest": digest(model)},
         **options,
     )
@@ -175,7 +180,7 @@ def train(site, options, on_epoch):
             optimizer.step()
             attached.step()
             site.averages |= _averages(attached.reports)
-            if loop.resumes == "step" and step + 1 < loop.lengths[epoch]:
+            if loop.resumes == "step":
                 keep(epoch, step + 1)
             if run.settings == "short rounds" and site.number % 2 and attached.peer.is_due:
                 break

@@ -54,20 +54,39 @@ class EpochPlan:
         surplus = own[-1] - self.last_step(len(own) - 1)
         return own + [self.last_step(epoch) + surplus for epoch in range(len(own), epochs + 1)]
 
-    def place(self, step: int, counts: Sequence[int], round: int) -> int:
-        """Return a checkpoint's step in this plan, if the swarm is in this round.
+    def awaits_call(self, step: int, counts: Sequence[int], round: int) -> bool:
+        """Whether a checkpoint has all steps of the open epoch; the arguments are as in ``place``.
+
+        That is known if the loop had begun its call, or if its epochs have had the planned steps.
+        """
+        epoch = self.of_round(round)
+        if epoch > self.epochs or not counts:
+            return False
+        *earlier, last = self.own_counts(counts, epoch)
+        planned = list(map(self.last_step, range(epoch)))
+        is_known = len(counts) >= epoch or earlier == planned
+        return is_known and step == last and step not in (*earlier, *planned)
+
+    def epochs_done(self, step: int, counts: Sequence[int], round: int) -> int:
+        """Return the epochs that a checkpoint has ended; the arguments are as in ``place``.
 
         A program may have counted its steps, or may compute them from its epoch. Both are found.
+        """
+        ended = min(self.of_round(round) - 1, self.epochs)
+        own = self.own_counts(counts, ended)
+        latest_first = range(ended, -1, -1)
+        exact = (each for each in latest_first if step in (own[each], self.last_step(each)))
+        return next(exact, max(each for each in latest_first if own[each] <= step))
+
+    def place(self, step: int, counts: Sequence[int], round: int, epochs_done: int) -> int:
+        """Return a checkpoint's step in this plan, if the swarm is in this round.
 
         Args:
             counts: the loop's count at the ends of its first epochs.
         """
-        ended = min(self.of_round(round) - 1, self.epochs)
-        own = self.own_counts(counts, ended)
-        for epoch in range(ended, -1, -1):
-            if step in (own[epoch], self.last_step(epoch)):
-                return self.last_step(epoch)
-        epoch = max(each for each in range(ended + 1) if own[each] < step)
-        if epoch == self.epochs:
-            return self.total
-        return min(self.last_step(epoch) + step - own[epoch], self.last_step(epoch + 1) - 1)
+        first = self.last_step(epochs_done)
+        if step == first or epochs_done >= self.epochs:
+            return first
+        further = max(0, step - self.own_counts(counts, epochs_done)[-1])
+        is_open = self.last_round(epochs_done + 1) >= round  # so that its last step is left
+        return min(first + further, self.last_step(epochs_done + 1) - is_open)

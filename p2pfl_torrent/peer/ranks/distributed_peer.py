@@ -19,7 +19,7 @@ from p2pfl_torrent.learning.ranks.rank_group import RankGroup, count_ranks
 from p2pfl_torrent.learning.ranks.sharding import SpreadModel
 from p2pfl_torrent.learning.state import Module
 from p2pfl_torrent.peer.call_origins import CallOrigins
-from p2pfl_torrent.peer.export.common_weights import CommonWeights
+from p2pfl_torrent.peer.export.round_weights import CommonWeights
 from p2pfl_torrent.peer.member.inputs import read_config
 from p2pfl_torrent.peer.model.local_model import Evaluate
 from p2pfl_torrent.peer.model.weak_calls import weakly
