@@ -2,6 +2,7 @@
 
 import math
 from functools import partial
+from typing import Any
 
 from lightning.pytorch import Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
@@ -64,14 +65,14 @@ class LightningFlow:
             return 0  # this round, or a short one after it, could be without training
         trainer = self._trainer
         loop = trainer.fit_loop.epoch_loop
-        epoch = loop.batch_progress.current.ready  # its batches, if it ends now
+        epoch: float = loop.batch_progress.current.ready  # its batches, if it ends now
         if ahead:
             done += ahead
             validates = self._progress.plans_validation(done)
             before = self._progress.step_after(ahead - 1)
             step = self._progress.step_after(ahead)
             epoch = trainer.num_training_batches
-            ended_epoch = 0 if done % epoch else done // epoch
+            ended_epoch = 0 if done % epoch else int(done // epoch)
         else:
             validates = self._validates()
             before = self._batch_start
@@ -90,13 +91,13 @@ class LightningFlow:
 
     def _validates(self) -> bool:
         """Whether a validation follows this batch, other than by time or because of a stop."""
-        trainer = self._trainer
+        trainer: Any = self._trainer
         if trainer._val_check_time_interval is not None:
             return False
         loop = trainer.fit_loop
         should_stop = trainer.should_stop
         trainer.should_stop = False
-        validates = loop.epoch_loop._should_check_val_fx(loop._data_fetcher)
+        validates: bool = loop.epoch_loop._should_check_val_fx(loop._data_fetcher)
         trainer.should_stop = should_stop
         return validates
 

@@ -59,17 +59,18 @@ class LoopMeans:
         if not schedule.is_in_swarm:
             return self._no_mean(LEFT)
         if not schedule.is_over:
-            mean = self._mean_in_run(value, weight, loss)
-            if not schedule.is_over or not schedule.is_in_swarm:
-                return mean
-        elif (earlier := self._repeated_mean()) is not None:
+            return self._remember(self._mean_in_run(value, weight, loss))
+        if (earlier := self._repeated_mean()) is not None:
             return earlier
-        elif (found := self._sum(value, weight)) is None:
-            mean = self._no_mean(ALONE)
-        else:
-            mean = found
-        self._final.append((schedule.peer.schedule_link.caller(), mean))
-        self._next_final = len(self._final)
+        mean = self._sum(value, weight)
+        return self._remember(self._no_mean(ALONE) if mean is None else mean)
+
+    def _remember(self, mean: float) -> float:
+        """Keep a mean of the final model, and return it."""
+        schedule = self._schedule
+        if schedule.is_over and schedule.is_in_swarm:
+            self._final.append((schedule.peer.schedule_link.caller(), mean))
+            self._next_final = len(self._final)
         return mean
 
     def _repeated_mean(self) -> float | None:

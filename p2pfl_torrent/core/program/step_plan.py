@@ -176,7 +176,7 @@ class PlanHistory:
 
     Attributes:
         changed_at: the step of the checkpoint with which the site began the current plan.
-        epoch_counts: the loop's own count at the ends of its first epochs, if it reports those ends.
+        epoch_counts: the loop's own count at the ends of its first epochs, if it reports them.
     """
 
     current: StepPlan

@@ -107,7 +107,9 @@ class CarriedChange:
 
         def changes(chunk: ChunkLayout) -> dict[TensorSlice, Array]:
             return {
-                part: slice_of(change[name], part) + (slice_of(before[name], part) if before else 0)
+                part: np.add(
+                    slice_of(change[name], part), slice_of(before[name], part) if before else 0
+                )
                 for name, part in self._trained_slices(chunk)
             }
 
@@ -124,7 +126,7 @@ class CarriedChange:
         if (carried := self._load()) is None:
             return trained
         trainings = self._carried_trainings = np.array(carried[TRAININGS])
-        before = start() if trainings.max() >= MOST_SUMMED else {}
+        before = start() if np.greater_equal(trainings, MOST_SUMMED).any() else {}
         weights = dict(trained)
         for index in np.flatnonzero(trainings):
             for name, part in self._trained_slices(self._layout.chunks[index]):

@@ -4,6 +4,7 @@ Neither would ever go on. A time-out cannot tell that from a rank that is merely
 count of collectives can: the other rank has begun one that the waiting rank has not come to.
 """
 
+import sys
 import threading
 import time
 from contextlib import suppress
@@ -14,6 +15,7 @@ import torch.distributed as dist
 INTERVAL = 1.0  # seconds between two looks at the job's store
 WAITING = "waiting"  # a meeting's key for the number of collectives that a waiting rank has begun
 PASSED = "passed"  # the key that another rank sets if it has begun more
+BLOCKING = ("torch.distributed", "torch.autograd", "torch.nn.parallel")  # they wait for gloo
 
 
 class DeadlockWatch:
@@ -26,6 +28,7 @@ class DeadlockWatch:
     def __init__(self, store: Any) -> None:
         self._store = store
         self._is_closed = threading.Event()
+        self._program = threading.get_ident()
         self._meetings = 0
         self._next_look = 0.0
         threading.Thread(target=self._answer, name="p2pfl-torrent ranks", daemon=True).start()
@@ -51,14 +54,29 @@ class DeadlockWatch:
         self._is_closed.set()
 
     def _answer(self) -> None:
+        before = None
         with suppress(RuntimeError, ValueError):  # the store or the process group has gone
             while not self._is_closed.wait(INTERVAL):
                 # In this order: a collective after the meeting must not count for it.
                 begun = _count_collectives()
                 meetings = self._meetings
+                state = (meetings, begun) if self._may_be_blocked() else None
                 key = f"{WAITING}/{meetings}"
-                if self._store.check([key]) and begun > int(self._store.get(key)):
+                is_stuck = state is not None and state == before
+                if is_stuck and self._store.check([key]) and begun > int(self._store.get(key)):
                     self._store.set(f"{PASSED}/{meetings}", "")
+                before = state
+
+    def _may_be_blocked(self) -> bool:
+        """Whether the program may wait for a collective.
+
+        gloo also counts messages between two ranks, so a higher count alone is no evidence. With
+        NCCL it is, and the program may then wait anywhere.
+        """
+        if "nccl" in dist.get_backend():
+            return True
+        frame = sys._current_frames().get(self._program)
+        return frame is not None and str(frame.f_globals.get("__name__")).startswith(BLOCKING)
 
 
 def _count_collectives() -> int:
