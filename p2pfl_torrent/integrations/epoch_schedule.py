@@ -33,6 +33,7 @@ class EpochSchedule(SyncSchedule):
     _counts: tuple[int, ...] = ()  # as in `PlanHistory`
     _is_replay = False  # whether the loop repeats the epoch that the swarm has just ended
     _has_paused_at_end = False  # whether it has validated or saved where this epoch should end
+    _is_older = False  # as in `EpochPlan.epochs_done`
     _lacks_call = False  # whether the checkpoint is from between an epoch's last step and its call
     _last_caller: Origin | None = None
     how_to_count = f"{ONCE} The first epoch needs a step."
@@ -90,7 +91,8 @@ class EpochSchedule(SyncSchedule):
             return self._training.epochs_done
         if not self._keeps_own_count:
             return self._epochs.after_step(super()._checkpoint_step(round)) - 1
-        return self._epochs.epochs_done(self._training.step, self._stored_counts, round)
+        step = self._training.step
+        return self._epochs.epochs_done(step, self._stored_counts, round, is_older=self._is_older)
 
     @property
     def _stored_counts(self) -> tuple[int, ...]:
@@ -103,6 +105,9 @@ class EpochSchedule(SyncSchedule):
         return self._epochs.place(self._training.step, self._stored_counts, round, done)
 
     def _step_to_resume(self, round: int) -> int:
+        epochs = self._epochs
+        if self._joins and round == epochs.last_round(epochs.of_round(round) - 1) + 1:
+            self._is_older = not self._restart.follows_checkpoint(round)
         step = self._checkpoint_step(round)
         self._epoch = self._epochs_done(round) + 1
         self._calls_left = self._num_epochs - self._epoch + 1

@@ -43,10 +43,12 @@ AFTER_KILLS = (
     "which had been away",
     "the average lacks members that were not running",
     "The last round lacks",
+    "a secure sum needs",
     "The other sites have finished the run",
 )
 """Warnings that are true if a site was away."""
-FEW_FOR_SECURE_SUMS = "To protect it better, add members"
+OF_SETTINGS = ("To protect it better, add members", "has over half of all samples")
+"""Warnings that are true of some drawn settings."""
 
 
 @dataclass(frozen=True)
@@ -275,7 +277,7 @@ def problems_of(run, sites):
                 yield f"{name} has its own model after epoch {call.epoch}"
         for warning in site.warnings:
             is_true = has_kills and any(each in warning for each in AFTER_KILLS)
-            if not (is_true or FEW_FOR_SECURE_SUMS in warning):
+            if not (is_true or any(each in warning for each in OF_SETTINGS)):
                 yield f"{name} is warned: {warning}"
     calls = [call for site in sites for call in site.calls if call.is_in_step]
     for epoch in range(run.epochs if is_awaited else 0):

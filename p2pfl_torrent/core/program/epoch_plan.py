@@ -67,16 +67,20 @@ class EpochPlan:
         is_known = len(counts) >= epoch or earlier == planned
         return is_known and step == last and step not in (*earlier, *planned)
 
-    def epochs_done(self, step: int, counts: Sequence[int], round: int) -> int:
-        """Return the epochs that a checkpoint has ended; the arguments are as in ``place``.
+    def epochs_done(self, step: int, counts: Sequence[int], round: int, *, is_older: bool) -> int:
+        """Return the epochs that a checkpoint has ended; the other arguments are as in ``place``.
 
         A program may have counted its steps, or may compute them from its epoch. Both are found.
+
+        Args:
+            is_older: whether its weights are not those of the last epoch that the swarm has ended.
         """
         ended = min(self.of_round(round) - 1, self.epochs)
         own = self.own_counts(counts, ended)
-        latest_first = range(ended, -1, -1)
-        exact = (each for each in latest_first if step in (own[each], self.last_step(each)))
-        return next(exact, max(each for each in latest_first if own[each] <= step))
+        exact = [each for each in range(ended + 1) if step in (own[each], self.last_step(each))]
+        if is_older and len(exact) > 1 and exact[-1] == ended:
+            exact.pop()
+        return max(exact or [each for each in range(ended + 1) if own[each] <= step])
 
     def place(self, step: int, counts: Sequence[int], round: int, epochs_done: int) -> int:
         """Return a checkpoint's step in this plan, if the swarm is in this round.
