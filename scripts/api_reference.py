@@ -106,7 +106,7 @@ ON_THE_PAGE_OF_LOGS = {
 
 MEMBERS = {
     "Site": (
-        *("step", "mean", "share_metrics", "close"),
+        *("step", "sync", "mean", "share_metrics", "close"),
         *("steps_done", "is_between_rounds", "is_finished", "peer"),
     ),
     "Peer": (

@@ -109,7 +109,7 @@ class ScheduleLink:
     def allow_empty_rounds(self) -> None:
         """Record that sites sit out rounds when their loops have fewer steps than planned."""
         if self._parts is not None:
-            self._parts.member.reports.allows_empty = True
+            self._parts.member.allow_empty_rounds()
 
     def check_round_length(self, steps: int) -> None:
         """As ``RoundWork.check_length``, and issue the warning."""

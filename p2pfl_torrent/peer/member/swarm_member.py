@@ -355,6 +355,10 @@ class SwarmMember:
         """Choose whether a report without scores waits for ``reports.release``."""
         self.reports.waits_for_scores = is_on
 
+    def allow_empty_rounds(self) -> None:
+        """Warn no more of rounds in which no site has trained."""
+        self.reports.allows_empty = True
+
     def expect_metrics_every(self, rounds: int) -> None:
         """As ``JointDecisions.expect_gaps``, if the swarm shares metrics."""
         if self.decisions is not None:

@@ -181,7 +181,7 @@ class DistributedPeer:
 
         def settle() -> tuple[bool, RoundReport | None]:
             self._is_running = False
-            self._is_running = self._peer.schedule_link.calls.settle()
+            self._is_running = self._peer.calls.settle()
             return self._is_running, self._peer.adopted
 
         with self._closed_on_error():
@@ -191,9 +191,7 @@ class DistributedPeer:
         return stays
 
     def _await_average(self) -> RoundReport | None:
-        return self._call(
-            "sync", lambda: self._peer.schedule_link.calls.await_average(), RoundReport | None
-        )
+        return self._call("sync", lambda: self._peer.calls.await_average(), RoundReport | None)
 
     def _release_optimizer(self) -> None:
         if self._steps is not None:

@@ -33,6 +33,7 @@ from p2pfl_torrent.peer.model.local_model import Evaluate, LocalModel
 from p2pfl_torrent.peer.model.unshared_part import UnsharedPart
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 from p2pfl_torrent.peer.ranks.site_ranks import RankSteps, SiteRanks, Task
+from p2pfl_torrent.peer.schedule_link import PeerCalls
 from p2pfl_torrent.peer.site_parts import SiteParts
 from p2pfl_torrent.peer.sum_arguments import SumArguments
 from p2pfl_torrent.wording import some_of
@@ -107,6 +108,11 @@ class WrappedPeer(Peer):
     def parts(self) -> SiteParts:
         """The parts that a schedule's links use."""
         return self._parts
+
+    @property
+    def calls(self) -> PeerCalls:
+        """The methods that only schedules call."""
+        return self.schedule_link.calls
 
     @property
     def steps(self) -> Steps:
