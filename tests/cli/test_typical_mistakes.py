@@ -35,7 +35,7 @@ MISTAKES = [
     (JOIN, "federate: {client_num: two}", "swarm.yaml: federate.client_num must be a whole number, "
      "not 'two'."),
     (JOIN, "federate: {total_round_num: 0}", "swarm.yaml: federate.total_round_num is 0: it must "
-     "be from 1 to 2,147,483,648."),
+     "be from 1 to 2,147,483,648. For a run without a last round, write unlimited."),
     (JOIN, "topology: {type: mash}", "swarm.yaml: topology.type may not be 'mash': use star or "
      "ring or mesh or tree or full or groups or custom, or register it first "
      "(register_topology). If a file of yours does that, add --import FILE."),

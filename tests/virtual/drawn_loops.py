@@ -43,6 +43,8 @@ AFTER_KILLS = (
     "which had been away",
     "the average lacks members that were not running",
     "The last round lacks",
+    "came too late for the average",
+    "so it lacks the training of steps",
     "a secure sum needs",
     "The other sites have finished the run",
 )
