@@ -105,6 +105,8 @@ def _no_state_of_other_tests(_own_temporary_directory: str) -> Generator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(tempfile, "tempdir", directory)
         yield
+    if settled := sys.modules.get("p2pfl_torrent.peer.settled_peers"):
+        settled.end_all_settled()  # as the end of a program does
 
 
 @pytest.fixture(autouse=True, scope="session")

@@ -9,7 +9,7 @@ from p2pfl_torrent.config.open_keys import proposes_rounds
 from p2pfl_torrent.core.errors import ConfigError, P2PFLError
 from p2pfl_torrent.core.lifecycle.ending import Ending
 from p2pfl_torrent.core.program.advice import Advice
-from p2pfl_torrent.core.program.pauses import Forecast, epoch_ends, steps_of
+from p2pfl_torrent.core.program.pauses import Forecast, epoch_ends, epoch_in, steps_of
 from p2pfl_torrent.core.program.step_plan import StepPlan, Stops
 from p2pfl_torrent.core.program.sync_calls import SPARE_STEPS
 from p2pfl_torrent.core.value_sums.origins import TrainerPhase
@@ -212,8 +212,7 @@ class LoopSchedule(ExchangeSchedule):
         if not is_restart or self.may_shorten or self.config.federate.sample:
             return missed
         plan = self._plan
-        periods = [period for _, period in plan.pauses]
-        period = plan.total // self._num_epochs if self._has_epochs else max(periods, default=0)
+        period = plan.total // self._num_epochs if self._has_epochs else epoch_in(plan.pauses)
         stop = min(each for each in self._pause_steps() if plan.round_of(each) >= round)
         if not 0 < period < plan.total or not missed % period:
             return missed

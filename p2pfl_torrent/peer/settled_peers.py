@@ -23,8 +23,10 @@ _settled: set[_Settled] = set()
 def add_settled(network: NetworkThread, state_dir: Path) -> None:
     """Let a peer stay until its program begins another, or ends."""
     _settled.add(_Settled(network, threading.current_thread(), state_dir.resolve()))
-    atexit.unregister(_end_all)
-    atexit.register(_end_all)  # anew, so that it runs before the handlers that print a last line
+    atexit.unregister(end_all_settled)
+    atexit.register(
+        end_all_settled
+    )  # anew, so that it runs before the handlers that print a last line
 
 
 def end_settled(state_dir: str) -> None:
@@ -40,7 +42,8 @@ def end_settled(state_dir: str) -> None:
             _end(peer)
 
 
-def _end_all() -> None:
+def end_all_settled() -> None:
+    """End those of all threads."""
     for peer in list(_settled):
         _end(peer)
 

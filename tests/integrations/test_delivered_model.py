@@ -163,7 +163,8 @@ def test_the_last_site_waits_only_once_when_the_others_have_stopped(overlap):
     assert site.is_between_rounds
     assert value == solo.round  # 2 from round 1, and 1 from a round in which the other has left
     assert sum("Other sites have ended" in each for each in messages) == 1
-    assert sum("total_steps" in each for each in messages) == 1  # at the site that has stopped
+    # The site that has stopped is warned only if it lacks the swarm's model.
+    assert sum("total_steps" in each for each in messages) == overlap
 
 
 @pytest.mark.first_level

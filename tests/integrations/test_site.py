@@ -18,7 +18,7 @@ from p2pfl_torrent import (
     join,
 )
 from p2pfl_torrent.core.membership.statements import Farewell
-from tests.peer.swarms import TEST_TIMEOUT
+from tests.peer.swarms import TEST_TIMEOUT, forget_sites
 
 QUIET = {"show_progress": False, "on_address": None}
 ALONE = {"peers": 1, "bittorrent__enable": False, **QUIET}
@@ -55,6 +55,7 @@ def round_ends(site):
 
 def together(program, count=2, **options):
     """Run ``program(number, model, options)`` at each site, and return the results."""
+    forget_sites()
     address = Future()
     options |= {**QUIET, "peers": count, "federate__join_timeout": TEST_TIMEOUT}
     with ThreadPoolExecutor(count) as pool:

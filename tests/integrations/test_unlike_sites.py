@@ -29,7 +29,7 @@ from tests.integrations.unlike_sites import (
     samples,
     train,
 )
-from tests.peer.swarms import TEST_TIMEOUT
+from tests.peer.swarms import TEST_TIMEOUT, forget_sites
 
 
 def loop(config, number=1, *, is_unlike=True, wrap=lambda model: model, steps=STEPS, **options):
@@ -42,6 +42,7 @@ def loop(config, number=1, *, is_unlike=True, wrap=lambda model: model, steps=ST
 
 def together(second, config=CORRECTED, first=loop):
     """Return the weights with which both sites end, and their warnings."""
+    forget_sites()
     address = Future()
     with warnings.catch_warnings(record=True) as caught, ThreadPoolExecutor(1) as pool:
         warnings.simplefilter("always")

@@ -18,6 +18,7 @@ from p2pfl_torrent.overlay.identity import Identity
 from p2pfl_torrent.peer.member.swarm_member import SwarmMember
 from p2pfl_torrent.peer.node.experiments import idle_sites
 from p2pfl_torrent.peer.peer_runner import PeerRunner
+from p2pfl_torrent.peer.settled_peers import end_all_settled
 
 TEST_TIMEOUT = 60.0  # seconds for any step, also on a busy machine
 NUM_CHUNKS = 8
@@ -198,3 +199,9 @@ async def until(condition: Callable[[], bool]) -> None:
     with trio.fail_after(TEST_TIMEOUT):
         while not condition():  # noqa: ASYNC110 - there is no event to wait for
             await trio.sleep(0.01)
+
+
+def forget_sites() -> None:
+    """Let the next peers of this process stand for new programs."""
+    end_all_settled()
+    idle_sites.reset()

@@ -198,8 +198,11 @@ def train(site, options, on_epoch):
             keep(epoch + 1, 0)
     is_slow = site.number == 1 and run.settings != "deadline"
     threads.wait(trio.sleep, LONG_TEST * is_slow)
-    site.final = digest(model), attached.mean(site.number)
+    final = digest(model), attached.mean(site.number)
+    if run.settings == "deadline":  # a site that was killed needs another for the final model
+        threads.wait(trio.sleep, LONG_TEST)
     attached.close()
+    site.final = final
 
 
 def _averages(reports):
@@ -290,7 +293,8 @@ def problems_of(run, sites):
         if len(means) > 1 or not (has_kills or means == {epoch + (len(sites) - 1) / 2}):
             yield f"the means after epoch {epoch} are {means}"
     finals = {site.final for site in sites if site.final}
-    if len(finals) > 1 or any(mean != (len(sites) - 1) / 2 for _, mean in finals):
+    lacks_site = any(mean != (len(sites) - 1) / 2 for _, mean in finals)
+    if len(finals) > 1 or (lacks_site and not (has_kills and run.settings == "deadline")):
         yield f"the sites end with {finals}"
 
 

@@ -23,6 +23,11 @@ def steps_of(stops: Stops, total: int) -> list[int]:
     return [step for first, period in stops for step in range(first, total, period or total)]
 
 
+def epoch_in(stops: Stops) -> int:
+    """Return the length of an epoch if a `Forecast` has put its ends among the stops, or else 0."""
+    return max((period for first, period in stops if first == period), default=0)
+
+
 def epoch_ends(total: int, epochs: int) -> list[int]:
     """Return the last step of each epoch."""
     return [-(-epoch * total // epochs) for epoch in range(1, epochs)]
