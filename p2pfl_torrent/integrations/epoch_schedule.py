@@ -52,6 +52,10 @@ class EpochSchedule(SyncSchedule):
         return False
 
     @property
+    def _is_nearly_done(self) -> bool:
+        return self._epoch >= self._num_epochs and super()._is_nearly_done
+
+    @property
     def _history(self) -> PlanHistory:
         return replace(super()._history, epoch_counts=self._counts)
 
@@ -182,7 +186,8 @@ class EpochSchedule(SyncSchedule):
         planned = self._epochs.last_step(self._epoch) - first
         steps = self.step_count - first
         most = planned * (2 if self._has_paused_at_end else LONGEST_EPOCH)
-        if self._has_total and steps > most:
+        is_estimated = self._plan.total > self._num_epochs  # otherwise total_steps was left out
+        if is_estimated and steps > most:
             raise ConfigError(
                 f"Epoch {self._epoch} should have about {planned} steps, but has had {steps} "
                 f"without a call of site.sync(). {ONCE} If the epochs are so long, raise "

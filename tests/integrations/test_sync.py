@@ -67,6 +67,14 @@ def test_only_the_call_ends_an_epoch_and_the_run():
         site.sync()
 
 
+def test_without_an_estimate_an_epoch_has_any_length():
+    site = alone(model := Counter(), epochs=2, sync=True)
+    for _ in range(2):
+        steps(site, model, 30)
+        site.sync()
+    assert (site.is_finished, site.steps_done, len(site.reports)) == (True, 60, 2)
+
+
 def test_a_loop_without_steps_shares_each_epoch():
     site = alone(model := Counter(), epochs=2, sync=True)
     for epoch in (1, 2):
