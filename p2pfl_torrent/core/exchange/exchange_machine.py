@@ -564,6 +564,8 @@ class ExchangeMachine:
         publishers = set(self.registry.publishers(state.round))
         repeated = claimants.intersection(publishers)
         signed = None if self._sealing is None else self._sealing.followed
+        if self.round_terms.has_deadline:  # a decider then also seals while it still trains
+            signed = None
         excused = self._data_gaps.close_round(
             state.round,
             {*found.absent, *missing},
