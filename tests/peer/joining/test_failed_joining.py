@@ -16,7 +16,7 @@ from p2pfl_torrent import AsyncPeer, P2PFLWarning, Peer
 from p2pfl_torrent.peer import peer_runner
 from p2pfl_torrent.peer.member.swarm_member import SwarmMember
 from tests.example_counts import scaled
-from tests.peer.swarms import until
+from tests.peer.swarms import forget_sites, until
 
 PACKAGE = str(Path(p2pfl_torrent.__file__).parent)
 LIMIT = 5.0  # seconds from the error to the end of the peer
@@ -70,6 +70,7 @@ async def waiting_peer():
         async with first:
             await trio.sleep_forever()
 
+    forget_sites()
     async with trio.open_nursery() as nursery:
         first = AsyncPeer({"peers": 2}, torch.nn.Linear(2, 2))
         nursery.start_soon(wait_for_newcomer)
