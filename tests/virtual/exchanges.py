@@ -38,19 +38,31 @@ class Model:
 
 
 @dataclass(frozen=True)
-class Exchange:
-    """A call of ``exchange``.
+class Training:
+    """A training that has ended with a call of ``exchange``, even if that has never returned.
 
     Attributes:
-        trained_round: the round whose values the site had changed before it.
+        key: the site's PeerId at that time.
+    """
+
+    round: int
+    key: str
+    ended_at: float
+
+
+@dataclass(frozen=True)
+class Exchange:
+    """A call of ``exchange`` that has returned.
+
+    Attributes:
+        training: the one before it.
         model: the weights that it has returned.
         average: with overlap, the same without the training of the next round.
         has_reported_model: see the function of that name.
         neighbours: the site's in the topology, before the call.
     """
 
-    trained_round: int
-    began_at: float
+    training: Training
     ended_at: float
     report: RoundReport
     model: Model
@@ -61,6 +73,10 @@ class Exchange:
     @property
     def round(self) -> int:
         return self.report.round
+
+    @property
+    def began_at(self) -> float:
+        return self.training.ended_at
 
 
 def has_reported_model(result: ExchangeResult, member: SwarmMember) -> bool:

@@ -25,7 +25,7 @@ from simulation.wait_watch import Terminal, WaitEvent, WaitWatch
 from tests.virtual import threads
 from tests.virtual.cases import FOR_GOOD, PAUSES, Case, Fault, Link
 from tests.virtual.disks import State, write_state
-from tests.virtual.exchanges import Exchange, Model, RouteFacts, has_reported_model
+from tests.virtual.exchanges import Exchange, Model, RouteFacts, Training, has_reported_model
 from tests.virtual.ledger import Ledger, Weights
 from tests.virtual.network import Machine
 from tests.virtual.python_calls import calls_by_ip
@@ -59,6 +59,7 @@ class Site:
         on_phase: called when ``phase`` has changed.
 
     Attributes:
+        keys: all PeerIds that it has had; ``id`` is the latest.
         phase: of the program: joining, summing, training, waiting, leaving or ended.
         changed_at: when the phase last changed, or a fault ended.
         history: the peer's events and the program's notes, with their times.
@@ -72,7 +73,7 @@ class Site:
         has_gone_on: whether its user has ever created ``go-on``.
         errors: what the library has raised.
         exchanges: the calls of ``exchange`` that have returned.
-        trained: the rounds whose training it has ended.
+        trainings: those that it has ended.
         route: what it has decided and led.
         is_lost: whether it has ended a round alone, and then left the run.
         slow_since: when its link has become slow; infinite if it has not.
@@ -101,6 +102,7 @@ class Site:
         self.step_seconds = case.trainings[number] / case.steps
         self.state_dir = Path(f"state-{self.name}")
         self.id = identity_of(self.state_dir)
+        self.keys = {self.id}
         self.link = link = case.links[number] if case.links else _draw_link(case.rate)
         ip = f"198.18.{number}.1"
         self.machine = Machine(
@@ -127,7 +129,7 @@ class Site:
         self.lost_secrets: set[int] = set()
         self.errors: list[str] = []
         self.exchanges: list[Exchange] = []
-        self.trained: set[int] = set()
+        self.trainings: list[Training] = []
         self.route = RouteFacts()
         self.is_lost = False
         self.costs: dict[str, np.ndarray] = {}
@@ -173,16 +175,14 @@ class Site:
         exchange = member.exchange
 
         async def exchange_and_note(arrays: Weights, *arguments: Any) -> Any:
-            round = self.round
-            began_at = timeline.now
-            self.trained.add(round)
+            training = Training(self.round, self.id, timeline.now)
+            self.trainings.append(training)
             neighbours = set(member.connection.exchange.neighbours)
             result = await exchange(arrays, *arguments)
             model = Model.of(result.weights or arrays)
             average = Model.of(result.aggregate) if result.aggregate else model
             call = Exchange(
-                round,
-                began_at,
+                training,
                 timeline.now,
                 result.report,
                 model,
@@ -191,7 +191,7 @@ class Site:
                 neighbours,
             )
             self.exchanges.append(call)
-            self._note_costs(f"round {round}")
+            self._note_costs(f"round {training.round}")
             return result
 
         member.exchange = exchange_and_note
@@ -225,6 +225,7 @@ class Site:
         elif isinstance(what, events.Joined) and what.peer != self.id:
             self._waits.terminals[what.peer] = replace(self._waits.terminals[self.id])
             self.id = what.peer
+            self.keys.add(self.id)
         elif isinstance(what, events.WarningIssued):
             self.printed.append(what.message)
         elif isinstance(what, WaitEvent) and (lines := _lines_of(what)):
@@ -232,6 +233,11 @@ class Site:
             self._waits.record_event(self.id, what)
 
     # --- what has happened -------------------------------------------------------------------
+
+    @property
+    def trained(self) -> set[int]:
+        """The rounds of its trainings."""
+        return {training.round for training in self.trainings}
 
     @property
     def shared_exchanges(self) -> list[Exchange]:

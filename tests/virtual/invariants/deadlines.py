@@ -85,13 +85,10 @@ def _check_return(run: Run, site: Site, call: Exchange) -> Iterator[str]:
 
 def _check_counted(run: Run, site: Site, call: Exchange) -> Iterator[str]:
     """The model has all chunks that came in time, and those that the report lists."""
-    by_id = {each.id: each for each in run.sites}
     for entry in call.report.owners:
-        owner = by_id[entry.owner]
+        owner = run.site_with(entry.owner)
         round = entry.trained_round
-        trained = [
-            each.trained_round for each in owner.shared_exchanges if each.trained_round <= round
-        ]
+        trained = [each for each in _offered_rounds(owner, entry.owner) if each <= round]
         if not trained:  # a site with a slow link may join after this round
             if entry.chunks:
                 yield f"{owner.name} has not trained yet, but its chunks are reported"
@@ -103,18 +100,26 @@ def _check_counted(run: Run, site: Site, call: Exchange) -> Iterator[str]:
         if owner is site and call.report.untouched == entry.total:
             is_new = False  # without any average, the call returns the site's own weights
         possible = counted | _chunks_too_coarse(run, site, call, owner.number, trained[-1])
-        if len(possible) < reported or (is_new and len(counted) > reported):
+        # Two keys of a site that have trained one round have the same marks.
+        of_site = sum(e.chunks for e in call.report.owners if e.merged and e.owner in owner.keys)
+        if len(possible) < reported or (is_new and len(counted) > of_site):
             yield f"{len(counted)} chunks of {owner.name} have counted, {reported} are reported"
         if entry.status == "dropped":
             continue
         if site.route.led.get(round) and _was_slow_in(site, call):
             run.exemptions[TIMELY_COUNT] = SLOW_LEAD  # its average may not get through
             continue
-        lost = _timely_chunks(site, call, owner.id, round) - possible
+        lost = _timely_chunks(site, call, entry.owner, round) - possible
         if lost and _have_one_start(site, owner, round):
             yield f"{len(lost)} timely chunks of {owner.name} were discarded"
         elif lost:
             run.exemptions[TIMELY_COUNT] = OTHER_START
+
+
+def _offered_rounds(site: Site, key: str) -> list[int]:
+    """Return the rounds that a site has trained under a key, except those that it ended alone."""
+    alone = {call.training for call in site.exchanges if call.report.solo}
+    return [each.round for each in site.trainings if each.key == key and each not in alone]
 
 
 def _chunks_with(run: Run, site: Site, call: Exchange, owner: int, round: int) -> set[int]:
@@ -165,8 +170,9 @@ def _timely_chunks(site: Site, call: Exchange, owner: str, round: int) -> set[in
         return _received(site, owner, round, until)
     until = min(closed_at, _collecting_end(site, round))
     led = site.route.led.get(round, set())
-    if owner == site.id:  # a stand-in does without the lead's update if that does not arrive
-        is_timely = call.trained_round == round and call.began_at < until
+    if owner in site.keys:  # a stand-in does without the lead's update if that does not arrive
+        is_its_update = (call.training.key, call.training.round) == (owner, round)
+        is_timely = is_its_update and call.began_at < until
         return led - site.route.replaced.get(round, set()) if is_timely else set()
     return led & _received(site, owner, round, until)
 

@@ -63,6 +63,10 @@ class Run:
         }
         return next(filter(reasons.get, reasons), "")
 
+    def site_with(self, key: str) -> Site:
+        """Return the site that has or had a PeerId."""
+        return next(site for site in self.sites if key in site.keys)
+
     def check_exchanges(
         self, check: Callable[[Run, Site, Exchange], Iterator[str]]
     ) -> Iterator[str]:
