@@ -24,6 +24,7 @@ Kind = Literal[
 ]
 Phase = Literal["training", "waiting", "transfer"]
 ProgramName = Literal["rounds", "attach", "own count", "trainer", "constant rate", "falling rate"]
+TaskName = Literal["ledger", "ledger from zero", "tally", "noise", "digits", "marked digits"]
 Loss = Literal["nothing", "everything", "contents", "some"]
 
 PAUSES = ("outage", "freeze", "sleep", "jammed downlink")  # the process survives these
@@ -129,6 +130,25 @@ class BlockedPair:
 
 
 @dataclass(frozen=True)
+class Split:
+    """No packet passes between the sites of ``part`` and the others.
+
+    Attributes:
+        begins_after: seconds after any site has begun the round ``first``.
+        heals_after: seconds after any site has begun the round ``last``, or after the split has
+            begun, whichever is later.
+        longest: the seconds after which it heals anyway, since both parts may be waiting.
+    """
+
+    part: tuple[int, ...]
+    first: int
+    begins_after: float
+    last: int
+    heals_after: float
+    longest: float
+
+
+@dataclass(frozen=True)
 class Case:
     """A run of several sites. The defaults are those of a run with faults.
 
@@ -142,7 +162,8 @@ class Case:
         longest_run: the seconds after which a run counts as stuck, beside those of its faults.
 
         task: what the sites train; see ``tasks.py``.
-        values: in each tensor of a ledger or of noise.
+        samples: of each site, for a tally.
+        values: in each tensor of a ledger, a tally or noise.
         width: of the two hidden layers that learn digits.
         rare_sites: so many sites, the last ones, alone have the digits 8 and 9.
 
@@ -186,7 +207,8 @@ class Case:
     is_strict: bool = False
     longest_run: float = 1500.0
 
-    task: Literal["ledger", "ledger from zero", "noise", "digits", "marked digits"] = "ledger"
+    task: TaskName = "ledger"
+    samples: tuple[int, ...] = ()
     values: int = 512
     width: int = 128
     rare_sites: int = 1
@@ -208,6 +230,7 @@ class Case:
     has_node: bool = False
     node_delay: float = NODE_DELAY
     blocked: tuple[BlockedPair, ...] = ()
+    split: Split | None = None
     relays: tuple[int, ...] = ()
     later_relays: tuple[int, ...] = ()
 

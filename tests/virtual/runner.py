@@ -53,7 +53,7 @@ def serve(prepare: Callable[[], None] = lambda: None) -> None:
 
 
 def _is_long(case: Case) -> bool:
-    return not case.task.startswith("ledger")
+    return not case.task.startswith(("ledger", "tally"))
 
 
 @cache

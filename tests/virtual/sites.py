@@ -69,7 +69,8 @@ class Site:
         sums: the round and the result of each call of ``sum``.
         suffered: the faults so far, each with the round in which it began.
         lost_secrets: the rounds in which it was started again after it had begun masking.
-        is_gone: whether a fault has ended the site for good, or is about to.
+        is_gone: whether a fault has ended the site for good, or is about to; after a split, also
+            whether the library has stopped it with an error.
         has_gone_on: whether its user has ever created ``go-on``.
         errors: what the library has raised.
         exchanges: the calls of ``exchange`` that have returned.
@@ -394,6 +395,8 @@ class Site:
             # Without a state directory, a site knows only the first site, which may be away.
             if not self.config.storage.state_dir and CHECK_BOOTSTRAP in str(error):
                 self.printed.append(str(error))
+            elif isinstance(error, PeerStoppedError) and self.case.split:
+                self.is_gone = True  # its user knows that it has no final model
             else:
                 self.errors.append(repr(error))
             self.note(traceback.format_exc())

@@ -21,6 +21,7 @@ from tests.virtual.invariants import problems_of
 from tests.virtual.invariants.run import Run
 from tests.virtual.ledger import Ledger
 from tests.virtual.network import Machine
+from tests.virtual.partition import Partition
 from tests.virtual.power_supply import PowerSupply
 from tests.virtual.run_log import RunLog
 from tests.virtual.sites import Program, Site
@@ -47,6 +48,7 @@ class Swarm:
             for number in range(len(case.trainings))
         ]
         self._due = {fault: trio.Event() for fault in case.faults if fault.kind not in SLOW_JOBS}
+        self._partition = Partition(case.split, self._sites, self._waits) if case.split else None
         self._transfers = Transfers(self._peer_at)
         self._log = RunLog(self._sites)
 
@@ -59,6 +61,8 @@ class Swarm:
         )
         power = PowerSupply(case.cut, self._sites, self._nursery) if case.cut else None
         self._change_library()
+        if self._partition:
+            self._nursery.start_soon(self._partition.run)
         for fault in self._due:
             self._nursery.start_soon(self._inject, fault)
         for site in self._sites:
@@ -75,6 +79,7 @@ class Swarm:
             wrong_wait=wrong_wait,
             logged_errors=self._log.errors,
             missed=missed + power.missed() if power else missed,
+            partition=self._partition,
             lost_chunks=power.spoilt if power else set(),
         )
         return Outcome(
@@ -150,6 +155,8 @@ class Swarm:
     def _note_phase(self) -> None:
         self._set_links()
         self._set_firewalls()
+        if self._partition:
+            self._partition.note_round(max(site.round for site in self._sites))
         is_transfer = all(site.phase != "training" for site in self._sites)
         for fault, due in self._due.items():
             site = self._sites[fault.site]

@@ -2,6 +2,7 @@
 
 - "ledger": the model shows how much each training has counted (``ledger.py``).
 - "ledger from zero": the same from zeros, so that every codec shows which chunks have counted.
+- "tally": like a ledger, but it tells apart two trainings of one round (``tally.py``).
 - "noise": random changes, which cost as many bytes as real ones.
 - "digits": a small network that really learns (``learning_task.py``).
 - "marked digits": that network with a ledger's marks in it (``scene_task.py``).
@@ -15,6 +16,7 @@ from tests.virtual.cases import Case
 from tests.virtual.learning_task import Digits
 from tests.virtual.ledger import Ledger, Weights
 from tests.virtual.scene_task import MarkedDigits
+from tests.virtual.tally import Tally
 
 
 class Task(Protocol):
@@ -46,5 +48,5 @@ class Noise:
 
 
 def make_task(case: Case) -> Task:
-    kinds = {"noise": Noise, "digits": Digits, "marked digits": MarkedDigits}
+    kinds = {"tally": Tally, "noise": Noise, "digits": Digits, "marked digits": MarkedDigits}
     return kinds.get(case.task, Ledger)(case)

@@ -6,7 +6,7 @@ case. Each returns at once unless the run's facts meet its condition; none asks 
 
 from collections.abc import Iterator
 
-from tests.virtual.invariants import deadlines, endings, health, shares
+from tests.virtual.invariants import deadlines, endings, health, shares, trainings
 from tests.virtual.invariants.run import Run
 
 ALWAYS = (
@@ -25,6 +25,9 @@ ONCE_ENDED = (
     shares.trainings_count,
     shares.shares_add_up,
     shares.nothing_counts_twice,
+    trainings.lost_trainings_are_reported,
+    trainings.trainings_count_while_a_round_is_open,
+    trainings.no_training_counts_twice,
     deadlines.one_model_again,
     deadlines.exchange_keeps_its_deadline,
     deadlines.timely_chunks_count,

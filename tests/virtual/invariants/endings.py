@@ -1,5 +1,6 @@
 """Sites end their run in order, and with one model."""
 
+import math
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
@@ -51,6 +52,8 @@ def exchanges_return_the_reported_model(run: Run) -> Iterator[str]:
 def faults_have_fired(run: Run) -> Iterator[str]:
     if run.case.is_strict:
         yield from (f"a fault has not occurred: {fault}" for fault in run.missed)
+        if run.partition and math.isinf(run.partition.began_at):
+            yield "the split has not occurred"
 
 
 def privacy_counts_all_updates(run: Run) -> Iterator[str]:

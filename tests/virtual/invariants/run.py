@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 
 from tests.virtual.cases import FOR_GOOD, Case, Fault
 from tests.virtual.exchanges import Exchange
+from tests.virtual.partition import Partition
 from tests.virtual.sites import Site
 from tests.virtual.tasks import Task
 from tests.virtual.transfers import Transfers
@@ -17,6 +18,7 @@ class Run:
     Attributes:
         wrong_wait: what ``WaitWatch`` has found, which ends a run.
         missed: as in ``Outcome``.
+        partition: the case's split, if it has one.
         lost_chunks: the rounds that were open when a disk lost chunks.
         exemptions: as in ``Outcome``. An invariant adds to them.
     """
@@ -28,6 +30,7 @@ class Run:
     wrong_wait: str
     logged_errors: list[str]
     missed: list[Fault]
+    partition: Partition | None
     lost_chunks: set[int]
     exemptions: dict[str, str] = field(default_factory=dict)
 
@@ -49,7 +52,7 @@ class Run:
         """Whether anything but slow links and machines has disturbed it."""
         case = self.case
         is_disturbed = case.blocked or case.cut or case.false_downlink or case.stalled_share
-        return bool(is_disturbed) or any(site.suffered for site in self.sites)
+        return bool(is_disturbed or case.split) or any(site.suffered for site in self.sites)
 
     @property
     def why_impatient(self) -> str:
