@@ -140,7 +140,7 @@ class Invariants:
         if limit is None or process.now <= limit:
             return
         idle = min(process.now - limit, self.network.now - process.receives_until)
-        has_seals = process.machine.route.has_common_model
+        has_seals = process.machine.mode.has_common_model
         if has_seals:  # a decider and its successor may both have failed
             idle -= 2 * grace_seconds(self.terms.exchange_timeout)
         if not has_seals or idle > IDLE_OVERTIME:
@@ -150,7 +150,7 @@ class Invariants:
         """No exchange window opens early before a quorum of the members has published."""
         if event.why != "quorum":
             return
-        members = process.machine.state.training(process.machine.route.group.keys())
+        members = process.machine.state.training(process.machine.group.members.keys())
         number = len(self.published.get(event.round, {}).keys() & members)
         if number < quorum(self.terms, len(members)):
             raise self._violation(process, f"a window opened when {number} had published")
@@ -303,7 +303,7 @@ class Invariants:
 
     def converges(self, process: SimulatedProcess, round: int) -> None:
         """After 2 + `max_staleness` rounds without faults, all peers have the same model."""
-        if not process.machine.route.has_common_model:
+        if not process.machine.mode.has_common_model:
             return
         is_calm = self.is_ample and self._were_calm(round, 2 + self.terms.max_staleness)
         if is_calm and len(self.models[round]) > 1:
@@ -319,7 +319,7 @@ class Invariants:
         """All peers that finish the run without a warning have the same model."""
         warnings = (event for event in process.events if isinstance(event, WarningIssued))
         is_warned = any(warning.topic == FINAL_MODEL for warning in warnings)
-        if process.machine.route.has_common_model and not is_warned:
+        if process.machine.mode.has_common_model and not is_warned:
             self.final_models[process.name] = process.life.base_hash
         if len(set(self.final_models.values())) > 1:
             raise self._violation(process, "a peer finished with another model, and no warning")
@@ -343,5 +343,5 @@ class Invariants:
     def has_the_final_model(self, process: SimulatedProcess, other: SimulatedProcess) -> None:
         """In the end, all members have one model, at the latest after all were started again."""
         is_same = process.life.base_hash == other.life.base_hash
-        if process.machine.route.has_common_model and not is_same:
+        if process.machine.mode.has_common_model and not is_same:
             raise self._violation(process, f"the final model differs from that of {other.name}")

@@ -124,7 +124,7 @@ class SimulatedNode:
         self.disk = disk = old.disk
         if disk.finished:
             yield ev.Restarted(max(disk.finished) + 1)
-        if self.machine.route.has_common_model:
+        if self.machine.mode.has_common_model:
             yield ev.SealsRestored(disk.weights.last_seal, disk.weights.own_seal)
         self.manifests, self.blocks, self.complete = old.manifests, old.blocks, old.complete
         size = self.machine.layout.num_files

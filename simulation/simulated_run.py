@@ -287,7 +287,7 @@ class SimulatedRun:
                 self.network.feed(peer, event)
         self.checker.started(process, has_disk=has_disk)
         process.start_ticks()
-        if self._scenario.window is None and process.machine.route.has_committees:
+        if self._scenario.window is None and process.machine.mode.has_committees:
             measured = self.links.links[peer].up * draw_logarithmically(PROBE_ERROR, process.rng)
             self.network.feed(peer, UplinkMeasured(round(measured)))
         speed = self._speed(process.number)

@@ -165,8 +165,7 @@ class WaitingInvariants(Invariants):
         group_of = form_groups((), terms.topology, terms.seed).group_of
         for peer in sorted(self._trainers(close.round) - _counted(close)):
             is_needed = not isinstance(route, EverybodyRoute) or (
-                route.waits_for(peer, close.round)
-                and route.chunks_fetched_by(process.name, peer, close.round).count
+                route.chunks_fetched_by(process.name, peer, close.round).count
             )
             if is_needed and group_of(peer) == group_of(process.name):
                 yield self.network.process(peer)

@@ -8,6 +8,7 @@ from p2pfl_torrent.config.open_keys import TIMING_KEYS, is_given
 from p2pfl_torrent.config.sections import Sections
 from p2pfl_torrent.config.stages import ADAM_KEY, DRIFT_KEY, is_in_force
 from p2pfl_torrent.core.errors import ConfigError
+from p2pfl_torrent.core.exchange.exchange_state import SMALL_UPDATE
 from p2pfl_torrent.core.model import zstd_frames
 from p2pfl_torrent.core.model.adam_correction import with_sizes
 from p2pfl_torrent.core.model.aggregators import make_aggregator
@@ -27,7 +28,6 @@ from p2pfl_torrent.core.model.control_variates import with_controls
 from p2pfl_torrent.core.model.server_optimizers import needs_wide_means
 from p2pfl_torrent.core.model.tensors import ModelSpec
 from p2pfl_torrent.core.routes import MODES
-from p2pfl_torrent.core.routes.everybody import SMALL_UPDATE
 from p2pfl_torrent.core.routes.reduce.committees import (
     ENOUGH_CHUNKS,
     chunks_to_share_out,

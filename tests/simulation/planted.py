@@ -34,7 +34,6 @@ from p2pfl_torrent.core.round import overlapped_rounds
 from p2pfl_torrent.core.round.carry_over import CarriedChange
 from p2pfl_torrent.core.round.encoders import Unsent
 from p2pfl_torrent.core.routes.reduce import jobs
-from p2pfl_torrent.core.routes.reduce.committee_route import CommitteeRoute
 from p2pfl_torrent.core.seals.receipts import Receipt
 from p2pfl_torrent.core.transfer.downloader import Downloader
 from p2pfl_torrent.core.transfer.messages import Cancel
@@ -220,7 +219,7 @@ BUGS = (
             0 * right(self, start, mean, moments, largest) + start + moments[0],
         {"federate.aggregator": "nesterov"}),
     Bug("carry over: a change that has counted is kept", "calm", 0,
-        (CommitteeRoute, "receipt"), lambda right: lambda *_: Receipt(set()), REDUCE),
+        (ExchangeMachine, "receipt"), lambda right: lambda *_: Receipt(set()), REDUCE),
     Bug("carry over: a change that has not counted is dropped", "slow", 0,
         (CarriedChange, "_sent_changes"), lambda right: lambda *_: {}, REDUCE),
     Bug("carry over: the next update lacks the change", "slow", 0,

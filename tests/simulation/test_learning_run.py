@@ -247,7 +247,7 @@ def test_each_fragment_is_averaged_over_the_peers_it_was_fetched_from() -> None:
         mode = run.world.nodes[peer].machine.route
         drawn = 0
         for chunk in layout.chunks:
-            fetched = [mode.chunks_to_fetch(owner, 1) for owner in members]
+            fetched = [mode.chunks_fetched_by(peer, owner, 1) for owner in members]
             owners = [k for k, chunks in enumerate(fetched) if chunk.index in chunks]
             drawn += len(owners) - 1
             for part in chunk.slices:
@@ -255,7 +255,7 @@ def test_each_fragment_is_averaged_over_the_peers_it_was_fetched_from() -> None:
                 assert np.allclose(rows, np.mean(owners))
             for count in run.world.nodes[peer].closed[3].contributions:
                 # A chunk that is not fetched is not missing, so no older one replaces it.
-                assert set(count.chunks) == set(mode.chunks_to_fetch(count.manifest.owner, 3))
+                assert set(count.chunks) == set(mode.wanted_by(peer, count.manifest))
                 assert not count.substitutes
         assert drawn
     assert {outcome.completeness for outcome in run.outcomes} == {1.0}

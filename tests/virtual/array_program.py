@@ -108,5 +108,5 @@ def _claim_downlink(peer: PeerRunner, rate: int) -> None:
     """Make a peer report a downlink that it has not measured."""
     machine = peer.member.life.machine
     machine.route.review_downlink = lambda now: rate
-    if machine.route.has_committees:
+    if machine.mode.has_committees:
         machine.state.seen.downlink = rate

@@ -110,7 +110,7 @@ class RouteFacts:
         route = member.life.machine.route
         if (merged := route.sealing.followed) and merged.decider == own:
             self.decided.add(round)
-        if route.has_committees:
+        if route.mode.has_committees:
             self.led[round] = set(route.state.committees.led_by(own))
             sealed = route._result._chosen.items()
             self.replaced[round] = {chunk for chunk, each in sealed if own not in each.signatures}

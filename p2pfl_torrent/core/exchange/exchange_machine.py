@@ -9,22 +9,23 @@ from msgspec.structs import replace
 
 from p2pfl_torrent.core.errors import LocalProtocolError, RemoteProtocolError
 from p2pfl_torrent.core.exchange import exchange_events as ev
-from p2pfl_torrent.core.exchange.attendance import Absentees, DataGaps
-from p2pfl_torrent.core.exchange.exchange_events import ExchangeEffect, ExchangeEvent
+from p2pfl_torrent.core.exchange.attendance import Absentees, Attendance, DataGaps
+from p2pfl_torrent.core.exchange.exchange_events import Effects, ExchangeEffect, ExchangeEvent
 from p2pfl_torrent.core.exchange.exchange_state import ExchangePolicy, ExchangeState
 from p2pfl_torrent.core.exchange.inbox import Inbox
 from p2pfl_torrent.core.exchange.round_clock import DeadlineChange, RoundClock
 from p2pfl_torrent.core.exchange.round_closing import expired_updates, predicted_miss
-from p2pfl_torrent.core.exchange.route import Handlers, Route
+from p2pfl_torrent.core.exchange.route import Route
 from p2pfl_torrent.core.exchange.sampling import draw_members
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.peers import PeerId, Verify
 from p2pfl_torrent.core.round_report import ClosedBy
+from p2pfl_torrent.core.seals.receipts import Receipt
 from p2pfl_torrent.core.terms.genesis import Genesis, RoundTerms, TopologyTerms
 from p2pfl_torrent.core.transfer import messages as m
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
+from p2pfl_torrent.core.transfer.manifest import Manifest
 from p2pfl_torrent.core.transfer.pubsub_announcer import PubsubAnnouncer
-from p2pfl_torrent.core.transfer.transfer_effects import TransferEffect
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
 from p2pfl_torrent.core.transfer.uploader import Upload
 from p2pfl_torrent.core.user_events import DeadlineSet, RoundClosed
@@ -84,27 +85,34 @@ class ExchangeMachine:
     ) -> None:
         terms = genesis.terms
         terms = replace(terms, topology=topology or terms.topology, rounds=rounds or terms.rounds)
-        if route.has_common_model:  # what has missed its round stays with its owner
+        if route.mode.has_common_model:  # what has missed its round stays with its owner
             terms = replace(terms, rounds=replace(terms.rounds, max_staleness=0))
         deadline = terms.rounds.exchange_timeout if terms.rounds.is_set("exchange_timeout") else 0.0
         picker = dataclasses.replace(
             policy.picker, deadline_seconds=deadline, **route.picker_settings
         )
         policy = dataclasses.replace(policy, picker=picker)
-        state = ExchangeState(local, terms, layout, policy, rng, genesis.swarm_id, verify)
+        state = ExchangeState(
+            local, route.mode, terms, layout, policy, rng, genesis.swarm_id, verify
+        )
         self.state = state
         self.route = route(state)
         self.announcer = state.announcer = PubsubAnnouncer(
-            state.registry, state.num_files, self.route.fetcher_view, self.route.is_for
+            state.registry, state.num_files, self._fetcher_view, state.group.is_for
         )
+        self.mode = route.mode
+        self.group = state.group
+        self.sealing = self.route.sealing
         self.local, self.round_terms, self.layout = local, state.round_terms, layout
         self.registry, self.reputation = state.registry, state.reputation
         self.picker, self.downloader, self.uploader = state.picker, state.downloader, state.uploader
         self.inbox = Inbox(state, self.route)
         self._roster = ev.RosterUpdated(dict(state.live), frozenset())
+        # A group has no configured size.
+        self._attendance = Attendance(terms.rounds.client_num if self.group.number is None else 0)
         self._data_gaps = DataGaps()
         self.merges_missed_round = False  # instead of downloading the others' average
-        self._handlers: Handlers = {
+        self._handlers: ev.Handlers = {
             **self.inbox.handlers,
             ev.RosterUpdated: self._members_now,
             ev.ActivityChanged: self._activity_changed,
@@ -120,12 +128,10 @@ class ExchangeMachine:
             ev.DiskSpaceChanged: self._disk_space_changed,
             ev.FetchingState: self._fetching_state,
             ev.Tick: self._tick,
-            **self.route.handlers,
         }
-        self._sealing = self.route.sealing
-        if self._sealing is not None:
-            self._handlers[ev.SealSigned] = self._sealing.seal_signed
-            self._handlers[ev.SealsRestored] = self._sealing.seals_restored
+        if self.sealing is not None:
+            self._handlers[ev.SealSigned] = self.sealing.seal_signed
+            self._handlers[ev.SealsRestored] = self.sealing.seals_restored
 
     @property
     def round(self) -> int:
@@ -147,7 +153,7 @@ class ExchangeMachine:
         """The first half of ``handle``. Messages that arrive together can share one ``decide``."""
         effects: list[ExchangeEffect] = []
         try:
-            effects.extend(self._handlers[type(event)](event, now))
+            effects.extend(self._handlers.get(type(event), self.route.intercept)(event, now) or ())
         except RemoteProtocolError as error:
             effects.extend(self.inbox.ban_for_violation(error, getattr(event, "peer", None), now))
         for banned in [effect.peer for effect in effects if isinstance(effect, ev.Drop)]:
@@ -160,15 +166,15 @@ class ExchangeMachine:
         effects.extend(self.inbox.request_due(now))
         effects.extend(self._advance_clock(now))
         effects.extend(self.route.advance(now))
-        if self._sealing is not None:
-            effects.extend(self._sealing.advance(now))
+        if self.sealing is not None:
+            effects.extend(self.sealing.advance(now))
         effects.extend(self.announcer.announce(now))
         effects.extend(self._check_close(now))
         return effects
 
     # --- members and rounds ------------------------------------------------------------------
 
-    def _members_now(self, event: ev.RosterUpdated, now: float) -> list[TransferEffect]:
+    def _members_now(self, event: ev.RosterUpdated, now: float) -> Effects:
         state = self.state
         self._roster, state.joined = event, MappingProxyType(dict(event.live))
         self._data_gaps.update(state.joined, state.round)
@@ -177,18 +183,27 @@ class ExchangeMachine:
                 state.draw = state.draw.with_returned(state.terms, event.live)
             event = replace(event, live=state.draw.awaited_from(event.live))
         state.live = MappingProxyType(dict(event.live))
+        self.group.set_members(state.live)
         state.dead = event.dead
         state.former = event.former
         state.members.update(event.live, state.pace.absences.first_rounds())  # also restored ones
         drawn = None if state.draw is None else state.draw.drawn
         state.pace.set_members(self._roster, state.live, drawn, now)
-        effects = self.route.members_changed(event)
-        if self._sealing is not None:
-            self._sealing.members_changed(now)
-        state.may_close, state.settling_since = True, now
-        return effects + self.inbox.retry_parked(now)
+        self._attendance.update(
+            self.group.members,
+            state.round,
+            dead=self.group.own(event.dead),
+            left=self.group.own(event.left),
+            revoked=self.group.own(event.revoked),
+        )
+        effects = self.route.on_members_changed(event)
+        if self.sealing is not None:
+            self.sealing.members_changed(now)
+        state.note_change()
+        state.settling_since = now
+        return [*effects, *self.inbox.retry_parked(now)]
 
-    def _follow_other_draws(self, now: float) -> list[TransferEffect]:
+    def _follow_other_draws(self, now: float) -> Effects:
         """Count runners-up that have published as drawn, so that all choose the same committees."""
         draw = self.state.draw
         if draw is None or self.round_terms.has_deadline:
@@ -199,7 +214,7 @@ class ExchangeMachine:
         self.state.draw = dataclasses.replace(draw, drawn=drawn)
         return self._members_now(self._roster, now)
 
-    def _activity_changed(self, event: ev.ActivityChanged, now: float) -> list[TransferEffect]:
+    def _activity_changed(self, event: ev.ActivityChanged, now: float) -> Effects:
         state, member = self.state, event.member
         was_ahead = state.has_skipped_ahead(member)
         had_lost = state.lost_files.pop(member, frozenset())
@@ -213,11 +228,11 @@ class ExchangeMachine:
             self.announcer.reannounce_all()  # others may need what that member had
         return self._members_now(self._roster, now)
 
-    def _downlink_changed(self, event: ev.DownlinkChanged, now: float) -> list[TransferEffect]:
+    def _downlink_changed(self, event: ev.DownlinkChanged, now: float) -> Effects:
         self.state.seen.downlinks[event.member] = event.rate
         return []
 
-    def _round_opened(self, event: ev.RoundOpened, now: float) -> list[TransferEffect]:
+    def _round_opened(self, event: ev.RoundOpened, now: float) -> Effects:
         """Begin a round, and stop downloading updates that have expired or were merged."""
         state = self.state
         state.round = event.round
@@ -231,7 +246,7 @@ class ExchangeMachine:
         self.announcer.start_round(now)
         self.picker.start_round(state.round)
         self._data_gaps.open_round(state.round)
-        effects: list[TransferEffect] = []
+        effects: list[ExchangeEffect] = []
         for update in event.removed:
             known = self.registry.get(update)
             if known is not None and (known.arrived_late or not event.caught_up):
@@ -243,9 +258,10 @@ class ExchangeMachine:
         state.draw = draw_members(state.terms, state.round, members)
         if state.draw is not None:
             effects.extend(self._members_now(self._roster, now))
-        if self._sealing is not None:
-            self._sealing.begin_round(event)
-        effects.extend(self.route.round_opened(event, now))
+        if self.sealing is not None:
+            self.sealing.begin_round(event)
+        state.named = frozenset()
+        effects.extend(self.route.on_round_opened(event, now))
         self.registry.remove_headers_before(state.oldest_round())
         # After the last round, chunks are of use only if this peer's loop goes on.
         self.downloader.set_awaiting_state(state.round > self.round_terms.total)
@@ -253,26 +269,26 @@ class ExchangeMachine:
         self.downloader.drop_manifests_before(state.oldest_round())
         for owner in self.registry.publishers(state.round):
             state.clock.add_publisher(owner)
-        return effects + state.request_all(now)
+        return [*effects, *state.request_all(now)]
 
-    def _files_deleted(self, event: ev.FilesDeleted, now: float) -> list[TransferEffect]:
+    def _files_deleted(self, event: ev.FilesDeleted, now: float) -> Effects:
         self.announcer.remove_chunks(event.updates)
         for update in event.updates:
             self.registry.remove_files(update)
         return []
 
-    def _restarted(self, event: ev.Restarted, now: float) -> list[TransferEffect]:
+    def _restarted(self, event: ev.Restarted, now: float) -> Effects:
         self.state.restart_round = event.next_round
         return []
 
-    def _restored(self, event: ev.Restored, now: float) -> list[TransferEffect]:
+    def _restored(self, event: ev.Restored, now: float) -> Effects:
         """Register an update that was stored before a restart, and resume its download."""
         manifest = event.manifest
-        if self.route.take_restored(event, now):
-            return []
+        if (effects := self.route.intercept(event, now)) is not None:
+            return effects
         if self.registry.record_header(manifest.signed) is not None:
             return []  # its owner signed two updates for that round
-        wanted = self.route.chunks_to_fetch(manifest.owner, manifest.round)
+        wanted = self.route.wanted_by(self.local, manifest)
         known = self.registry.add(manifest, event.held, wanted)
         if event.merged_in is not None:
             self.registry.restore_merged({manifest.update: event.merged_in})
@@ -292,20 +308,18 @@ class ExchangeMachine:
             )
         missed = state.clock.is_over(now) or self.inbox.is_left_behind()
         effects: list[ExchangeEffect] = []
-        if manifest.update not in self.registry:  # else it was published before a restart
+        is_new = manifest.update not in self.registry  # else it was published before a restart
+        if is_new:
             self.inbox.record_header(manifest.signed, now)
-            wanted = self.route.chunks_to_fetch(self.local, manifest.round)
+            wanted = self.route.wanted_by(self.local, manifest)
             self.registry.add(manifest, Bitfield.full(state.num_files), wanted)
-            self.route.update_published(manifest, now)
             effects.append(ev.StoreManifest(manifest))
         known = self.registry[manifest.update]
         known.seen_at = now
         known.arrived_late = missed
-        state.may_close = True
         state.clock.add_publisher(self.local)
-        effects.extend(self.route.send_manifest(known, now))
+        effects.extend(self.route.on_published(known, now, is_new=is_new))
         state.gossip.add_manifest(manifest, now)
-        state.settling_since = now
         return effects + self._begin_exchange(now, missed=missed)
 
     def _update_ahead(self, event: ev.UpdateAhead, now: float) -> list[ExchangeEffect]:
@@ -313,29 +327,46 @@ class ExchangeMachine:
         files = Bitfield.full(self.state.num_files)
         self.registry.record_header(manifest.signed)
         known = self.registry.add(manifest, files, Bitfield(len(files)))
-        return [ev.StoreManifest(manifest), *self.route.send_manifest(known, now)]
+        return [ev.StoreManifest(manifest), *self.route.on_published(known, now, is_new=False)]
 
     def is_too_late(self, now: float) -> bool:
         """Whether an update that this peer publishes now would miss the current round."""
         assert self.state.clock is not None
         is_over = self.state.clock.is_over(now) or self.inbox.is_left_behind()
-        return is_over or self._is_decided or self.route.has_collected(now)
+        return is_over or self._is_decided or self.has_collected(now)
+
+    def has_collected(self, now: float) -> bool:
+        """Whether the members that average for others have stopped waiting for updates."""
+        return now >= self.route.progress().collects_until
+
+    def receipt(self, update: Manifest, close: ev.CloseRound | None) -> Receipt:
+        """Return the receipt of this peer's update, and note it for the next round's receipt.
+
+        Args:
+            close: None if this peer has missed the end of the round.
+        """
+        if self.sealing is None:  # a late chunk counts in a later round
+            return Receipt(set(range(self.state.num_chunks)))
+        if close is None:
+            return self.sealing.receipts.of_missed_round(update)
+        return self.sealing.receipts.of_closed_round(update, close.seal)
 
     @property
     def _is_decided(self) -> bool:
-        return self._sealing is not None and self._sealing.is_decided
+        return self.sealing is not None and self.sealing.is_decided
 
     def _no_update(self, event: ev.NoUpdate, now: float) -> list[ExchangeEffect]:
         state = self.state
         if state.phase != "training" or state.clock is None:
             raise LocalProtocolError(f"NoUpdate in round {state.round}, phase {state.phase}")
-        state.may_close, state.settling_since = True, now
         missed = state.clock.is_over(now) or self.inbox.is_left_behind()
         return self._begin_exchange(now, missed=missed)
 
     def _begin_exchange(self, now: float, *, missed: bool) -> list[ExchangeEffect]:
-        self.route.begin_exchange(now)
-        if self.inbox.is_left_behind() or (missed and not self.route.should_merge_late()):
+        self.state.note_change()
+        self.state.settling_since = now
+        merges_late = self.route.on_training_ended(now)
+        if self.inbox.is_left_behind() or (missed and not merges_late):
             return self._miss_round(now)
         self.merges_missed_round = missed
         self.state.phase = "exchanging"
@@ -345,20 +376,20 @@ class ExchangeMachine:
     def _miss_round(self, now: float) -> list[ExchangeEffect]:
         state = self.state
         state.phase = "missed"
-        self.route.exchange_ended(now)
+        self.route.on_exchange_ended(now)
         missed = ev.MissedRound(state.round)
-        if not self.route.has_common_model:
+        if self.sealing is None:
             return [missed]
         self.downloader.set_awaiting_state(True)  # a slow link is needed for the state
         return [*state.request_all(now), missed]
 
-    def _fetching_state(self, event: ev.FetchingState, now: float) -> list[TransferEffect]:
-        is_missed = self.route.has_common_model and self.state.phase == "missed"
+    def _fetching_state(self, event: ev.FetchingState, now: float) -> Effects:
+        is_missed = self.sealing is not None and self.state.phase == "missed"
         is_expected = event.is_fetching or is_missed or self.inbox.is_left_behind()
         self.downloader.set_awaiting_state(is_expected)
         return self.state.request_all(now)
 
-    def _disk_space_changed(self, event: ev.DiskSpaceChanged, now: float) -> list[TransferEffect]:
+    def _disk_space_changed(self, event: ev.DiskSpaceChanged, now: float) -> Effects:
         self.state.is_disk_full = not event.has_space
         self.downloader.set_paused(not event.has_space)
         if event.has_space:  # fetchers were refused chunks that could not be written
@@ -367,15 +398,15 @@ class ExchangeMachine:
 
     # --- time --------------------------------------------------------------------------------
 
-    def _tick(self, event: ev.Tick, now: float) -> list[TransferEffect]:
-        pressure = 1.0 if self.route.fetches_in_step else self._predicted_miss(now)
+    def _tick(self, event: ev.Tick, now: float) -> Effects:
+        pressure = 1.0 if self.state.fetches_in_step else self._predicted_miss(now)
         self.picker.set_deadline_pressure(pressure)
         if event.late:  # 0 if the tick was not caused by a timer
             self.announcer.timer_was_late(event.late)
         expired = self.downloader.expire(now)
         requests = self.state.request_all(now)
         gossip = self.state.gossip.take_due(
-            now, self.registry, self.route.streams_work, self._is_everywhere
+            now, self.registry, self.state.streams_work, self._is_everywhere
         )
         return expired + requests + gossip
 
@@ -389,10 +420,10 @@ class ExchangeMachine:
             now,
             self._has_delivered,
             has_published=state.phase != "training",
-            has_common_model=self.route.has_common_model,
+            can_follow=self.sealing is not None,
             has_only_own_update=is_alone and not self.has_others_update(state.round),
         )
-        members = state.training(self.route.group.keys())
+        members = state.training(self.group.members.keys())
         change = state.clock.advance(members, now, pace.reasons, pace.late_owners)
         return [] if change is None else [self._report_deadline(change, now)]
 
@@ -424,10 +455,15 @@ class ExchangeMachine:
             return 0.0
         return predicted_miss(self.route.progress(), window)
 
+    def _fetcher_view(self, peer: PeerId, known: KnownUpdate) -> tuple[Bitfield | None, Bitfield]:
+        """Return the chunks of an update that a peer has announced, and those that it wants."""
+        announced = self.downloader.announced_by(peer, known.manifest.update)
+        return announced, self.route.wanted_by(peer, known.manifest)
+
     def _is_everywhere(self, known: KnownUpdate) -> bool:
         """Whether all member fetchers have announced every chunk of an update that they want."""
         for peer in (self.uploader.fetchers & self.state.live.keys()) - {known.manifest.owner}:
-            announced, wanted = self.route.fetcher_view(peer, known)
+            announced, wanted = self._fetcher_view(peer, known)
             if not wanted.count:
                 continue
             if announced is None:
@@ -448,8 +484,8 @@ class ExchangeMachine:
             self.route.next_wakeup(now),
             state.pace.next_wakeup(now),
         )
-        if self._sealing is not None:
-            soonest = min(soonest, self._sealing.next_wakeup(now))
+        if self.sealing is not None:
+            soonest = min(soonest, self.sealing.next_wakeup(now))
         # A deadline that passed during training needs no timer: the round is missed in any case.
         if state.clock is not None and not state.clock.is_over(now):
             soonest = min(soonest, state.clock.next_wakeup())
@@ -474,10 +510,10 @@ class ExchangeMachine:
             return []
         if not self._is_decided and (state.is_held(now) or not state.is_review_due(now)):
             return []
-        state.may_close = False
+        state.note_verdict()
         if self.inbox.is_left_behind():
             return self._miss_round(now)
-        decision = self.route.close_decision(now)
+        decision = self.route.verdict(now)
         if decision is None:
             return []
         if decision == "missed":
@@ -494,10 +530,11 @@ class ExchangeMachine:
         state = self.state
         assert state.clock is not None
         if state.phase == "exchanging":
-            self.route.exchange_ended(now)
+            self.route.on_exchange_ended(now)
         state.phase = "closed"
         progress = self.route.progress()
-        contributions = self.route.contributions()
+        outcome = self.route.close()
+        contributions = outcome.contributions
         present = {each.manifest.owner for each in contributions if each.status != "late"}
         for contribution in contributions:
             self.registry.mark_merged(
@@ -514,56 +551,52 @@ class ExchangeMachine:
             )
         )
         completeness = progress.completeness
-        if self.route.was_cut_off(contributions):
+        has_others = any(each.manifest.owner != self.local for each in contributions)
+        if not (has_others or outcome.is_connected):
             completeness = 0.0  # not 1, although nothing was announced: this peer was cut off
             closed_by = "alone" if len(state.live) == 1 else closed_by
-        counted = self._with_joint_status(contributions)
+        overtime = 0.0
+        if self.sealing is not None:
+            overtime = self.sealing.finish_round(outcome.seal)
+            contributions = state.pace.former_keys.with_joint_status(contributions, self.registry)
         close = ev.CloseRound(
             round=state.round,
             closed_by=closed_by,
             members=len(state.live),
-            contributions=counted,
+            contributions=contributions,
             missing=missing,
             dropped=tuple(sorted(dropped)),
             completeness=completeness,
             extended=state.clock.extended,
             below_min_completion=completeness < self.round_terms.min_completion_ratio,
             viable=progress.viable,
-            absentees=self._find_absentees(counted, missing),
+            absentees=self._find_absentees(present, missing),
+            averages=outcome.averages,
+            unconfirmed=outcome.unconfirmed,
+            overtime=overtime,
+            seal=outcome.seal,
         )
-        reports, close = self.route.complete_close(close)
         closed = ev.ReportEvent(RoundClosed(state.round, closed_by, completeness))
         choices = map(ev.ReportEvent, state.choices.take())
-        return [*reports, *choices, closed, close]
+        return [*outcome.reports, *choices, closed, close]
 
-    def _with_joint_status(
-        self, contributions: tuple[ev.Contribution, ...]
-    ) -> tuple[ev.Contribution, ...]:
-        """Mark a site's updates as complete if its several keys have all chunks together."""
-        if not self.route.has_common_model:
-            return contributions
-        return self.state.pace.former_keys.with_joint_status(contributions, self.registry)
-
-    def _find_absentees(
-        self, counted: tuple[ev.Contribution, ...], missing: tuple[PeerId, ...]
-    ) -> Absentees:
+    def _find_absentees(self, present: set[PeerId], missing: tuple[PeerId, ...]) -> Absentees:
         state = self.state
         former_keys = state.pace.former_keys
-        present = {each.manifest.owner for each in counted if each.status != "late"}
         listed = {*present, *missing}
         former_keys.note_publishers(self.registry.publishers(state.round), state.round)
         other_keys = former_keys.same_sites(listed, round=None)
         if state.draw is not None:
             drawn = state.draw.drawn - other_keys
             found = Absentees(tuple(sorted(drawn - listed)), expected=len(drawn | present))
-        elif self.route.has_common_model:
-            found = self.route.attendance.close_round(listed, other_keys)
+        elif self.sealing is not None:
+            found = self._attendance.close_round(listed, other_keys)
         else:
             return Absentees()
         claimants = former_keys.successors(present, state.round) - listed
         publishers = set(self.registry.publishers(state.round))
         repeated = claimants.intersection(publishers)
-        signed = None if self._sealing is None else self._sealing.followed
+        signed = None if self.sealing is None else self.sealing.followed
         if self.round_terms.has_deadline:  # a decider then also seals while it still trains
             signed = None
         excused = self._data_gaps.close_round(

@@ -164,14 +164,14 @@ class Pace:
         has_delivered: Callable[[PeerId], bool],
         *,
         has_published: bool,
-        has_common_model: bool,
+        can_follow: bool,
         has_only_own_update: bool,
     ) -> None:
         """Bring ``reasons`` up to date. Call this after each event.
 
         Args:
             has_delivered: whether the round needs nothing more of a member that is away.
-            has_common_model: whether this peer can follow members that are in a later round.
+            can_follow: whether this peer can follow members that are in a later round.
         """
         facts = self._facts
         # The user may have given a member up, and the patience grows with a first training.
@@ -180,7 +180,7 @@ class Pace:
         facts.has_only_own_update = has_only_own_update
         if not facts.terms.has_deadline and (self.awaits_absent or facts.delivered):
             before = facts.delivered
-            if facts.away and has_common_model and self.absences.follow_later_round(now):
+            if facts.away and can_follow and self.absences.follow_later_round(now):
                 facts.delivered = set(facts.away)
             else:
                 facts.delivered = set(filter(has_delivered, facts.away))

@@ -8,10 +8,12 @@ from typing import Literal, Protocol
 from p2pfl_torrent.core.exchange.exchange_events import Contribution, Substitute
 from p2pfl_torrent.core.exchange.round_clock import quorum
 from p2pfl_torrent.core.model.aggregation import staleness_factor
+from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.seals.seal import Reason
 from p2pfl_torrent.core.terms.genesis import RoundTerms
+from p2pfl_torrent.core.transfer.manifest import Manifest
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate, UpdateRegistry
 
 MIN_FILL_FACTOR = 2.0**-40  # negligible beside fresh values, yet above zero, so that substitutes
@@ -46,6 +48,9 @@ class RoundProgress:
         bytes_available: missing bytes of the updates of which a holder has a missing chunk.
         viable: whether the critical chunks of a quorum of this round's updates are here, including
             this peer's own update.
+        senders: the members from which the round needs data next; None for ``waiting_for``.
+        is_averaging: whether this peer is computing averages for other members.
+        collects_until: when the members that average for others stop waiting for updates.
     """
 
     waiting_for: tuple[PeerId, ...]
@@ -55,6 +60,9 @@ class RoundProgress:
     bytes_announced: int
     bytes_available: int
     viable: bool
+    senders: Collection[PeerId] | None = None
+    is_averaging: bool = False
+    collects_until: float = math.inf
 
     @property
     def completeness(self) -> float:
@@ -303,6 +311,29 @@ def _status(known: KnownUpdate, staleness: int, dead: bool) -> str:
     if known.is_complete:
         return "complete"
     return "dead" if dead else "partial"
+
+
+def named_contribution(
+    manifest: Manifest,
+    depths: Mapping[int, int],
+    num_chunks: int,
+    registry: UpdateRegistry,
+    dead: Collection[PeerId],
+) -> Contribution:
+    """Return the contribution of an update of which a seal counts some chunks, at these depths."""
+    everything = tuple(range(num_chunks))
+    critical = registry.top_ranked(manifest, everything)
+    partial = "dead" if manifest.owner in dead else "partial"
+    return Contribution(
+        manifest=manifest,
+        weight=float(manifest.header.num_samples),
+        chunks=tuple(depths),
+        substitutes={},
+        status="complete" if len(depths) == num_chunks else partial,
+        critical_completeness=len(critical.intersection(depths)) / len(critical),
+        wanted=everything,
+        depths={chunk: depth for chunk, depth in depths.items() if depth != EXACT},
+    )
 
 
 def expired_updates(registry: UpdateRegistry, round: int, max_staleness: int) -> list[KnownUpdate]:

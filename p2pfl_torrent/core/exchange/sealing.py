@@ -11,9 +11,11 @@ from p2pfl_torrent.core.exchange.exchange_state import KEPT_ROUNDS, ExchangeStat
 from p2pfl_torrent.core.exchange.round_closing import Decision
 from p2pfl_torrent.core.exchange.waiting import MAX_BLOCK_SECONDS
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.seals.receipts import Receipts
 from p2pfl_torrent.core.seals.seal import NamedUpdate, Reason, Seal, SignedSeal, decode_seal
 from p2pfl_torrent.core.seals.seal_machine import Ask, RoundFacts, SealMachine, Sign, Stage
 from p2pfl_torrent.core.seals.succession import grace_seconds
+from p2pfl_torrent.core.transfer.manifest import Manifest
 from p2pfl_torrent.core.transfer.messages import GetSeals, Seals
 from p2pfl_torrent.core.transfer.transfer_effects import TransferEffect
 
@@ -30,7 +32,7 @@ class SealedRoute(Protocol):
         """Return ``RoundFacts.departed``, given the members whose own signatures show it."""
 
     def own_verdict(self, now: float) -> Decision | None:
-        """Return how this peer would end the round by itself, as ``Route.close_decision``."""
+        """Return how this peer would end the round by itself, as ``Route.verdict``."""
 
     def name_updates(self) -> Iterable[NamedUpdate]:
         """Return the updates for this peer's own seal."""
@@ -50,6 +52,9 @@ class SealedRoute(Protocol):
     def lacks_files_since(self) -> float:
         """Return since when named files should have been arriving; infinite if all are here."""
 
+    def counted_by(self, seal: Seal, update: Manifest) -> Iterable[int]:
+        """Return the chunks of this site's update that a seal counts, also under a former key."""
+
     def pass_on(self, signed: SignedSeal, via: PeerId, now: float) -> Sequence[ExchangeEffect]:
         """Pass on another member's new seal."""
 
@@ -67,6 +72,7 @@ class Sealing:
     def __init__(self, exchange: ExchangeState, route: SealedRoute) -> None:
         grace = grace_seconds(exchange.round_terms.exchange_timeout)
         self.seals = SealMachine(exchange.local, grace)
+        self.receipts = Receipts(self.seals, exchange.num_chunks, route.counted_by)
         self.followed: SignedSeal | None = None
         self.has_news = False
         self._exchange = exchange
@@ -203,7 +209,8 @@ class Sealing:
             return []
         self.followed = signed
         self._followed_at = now
-        self._exchange.may_close = True
+        self._exchange.named = frozenset() if signed is None else _named_manifests(signed.seal)
+        self._exchange.note_change()
         return self._route.follow(signed, now)
 
     # --- messages ----------------------------------------------------------------------------
@@ -262,7 +269,7 @@ class Sealing:
     # --- closing a round ---------------------------------------------------------------------
 
     def unsealed_decision(self) -> Decision | None:
-        """Return ``Route.close_decision`` of a round in which this peer follows no seal."""
+        """Return ``Route.verdict`` of a round in which this peer follows no seal."""
         if self.seals.stage is Stage.BEHIND:
             return "missed"
         return None if self._reason else self._verdict
@@ -288,3 +295,7 @@ class Sealing:
         if clock is None or clock.deadline is None:
             return 0.0
         return max(0.0, self._exchange.piece_arrived_at - max(self._followed_at, clock.deadline))
+
+
+def _named_manifests(seal: Seal) -> set[bytes]:
+    return {*seal.manifests, *(each.update for each in seal.updates)}

@@ -89,8 +89,10 @@ def other_trainers(state: ExchangeState, route: Route) -> set[PeerId]:
 
     That leaves out newcomers, members that are not drawn or have no data, and late weights.
     """
-    awaited = (member for member, first in route.group.items() if first <= state.round)
-    needed = {member for member in awaited if route.waits_for(member, state.round)}
+    partners = route.partners(state.round)
+    needed = {
+        peer for peer, first in state.live.items() if peer in partners and first <= state.round
+    }
     return needed - state.pace.late_owners - {state.local}
 
 
@@ -114,13 +116,13 @@ def observe_swarm(state: ExchangeState, route: Route) -> SwarmProgress:
         trainers=len(others) + 1,
         finished=tuple(sorted(usual.get(member) or math.inf for member in finished & others)),
         awaits_absent=state.pace.awaits_absent,
-        latest_end=state.clock.after(state.clock.opened_at, allowed_delay(state, route)),
+        latest_end=state.clock.after(state.clock.opened_at, allowed_delay(state)),
     )
 
 
-def allowed_delay(state: ExchangeState, route: Route) -> float:
+def allowed_delay(state: ExchangeState) -> float:
     """Return the seconds for which a site may go on training once a deadline is running."""
     if not state.round_terms.has_deadline:
         return math.inf
-    collect_share = state.terms.collect_share if route.has_committees else 1.0
+    collect_share = state.terms.collect_share if state.mode.has_committees else 1.0
     return TRAINING_SHARE * collect_share * state.round_terms.exchange_timeout

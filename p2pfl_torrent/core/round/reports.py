@@ -95,7 +95,7 @@ class RoundReporter:
             expected=close.absentees.expected,
             never_joined=close.absentees.never_joined,
             unconfirmed=close.unconfirmed,
-            group=machine.route.group_number,
+            group=machine.group.number,
             late=self._has_missed_averages(close),
             is_exact=is_exact(close, self._plan.layout, machine.registry),
             peer=self._context.local,
@@ -114,7 +114,7 @@ class RoundReporter:
         if own is None:
             return False
         if self._plan.has_common_model:
-            return not self._machine.route.receipt(own.manifest, close).counted
+            return not self._machine.receipt(own.manifest, close).counted
         return own.arrived_late and own.merged_in is None
 
     def _agreement(self) -> float | None:

@@ -11,7 +11,7 @@ from p2pfl_torrent.core.routes.reduce.group_route import GroupRoute
 from p2pfl_torrent.core.routes.swarm import SwarmRoute
 from p2pfl_torrent.core.terms.genesis import Terms
 
-MODES: dict[str, type[Route]] = {
+ROUTES: dict[str, type[Route]] = {
     "swarm": SwarmRoute,
     "distributed": SwarmRoute,  # another name for it in configurations
     "independent": EverybodyRoute,
@@ -19,9 +19,10 @@ MODES: dict[str, type[Route]] = {
     "fragment": FragmentRoute,
     "reduce": CommitteeRoute,
 }
+MODES = {name: route.mode for name, route in ROUTES.items()}
 
 
 def route_of(terms: Terms) -> type[Route]:
     """The route on which a swarm has agreed."""
-    route = MODES[terms.mode]
+    route = ROUTES[terms.mode]
     return GroupRoute if route is CommitteeRoute and terms.topology.groups > 1 else route

@@ -5,8 +5,9 @@ from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
-from p2pfl_torrent.core.exchange.exchange_events import ExchangeEffect
-from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
+from p2pfl_torrent.core.exchange.exchange_events import Effects, ExchangeEffect
+from p2pfl_torrent.core.exchange.exchange_state import SMALL_UPDATE, ExchangeState
+from p2pfl_torrent.core.exchange.mode import Mode
 from p2pfl_torrent.core.exchange.round_closing import (
     Decision,
     RoundProgress,
@@ -15,8 +16,7 @@ from p2pfl_torrent.core.exchange.round_closing import (
     measure_progress,
     select_contributions,
 )
-from p2pfl_torrent.core.exchange.route import Route
-from p2pfl_torrent.core.exchange.waiting import LONG_ROUND
+from p2pfl_torrent.core.exchange.route import RoundOutcome, Route
 from p2pfl_torrent.core.membership.overlay_topology import (
     Neighbours,
     connected_neighbours,
@@ -30,13 +30,10 @@ from p2pfl_torrent.core.transfer.manifest import Manifest
 from p2pfl_torrent.core.transfer.messages import ManifestData
 from p2pfl_torrent.core.transfer.picker import Picker
 from p2pfl_torrent.core.transfer.stripes import Stripes
-from p2pfl_torrent.core.transfer.transfer_effects import TransferEffect
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
 
 MESHED_TOPOLOGIES = ("full", "mesh")  # topologies in which a peer's neighbours are also connected
 # to each other, and so can exchange chunks
-
-SMALL_UPDATE = 64 << 10  # bytes; a larger one is passed on sooner if its chunks go one by one
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,11 +71,10 @@ class EverybodyRoute(Route):
 
     That is FedAvg (McMahan et al., AISTATS 2017). Each peer averages what it has at its own
     deadline, so their models may differ. Other routes on which a peer averages updates itself
-    override ``chunks_fetched_by``, ``updates_per_round``, ``waits_for`` or ``weight``.
+    override ``mode``, ``chunks_fetched_by``, ``partners`` or ``weight``.
     """
 
-    has_common_model = False
-    can_use_pubsub = True
+    mode = Mode()
 
     def __init__(self, exchange: ExchangeState) -> None:
         super().__init__(exchange)
@@ -89,7 +85,7 @@ class EverybodyRoute(Route):
         self._last_live = exchange.live
         self._gone_ahead: set[PeerId] = set()  # were awaited until they sat out the next round
         self._slow_uplinks: SlowUplinks | None = None
-        has_deadline = self.passes_updates_on and exchange.policy.picker.deadline_seconds
+        has_deadline = self.mode.passes_updates_on and exchange.policy.picker.deadline_seconds
         # With layers, a slow owner offers fewer of them instead.
         self._has_stripes = bool(has_deadline) and not exchange.layout.compression.is_layered
         if self._has_stripes:
@@ -97,10 +93,6 @@ class EverybodyRoute(Route):
         self._unforwarded: dict[UpdateId, _NewManifest] = {}
         self._overlay: Neighbours = {}
         self._overlay_key: object = None  # the round and the members that it was computed for
-
-    @staticmethod
-    def updates_per_round(neighbours: int, members: int, fragment_share: float) -> float:
-        return members - 1
 
     def chunks_fetched_by(self, peer: PeerId, owner: PeerId, round: int) -> Bitfield:
         """The chunks of an owner's update that a peer fetches. Callers must not change them.
@@ -115,26 +107,17 @@ class EverybodyRoute(Route):
 
     # --- manifests and chunks ----------------------------------------------------------------
 
-    def chunks_to_fetch(self, owner: PeerId, round: int) -> Bitfield:
-        return self.chunks_fetched_by(self.local, owner, round)
-
-    def fetcher_view(self, peer: PeerId, known: KnownUpdate) -> tuple[Bitfield | None, Bitfield]:
-        manifest = known.manifest
-        wanted = self.chunks_fetched_by(peer, manifest.owner, manifest.round)
-        return self.exchange.downloader.announced_by(peer, manifest.update), wanted
+    def wanted_by(self, peer: PeerId, manifest: Manifest) -> Bitfield:
+        return self.chunks_fetched_by(peer, manifest.owner, manifest.round)
 
     def share_of(self, peer: PeerId, manifest: Manifest) -> Sequence[int]:
-        chunks = self.chunks_fetched_by(peer, manifest.owner, manifest.round)
+        """Return the files that a member's standing request asks for, in the order of sending."""
+        chunks = self.wanted_by(peer, manifest)
         if self.exchange.policy.picker.selection == "random":  # the baseline must not follow ranks
             return list(chunks)
         return sorted(chunks, key=manifest.ranks.__getitem__, reverse=True)
 
-    def streams_work(self, since: float) -> bool:
-        # A full link is silent too, and gossip would add to its queue.
-        since = -math.inf if self.exchange.has_tight_links else since
-        return self.exchange.announcer.all_active_since(since, self.exchange.live.keys())
-
-    def advance(self, now: float) -> list[ev.ExchangeEffect]:
+    def advance(self, now: float) -> Effects:
         effects: list[ExchangeEffect] = []
         for update, new in list(self._unforwarded.items()):
             known = self.registry.get(update)
@@ -145,11 +128,11 @@ class EverybodyRoute(Route):
             effects += self._slow_uplinks.advance(now)
         return effects
 
-    def _forward(self, known: KnownUpdate, via: PeerId, now: float) -> list[TransferEffect]:
+    def _forward(self, known: KnownUpdate, via: PeerId, now: float) -> Effects:
         """Forward a manifest, with its chunks if they are all here and a fetcher wants that."""
         exchange = self.exchange
         manifest = known.manifest
-        effects: list[TransferEffect] = []
+        effects: list[ExchangeEffect] = []
         for peer in exchange.announcer.choose_recipients(known, via, self._dependants()):
             delivery = None
             if known.held.complete:
@@ -160,36 +143,32 @@ class EverybodyRoute(Route):
             exchange.announcer.add_chunk(manifest.update, chunk)
         return effects
 
-    def chunks_delivered(self, known: KnownUpdate, files: Sequence[int]) -> list[TransferEffect]:
+    def on_delivery(self, known: KnownUpdate, files: Sequence[int]) -> Effects:
         new = self._unforwarded.get(known.manifest.update)
         is_small = known.manifest.header.payload_bytes <= SMALL_UPDATE
-        if new is not None and is_small and files and self._has_time_for_all():
+        if new is not None and is_small and files and self.exchange.has_time_for_all:
             new.waits_until = known.seen_at + self.exchange.policy.settling_time
         return []
 
-    def _has_time_for_all(self) -> bool:
-        """Whether links that deliver one update need not rank chunks to meet the deadline."""
-        policy = self.exchange.policy.picker
-        seconds = max(LONG_ROUND, len(self.exchange.live) * policy.request_seconds)
-        return not policy.deadline_seconds or seconds <= policy.deadline_seconds
+    def on_published(self, known: KnownUpdate, now: float, *, is_new: bool) -> Effects:
+        exchange = self.exchange
+        # Super-seeding needs fetchers that pass chunks on to each other.
+        is_meshed = (
+            self.mode.passes_updates_on and exchange.terms.topology.type in MESHED_TOPOLOGIES
+        )
+        if is_new and is_meshed and not exchange.fetches_in_step:
+            exchange.uploader.start_super_seeding(
+                known.manifest, self._all, now, has_stripes=self._has_stripes
+            )
+        return exchange.send_manifest(known, self.share_of, now)
 
-    @property
-    def shares_large_writes(self) -> bool:
-        """Chunks in one write arrive together, so a large update would be passed on later."""
-        layout = self.exchange.layout
-        is_small = layout.spec.nbytes <= SMALL_UPDATE
-        return is_small and self._has_time_for_all() and not layout.compression.is_layered
-
-    def update_published(self, manifest: Manifest, now: float) -> None:
-        if self.exchange.terms.topology.type in MESHED_TOPOLOGIES and not self.fetches_in_step:
-            uploader = self.exchange.uploader
-            uploader.start_super_seeding(manifest, self._all, now, has_stripes=self._has_stripes)
-
-    def update_added(self, known: KnownUpdate, via: PeerId) -> list[TransferEffect]:
-        if self._has_stripes and not self.fetches_in_step:
-            self._choose_stripes(known.manifest)
-        self._unforwarded[known.manifest.update] = _NewManifest(via)
-        return self._stop_if_over(known)
+    def on_manifest(self, manifest: Manifest, via: PeerId, now: float) -> Effects:
+        if manifest.update not in self.registry:
+            return []
+        if self._has_stripes and not self.exchange.fetches_in_step:
+            self._choose_stripes(manifest)
+        self._unforwarded[manifest.update] = _NewManifest(via)
+        return self._stop_if_over(self.registry[manifest.update])
 
     def _dependants(self) -> Set[PeerId]:
         """Return the members that may get another owner's update only through this peer.
@@ -215,25 +194,30 @@ class EverybodyRoute(Route):
             fetchers = connected_neighbours(self._overlay, manifest.owner, self.local)
             exchange.picker.set_stripes(manifest.update, Stripes(self.local, tuple(fetchers)))
 
-    def chunk_arrived(self, known: KnownUpdate, chunk: int, now: float) -> None:
+    def on_piece(self, holder: PeerId, completed: ev.StoreComplete | None, now: float) -> Effects:
+        if completed is None:
+            return []
         exchange = self.exchange
-        exchange.may_close |= known.is_complete
-        exchange.gossip.add_update(known.manifest.update, now)
-        if known.manifest.update in self._unforwarded:
-            return  # neighbours would request what is about to be sent to them
-        exchange.announcer.add_chunk(known.manifest.update, chunk)
-        if known.is_complete and self._dependants():  # no further chunk is worth waiting for
+        is_whole = self.registry[completed.update].is_complete
+        if is_whole:
+            exchange.note_change()
+        exchange.gossip.add_update(completed.update, now)
+        if completed.update in self._unforwarded:
+            return []  # neighbours would request what is about to be sent to them
+        exchange.announcer.add_chunk(completed.update, completed.chunk)
+        if is_whole and self._dependants():  # no further chunk is worth waiting for
             exchange.announcer.hurry_for_subscribers()
+        return []
 
     # --- members and rounds ------------------------------------------------------------------
 
-    def round_opened(self, event: ev.RoundOpened, now: float) -> list[TransferEffect]:
+    def on_round_opened(self, event: ev.RoundOpened, now: float) -> Effects:
         self._gone_ahead.clear()
         if event.caught_up:
             self._caught_up_round = event.round
         return [effect for known in list(self.registry) for effect in self._stop_if_over(known)]
 
-    def _stop_if_over(self, known: KnownUpdate) -> list[TransferEffect]:
+    def _stop_if_over(self, known: KnownUpdate) -> Effects:
         """Stop downloading an update that has counted, or can no longer count.
 
         Weights that were taken from another member may contain any update of an earlier round.
@@ -247,18 +231,20 @@ class EverybodyRoute(Route):
             return []
         return exchange.downloader.stop_update(manifest.update)
 
-    def members_changed(self, roster: ev.RosterUpdated) -> list[TransferEffect]:
-        effects = super().members_changed(roster)
+    def on_members_changed(self, roster: ev.RosterUpdated) -> Effects:
         before, self._last_live = self._last_live, self.exchange.live
         if not self.exchange.round_terms.has_deadline:  # a member that returns may be ahead too
             before = {**self._absences.first_rounds(), **before}
         ahead = filter(self._is_ahead, before.keys() & roster.live.keys())
         self._gone_ahead.update(peer for peer in ahead if before[peer] <= self.exchange.round)
-        return effects
+        return []
+
+    def on_training_ended(self, now: float) -> bool:
+        return True
 
     # --- closing a round ---------------------------------------------------------------------
 
-    def close_decision(self, now: float) -> Decision | None:
+    def verdict(self, now: float) -> Decision | None:
         exchange, clock = self.exchange, self.exchange.clock
         assert clock is not None
         if self._is_waiting() and not clock.is_over(now) and now < exchange.give_up_at(now):
@@ -300,10 +286,11 @@ class EverybodyRoute(Route):
     def _expected(self, members: Iterable[PeerId]) -> dict[PeerId, int]:
         """Return the live members whose updates are needed, each with its first such round."""
         round, live = self.exchange.round, self.exchange.live
+        partners = self.partners(round)
         return {
             peer: round if self._is_ahead(peer) and self._has_published(peer) else live[peer]
             for peer in members
-            if self.waits_for(peer, round) and not self.exchange.has_lost(peer)
+            if (peer in partners or peer == self.local) and not self.exchange.has_lost(peer)
         }
 
     def _is_ahead(self, member: PeerId) -> bool:
@@ -311,7 +298,7 @@ class EverybodyRoute(Route):
         exchange = self.exchange
         is_back = member in exchange.pace.absences and not exchange.round_terms.has_deadline
         last = exchange.round if is_back else exchange.round + 1
-        return self.passes_updates_on and exchange.live[member] > last
+        return self.mode.passes_updates_on and exchange.live[member] > last
 
     def _has_published(self, member: PeerId) -> bool:
         return self.registry.find(member, self.exchange.round) is not None
@@ -328,9 +315,13 @@ class EverybodyRoute(Route):
             expected=self._expected(live),
         )
 
-    def contributions(self) -> tuple[ev.Contribution, ...]:
+    def has_delivered(self, member: PeerId) -> bool:
+        known = self.registry.find(member, self.exchange.round)
+        return known is not None and known.is_complete
+
+    def close(self) -> RoundOutcome:
         exchange = self.exchange
-        return select_contributions(
+        contributions = select_contributions(
             local=self.local,
             round=exchange.round,
             round_terms=exchange.round_terms,
@@ -338,3 +329,4 @@ class EverybodyRoute(Route):
             dead=exchange.dead,
             weight=lambda owner, samples: self.weight(owner, exchange.round, samples),
         )
+        return RoundOutcome(contributions)

@@ -4,7 +4,9 @@ from functools import partial
 
 from p2pfl_torrent.core.exchange.exchange_events import Contribution
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
+from p2pfl_torrent.core.exchange.round_closing import named_contribution
 from p2pfl_torrent.core.membership.activity import short_id
+from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.seals.seal import SignedSeal
@@ -27,9 +29,6 @@ class NamedFiles:
     def is_own(self) -> bool:
         """Whether this peer has signed the seal, so that no other may have its result yet."""
         return self.signed.decider == self._exchange.local
-
-    def __contains__(self, update: UpdateId) -> bool:
-        return update in self._named
 
     def chunks(self, owner: PeerId) -> Bitfield:
         """Return the chunks of an owner's update that count."""
@@ -104,17 +103,7 @@ class NamedFiles:
 
     def _contribution(self, known: KnownUpdate) -> Contribution:
         exchange = self._exchange
-        manifest = known.manifest
-        everything = tuple(range(exchange.num_chunks))
-        chunks = self.chunks(manifest.owner)
-        critical = exchange.registry.top_ranked(manifest, everything)
-        partial = "dead" if manifest.owner in exchange.dead else "partial"
-        return Contribution(
-            manifest=manifest,
-            weight=float(manifest.header.num_samples),
-            chunks=tuple(chunks),
-            substitutes={},
-            status="complete" if chunks.complete else partial,
-            critical_completeness=len(critical.intersection(chunks)) / len(critical),
-            wanted=everything,
+        depths = dict.fromkeys(self.chunks(known.manifest.owner), EXACT)
+        return named_contribution(
+            known.manifest, depths, exchange.num_chunks, exchange.registry, exchange.dead
         )

@@ -2,15 +2,17 @@
 
 import hashlib
 import math
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
+from p2pfl_torrent.core.exchange.exchange_events import Effects
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
+from p2pfl_torrent.core.exchange.mode import Mode
+from p2pfl_torrent.core.exchange.route import RoundOutcome
 from p2pfl_torrent.core.membership.overlay_topology import Neighbours, overlay_seed, round_overlay
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.routes.everybody import EverybodyRoute
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
-from p2pfl_torrent.core.transfer.manifest import Manifest
 from p2pfl_torrent.core.transfer.transfer_effects import TransferEffect
 
 MAX_FRAGMENTS = 1024  # cached, since they are requested again and again during a round
@@ -19,8 +21,7 @@ MAX_FRAGMENTS = 1024  # cached, since they are requested again and again during 
 class PartialRoute(EverybodyRoute):
     """A peer fetches only from its neighbours in the overlay, and so has a model of its own."""
 
-    can_use_pubsub = False
-    passes_updates_on = False
+    mode = Mode(passes_updates_on=False)
 
     def __init__(self, exchange: ExchangeState) -> None:
         super().__init__(exchange)
@@ -41,24 +42,16 @@ class PartialRoute(EverybodyRoute):
             self._overlays = {**dict(list(self._overlays.items())[-1:]), epoch: overlay}
         return overlay.get(peer, frozenset())
 
-    def waits_for(self, owner: PeerId, round: int) -> bool:
-        return owner == self.local or owner in self._neighbours_of(self.local, round)
+    def partners(self, round: int) -> frozenset[PeerId]:
+        return self._neighbours_of(self.local, round)
 
-    def observed_members(self) -> Iterable[Collection[PeerId]]:
-        """Only the neighbours, since distant members can be rounds ahead."""
-        exchange = self.exchange
-        # If the graph changes, only the next round's neighbours cannot get two rounds ahead.
-        upcoming = self._neighbours_of(self.local, exchange.round + 1)
-        neighbours = upcoming or self._neighbours_of(self.local, exchange.round)
-        return (exchange.live.keys() & neighbours,)
-
-    def should_merge_late(self) -> bool:
-        """Keep this peer's model, unless a neighbour has trained the next round already.
+    def on_training_ended(self, now: float) -> bool:
+        """A late peer keeps its model, unless a neighbour has trained the next round already.
 
         A peer that has waited for a slow neighbour until one deadline can just miss the next.
         """
         round = self.exchange.round
-        neighbours = self._neighbours_of(self.local, round)
+        neighbours = self.partners(round)
         is_behind = not neighbours.isdisjoint(self.registry.publishers(round + 1))
         return not is_behind and not neighbours.isdisjoint(self.registry.publishers(round))
 
@@ -66,14 +59,11 @@ class PartialRoute(EverybodyRoute):
         is_fetched = peer == owner or owner in self._neighbours_of(peer, round)
         return self._all if is_fetched else self._none
 
-    def update_published(self, manifest: Manifest, now: float) -> None:
-        pass  # no super-seeding, since no fetcher passes chunks on to all others
+    def on_members_changed(self, roster: ev.RosterUpdated) -> Effects:
+        return [*self._update_wanted_chunks(), *super().on_members_changed(roster)]
 
-    def members_changed(self, roster: ev.RosterUpdated) -> list[TransferEffect]:
-        return self._update_wanted_chunks() + super().members_changed(roster)
-
-    def round_opened(self, event: ev.RoundOpened, now: float) -> list[TransferEffect]:
-        return super().round_opened(event, now) + self._update_wanted_chunks()
+    def on_round_opened(self, event: ev.RoundOpened, now: float) -> Effects:
+        return [*super().on_round_opened(event, now), *self._update_wanted_chunks()]
 
     def _update_wanted_chunks(self) -> list[TransferEffect]:
         """Choose again which chunks to fetch, because the round or the members have changed.
@@ -96,7 +86,7 @@ class PartialRoute(EverybodyRoute):
             is_open = round >= exchange.round or update in exchange.restored_blocks
             if known.merged_in is not None or not is_open:
                 continue
-            wanted = self.chunks_to_fetch(owner, round)
+            wanted = self.wanted_by(self.local, known.manifest)
             if wanted == known.wanted:
                 continue
             self.registry.set_wanted(known, wanted)
@@ -116,15 +106,11 @@ class NeighbourRoute(PartialRoute):
     of an update that did not arrive goes to the others in proportion.
     """
 
-    uses_num_samples = False
-
-    @staticmethod
-    def updates_per_round(neighbours: int, members: int, fragment_share: float) -> float:
-        return neighbours
+    mode = Mode(passes_updates_on=False, uses_num_samples=False)
 
     def weight(self, owner: PeerId, round: int, num_samples: int) -> float:
         """1 / (1 + the larger degree) for a neighbour, and the rest for the peer itself."""
-        mine = self._neighbours_of(self.local, round)
+        mine = self.partners(round)
 
         def metropolis(other: PeerId) -> float:
             degree = len(self._neighbours_of(other, round))
@@ -144,11 +130,7 @@ class FragmentRoute(PartialRoute):
     peers receive a chunk, and here each receives it with the same probability.
     """
 
-    fetches_whole_updates = False
-
-    @staticmethod
-    def updates_per_round(neighbours: int, members: int, fragment_share: float) -> float:
-        return fragment_share * neighbours
+    mode = Mode(passes_updates_on=False, fetches_whole_updates=False)
 
     def __init__(self, exchange: ExchangeState) -> None:
         super().__init__(exchange)
@@ -165,14 +147,12 @@ class FragmentRoute(PartialRoute):
             self._fragments[key] = self._draw(peer, owner, round)
         return self._fragments[key]
 
-    def was_cut_off(self, contributions: Sequence[ev.Contribution]) -> bool:
+    def close(self) -> RoundOutcome:
         """With few chunks, a round may draw none of any neighbour."""
         round = self.exchange.round
-        others = self._neighbours_of(self.local, round) & self.exchange.live.keys()
-        is_none_drawn = bool(others) and not any(
-            self.chunks_to_fetch(p, round).count for p in others
-        )
-        return super().was_cut_off(contributions) and not is_none_drawn
+        others = self.partners(round) & self.exchange.live.keys()
+        is_any_drawn = any(self.chunks_fetched_by(self.local, p, round).count for p in others)
+        return super().close()._replace(is_connected=bool(others) and not is_any_drawn)
 
     def _draw(self, peer: PeerId, owner: PeerId, round: int) -> Bitfield:
         chunks, terms = self.exchange.num_chunks, self.exchange.terms

@@ -4,13 +4,12 @@ import math
 from collections.abc import Iterable, Sequence, Set
 from dataclasses import replace
 
-import msgspec
-
 from p2pfl_torrent.core.exchange import exchange_events as ev
-from p2pfl_torrent.core.exchange.exchange_events import ExchangeEffect
-from p2pfl_torrent.core.exchange.exchange_state import KEPT_ROUNDS, ExchangeState
+from p2pfl_torrent.core.exchange.exchange_events import Effects, ExchangeEffect
+from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
+from p2pfl_torrent.core.exchange.mode import Mode
 from p2pfl_torrent.core.exchange.round_closing import Decision, RoundProgress
-from p2pfl_torrent.core.exchange.route import OfferedFiles
+from p2pfl_torrent.core.exchange.route import OfferedFiles, RoundOutcome
 from p2pfl_torrent.core.exchange.sealing import Sealing
 from p2pfl_torrent.core.membership.activity import short_id
 from p2pfl_torrent.core.peers import PeerId
@@ -18,12 +17,10 @@ from p2pfl_torrent.core.routes.delivery_times import DeliveryTimes
 from p2pfl_torrent.core.routes.everybody import EverybodyRoute
 from p2pfl_torrent.core.routes.named_files import NamedFiles
 from p2pfl_torrent.core.routes.naming import Naming
-from p2pfl_torrent.core.seals.receipts import Receipt, Receipts
 from p2pfl_torrent.core.seals.seal import NamedUpdate, Seal, SignedSeal
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import Manifest
 from p2pfl_torrent.core.transfer.messages import Availability, Have
-from p2pfl_torrent.core.transfer.transfer_effects import TransferEffect
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
 
 
@@ -34,38 +31,35 @@ class SwarmRoute(EverybodyRoute):
     the seal that it follows.
     """
 
-    has_common_model = True
-    relays_later_rounds = True
+    mode = Mode(has_common_model=True, relays_later_rounds=True)
     sealing: Sealing
 
     def __init__(self, exchange: ExchangeState) -> None:
         super().__init__(exchange)
         self.sealing = Sealing(exchange, self)
-        self._receipts = Receipts(self.sealing.seals, exchange.num_chunks, self._counted_by)
         self._naming = Naming(exchange)
         self._none = Bitfield(exchange.num_chunks)
         self._files: NamedFiles | None = None  # of the seal that this peer follows
         self._deliveries: DeliveryTimes | None = None
         if exchange.layout.compression.is_layered:
             self._deliveries = DeliveryTimes(exchange)
-        self.handlers[ev.SpreadMeasured] = self._spread_measured
 
-    def advance(self, now: float) -> list[ExchangeEffect]:
+    def advance(self, now: float) -> Effects:
         if self._deliveries is not None:
             self._deliveries.measure(now)
         return super().advance(now)
 
-    def round_opened(self, event: ev.RoundOpened, now: float) -> list[TransferEffect]:
+    def on_round_opened(self, event: ev.RoundOpened, now: float) -> Effects:
         self._gone_ahead.clear()
-        self.fetches_in_step = _has_cut_most(self.sealing.seals.head)
-        self.exchange.picker.set_deadline_pressure(float(self.fetches_in_step))
+        self.exchange.fetches_in_step = _has_cut_most(self.sealing.seals.head)
+        self.exchange.picker.set_deadline_pressure(float(self.exchange.fetches_in_step))
         self._files = None
         earlier = [known for known in self.registry if known.manifest.round < event.round]
         return [effect for known in earlier for effect in self._want(known, self._none)]
 
     # --- manifests and chunks ----------------------------------------------------------------
 
-    def _want(self, known: KnownUpdate, chunks: Bitfield) -> list[TransferEffect]:
+    def _want(self, known: KnownUpdate, chunks: Bitfield) -> Effects:
         downloader = self.exchange.downloader
         update = known.manifest.update
         is_needed = (chunks - known.held).count > 0
@@ -77,23 +71,20 @@ class SwarmRoute(EverybodyRoute):
             downloader.resume_update(known, None, {})
         return effects
 
-    def chunks_to_fetch(self, owner: PeerId, round: int) -> Bitfield:
-        if round < self.exchange.round:
-            return self._none
-        if self._files is None or round > self.exchange.round:
+    def wanted_by(self, peer: PeerId, manifest: Manifest) -> Bitfield:
+        if peer != self.local or manifest.round > self.exchange.round:
             return self._all
-        return self._files.chunks(owner)
+        if manifest.round < self.exchange.round:
+            return self._none
+        return self._all if self._files is None else self._files.chunks(manifest.owner)
 
-    def is_named(self, manifest: Manifest) -> bool:
-        return self._files is not None and manifest.update in self._files
-
-    def announced(self, message: Have | Availability) -> list[TransferEffect]:
-        self.exchange.may_close |= self._naming.awaits_delivery
-        return []
-
-    def _spread_measured(self, event: ev.SpreadMeasured, now: float) -> list[TransferEffect]:
-        self.exchange.seen.probed_spread = event.seconds
-        return []
+    def intercept(self, event: ev.ExchangeEvent, now: float) -> None:
+        match event:
+            case ev.FromHolder(message=Have() | Availability()) | ev.AvailabilityGossip():
+                if self._naming.awaits_delivery:
+                    self.exchange.note_change()
+            case ev.SpreadMeasured(seconds):
+                self.exchange.seen.probed_spread = seconds
 
     def choose_offer(self, now: float, is_jump: bool) -> OfferedFiles:
         assert self._deliveries is not None
@@ -116,7 +107,7 @@ class SwarmRoute(EverybodyRoute):
         is_training = self.exchange.phase == "training"
         if is_training and not self.exchange.clock.is_over(now):
             return None
-        verdict = super().close_decision(now)
+        verdict = super().verdict(now)
         if is_training:  # if it decided only afterwards, its seal could cross its successor's
             return None if verdict in (None, "extend") else "deadline"
         if verdict in ("complete", "settled") and not self._naming.is_own_delivered():
@@ -132,16 +123,16 @@ class SwarmRoute(EverybodyRoute):
     def is_sound(self, seal: Seal) -> bool:
         return not seal.averages and self._naming.is_sound(seal, len(self.round_members()))
 
-    def follow(self, signed: SignedSeal | None, now: float) -> list[TransferEffect]:
+    def follow(self, signed: SignedSeal | None, now: float) -> Effects:
         self._files = None if signed is None else NamedFiles(self.exchange, signed)
-        effects: list[TransferEffect] = []
+        effects: list[ExchangeEffect] = []
         for known in self.registry:
             manifest = known.manifest
             if manifest.round == self.exchange.round:
-                effects += self._want(known, self.chunks_to_fetch(manifest.owner, manifest.round))
+                effects += self._want(known, self.wanted_by(self.local, manifest))
         if self._files is not None:
             self._files.seek_manifests()
-        return effects + self.exchange.request_all(now)
+        return [*effects, *self.exchange.request_all(now)]
 
     def find_fault(self, now: float) -> str:
         return "" if self._files is None else self._files.find_fault()
@@ -149,11 +140,17 @@ class SwarmRoute(EverybodyRoute):
     def lacks_files_since(self) -> float:
         return math.inf if self._files is None or self._files.is_complete else 0.0
 
-    def pass_on(self, signed: SignedSeal, via: PeerId, now: float) -> list[ExchangeEffect]:
+    def counted_by(self, seal: Seal, update: Manifest) -> Iterable[int]:
+        keys = (self.local, *self.exchange.pace.former_keys.of(self.local, update.round))
+        owners = set(map(short_id, keys))
+        named = (each for each in seal.updates if each.owner in owners)
+        return (chunk for each in named for chunk in each.counted(self.exchange.num_chunks))
+
+    def pass_on(self, signed: SignedSeal, via: PeerId, now: float) -> Effects:
         sent = self.sealing.send(signed, self._dependants() - {via, signed.decider})
         return [*sent, *self._follow_swarm(now)]
 
-    def _follow_swarm(self, now: float) -> list[ExchangeEffect]:
+    def _follow_swarm(self, now: float) -> Effects:
         """Fetch the updates of the swarm's round, and delete those that it has passed."""
         exchange = self.exchange
         sealed_round = self.sealing.seals.swarm_round()
@@ -176,10 +173,7 @@ class SwarmRoute(EverybodyRoute):
 
     # --- closing a round ---------------------------------------------------------------------
 
-    def rounds_to_lag(self) -> int:
-        return KEPT_ROUNDS
-
-    def close_decision(self, now: float) -> Decision | None:
+    def verdict(self, now: float) -> Decision | None:
         if self._files is None:
             return self.sealing.unsealed_decision()
         if not self._files.is_complete:
@@ -202,7 +196,7 @@ class SwarmRoute(EverybodyRoute):
         is_smaller = files.bytes_missing > exchange.layout.spec.nbytes
         return is_smaller and (has_gone_on or files.are_at_most_neighbours())
 
-    def exchange_ended(self, now: float) -> None:
+    def on_exchange_ended(self, now: float) -> None:
         if self._deliveries is not None:
             self._deliveries.finish_round(now)
 
@@ -236,27 +230,11 @@ class SwarmRoute(EverybodyRoute):
             bytes_announced=sum(known.manifest.header.payload_bytes for known in others),
         )
 
-    def contributions(self) -> tuple[ev.Contribution, ...]:
+    def close(self) -> RoundOutcome:
         files = self._merged()
-        return () if files is None else files.contributions()
-
-    def complete_close(self, close: ev.CloseRound) -> tuple[list[TransferEffect], ev.CloseRound]:
-        files = self._merged()
-        merged = None if files is None else files.signed
-        overtime = self.sealing.finish_round(merged)
-        return [], msgspec.structs.replace(close, seal=merged, overtime=overtime)
-
-    def receipt(self, update: Manifest, close: ev.CloseRound | None) -> Receipt:
-        if close is None:
-            return self._receipts.of_missed_round(update)
-        return self._receipts.of_closed_round(update, close.seal)
-
-    def _counted_by(self, seal: Seal, update: Manifest) -> Iterable[int]:
-        """Return the chunks that a seal names of this site, also under a former key."""
-        keys = (self.local, *self.exchange.pace.former_keys.of(self.local, update.round))
-        owners = set(map(short_id, keys))
-        named = (each for each in seal.updates if each.owner in owners)
-        return (chunk for each in named for chunk in each.counted(self.exchange.num_chunks))
+        return (
+            RoundOutcome(()) if files is None else RoundOutcome(files.contributions(), files.signed)
+        )
 
 
 def _has_cut_most(signed: SignedSeal | None) -> bool:

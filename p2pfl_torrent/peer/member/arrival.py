@@ -53,7 +53,7 @@ class Arrival:
         self._stored = stored
         self._connection = connection
         self._connectivity = connection.connectivity
-        self._route = connection.exchange.machine.route
+        self._machine = connection.exchange.machine
         self._choice = choice
         self._runtime = runtime
         self._life = life
@@ -130,9 +130,10 @@ class Arrival:
     async def prepare_links(self) -> None:
         """Make the leads of a resumed round wait for this peer, and measure its links."""
         connection = self._connection
-        route = self._route
-        if self.resumed_round and route.has_committees:
-            await connection.membership.announce_to(route.group.keys() - {self._local.id})
+        if self.resumed_round and self._machine.mode.has_committees:
+            await connection.membership.announce_to(
+                self._machine.group.members.keys() - {self._local.id}
+            )
         await connection.uplink_meter.measure()
         await connection.spread_meter.measure()
 

@@ -9,7 +9,7 @@ from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.tensors import Arrays
 from p2pfl_torrent.core.round.plan import make_plan, needs_only_own_start
-from p2pfl_torrent.core.routes import MODES, route_of
+from p2pfl_torrent.core.routes import MODES
 from p2pfl_torrent.core.terms.genesis import Genesis
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import Manifest
@@ -102,11 +102,11 @@ def _open_store(
 
 def _make_store(local: LocalPeer, genesis: Genesis, layout: Layout) -> Store:
     terms = genesis.terms.rounds
-    route = MODES[genesis.terms.mode]
-    is_reduced = route.has_committees
+    mode = MODES[genesis.terms.mode]
+    is_reduced = mode.has_committees
 
     def decode(data: bytes) -> Manifest:
-        return route_of(genesis.terms).decode_manifest(
+        return mode.decode_manifest(
             data,
             layout=layout,
             swarm=genesis.swarm_id,
@@ -123,7 +123,7 @@ def _make_store(local: LocalPeer, genesis: Genesis, layout: Layout) -> Store:
         swarm=genesis.swarm_id,
         # Updates that may still be merged are needed, even with a lower storage.keep_rounds.
         keep_rounds=max(local.config.storage.keep_rounds, terms.max_staleness),
-        fill_max_age=0 if route.has_common_model else local.config.bittorrent.fill_max_age,
+        fill_max_age=0 if mode.has_common_model else local.config.bittorrent.fill_max_age,
         decode=decode,
         saves_space=is_reduced and not local.config.storage.keep_rounds,
         is_durable=bool(local.config.storage.state_dir),
@@ -136,7 +136,7 @@ async def restore_updates(store: Store, exchange: ExchangeDriver, feed: EventFee
     merged = store.merged_updates()
     if (last := store.last_round()) is not None:
         exchange.feed(ev.Restarted(last[0] + 1))
-    if exchange.machine.route.has_common_model:
+    if exchange.machine.mode.has_common_model:
         head = b"".join(decode_finished(report).seal for report in store.last_reports(1))
         exchange.feed(ev.SealsRestored(head, load_own_seal(store.state_dir)))
     for manifest in store.manifests():

@@ -132,7 +132,7 @@ class BlockedPaths:
 
     def _warn_of_block(self, member: PeerId) -> None:
         effect = "Updates must travel through other members, and a call of sum may stall."
-        if self._exchange.machine.route.has_committees:
+        if self._exchange.machine.mode.has_committees:
             effect = "Rounds can take minutes, and lack updates."
         message = (
             f"This peer cannot reach {member} at {self._addresses(member)}, although that site "

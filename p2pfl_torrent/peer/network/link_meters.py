@@ -62,7 +62,7 @@ class UplinkMeter:
         self._round_trip = math.inf  # the quickest opening of a stream
         machine = exchange.machine
         self._model_bytes = machine.layout.spec.nbytes
-        is_useful = machine.route.has_committees and self._model_bytes >= MIN_MODEL_BYTES
+        is_useful = machine.mode.has_committees and self._model_bytes >= MIN_MODEL_BYTES
         self._is_on = is_useful and not machine.state.policy.uplink
 
     async def measure(self) -> None:
@@ -80,7 +80,7 @@ class UplinkMeter:
         short = min(self._model_bytes // 2, SHORT_PROBE_BYTES)
         long = min(int(self._model_bytes * PROBE_SHARE), probe_protocol.MAX_BYTES)
         machine = self._exchange.machine
-        receivers = followers(machine.local, machine.route.group, NUM_RECEIVERS)
+        receivers = followers(machine.local, machine.group.members, NUM_RECEIVERS)
         is_small = self._model_bytes < LONG_PROBE_MODEL_BYTES
         rate = await self._probe(receivers, short)
         if rate is None and not is_small:  # the others' probes may have filled a slow link
@@ -117,7 +117,7 @@ class UplinkMeter:
 
     def _knows_all_uplinks(self) -> bool:
         machine = self._exchange.machine
-        awaited = (peer for peer, first in machine.route.group.items() if first <= machine.round)
+        awaited = (peer for peer, first in machine.group.members.items() if first <= machine.round)
         return all(peer in machine.state.seen.uplinks for peer in awaited)
 
 
@@ -155,7 +155,7 @@ class SpreadMeter:
         compression = machine.layout.compression
         follows_links = compression.is_layered and compression.asked_depth is None
         is_before_last_round = machine.round < machine.round_terms.total
-        if machine.route.has_committees or not (follows_links and is_before_last_round):
+        if machine.mode.has_committees or not (follows_links and is_before_last_round):
             return
         self._membership.set_spread(await self._own_seconds())
         self._reports_due_at = trio.current_time() + REPORT_SECONDS

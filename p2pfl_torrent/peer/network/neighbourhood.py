@@ -105,7 +105,7 @@ class Neighbourhood:
             return
         machine = self._exchange.machine
         hidden = {peer for peer, member in self.members.items() if is_hidden(member.addrs)}
-        if not machine.route.passes_updates_on:
+        if not machine.mode.passes_updates_on:
             hidden.clear()  # the overlay decides what is averaged: networks must not change that
         overlay = round_overlay(list(self.members), machine.state.terms, machine.round, hidden)
         addrs = {peer: self.members[peer].addrs for peer in overlay.get(self._local.id, ())}

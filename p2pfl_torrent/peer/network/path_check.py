@@ -99,8 +99,8 @@ class PathCheck:
 
     def _needs_all_edges(self) -> bool:
         """Whether no other member can pass on what a neighbour sends."""
-        route = self._exchange.machine.route
-        return route.needs_direct_links or not route.has_common_model
+        mode = self._exchange.machine.mode
+        return mode.needs_direct_links or not mode.has_common_model
 
     def _count_missing_paths(self) -> None:
         membership = self._membership

@@ -86,7 +86,7 @@ class SiteTracker:
         self._log = TableLog(config, emit)
         self.counts = RoundCounts(
             record,
-            is_shared=self._route.has_common_model,
+            is_shared=self._state.mode.has_common_model,
             has_groups=bool(config.topology.group_size),
         )
         self._scores: dict[PeerId, dict[str, float]] = {}
@@ -191,7 +191,7 @@ class SiteTracker:
         named = {site: name for site in sorted(sites) if (name := self._names.by_id.get(site))}
         blocking = self._blocking()
         unsettled: set[PeerId] = set()
-        if not self._route.has_common_model or self._route.group_number is not None:
+        if not self._state.mode.has_common_model or state.group.number is not None:
             # No single entry lists all that have counted, so a member's own signature decides.
             unsettled = {state.local, *state.live, *blocking, *life.membership.finished()}
         return SiteFacts(
@@ -205,8 +205,8 @@ class SiteTracker:
             published=state.registry.publishers(state.round),
             blocking=blocking,
             is_waiting=life.activity.is_in_call,
-            has_groups=self._route.group_number is not None,
-            may_run_ahead=self._overlaps or not self._route.has_common_model,
+            has_groups=state.group.number is not None,
+            may_run_ahead=self._overlaps or not self._state.mode.has_common_model,
             usual_seconds=usual,
             counts=self.counts.count(sites, unsettled),
             scores=self._scores,

@@ -101,7 +101,7 @@ class SlowTrainings:
         late = [member for member in late if not self._has_most_data(member)]
         if not (self._may_advise and self._has_steps and state.round_terms.has_deadline):
             return ""
-        if state.local in late and self._own_delay > allowed_delay(state, self._route):
+        if state.local in late and self._own_delay > allowed_delay(state):
             return " With federate.min_work: 0.1, this site would end its rounds early instead."
         if any(each != state.local and not state.seen.downlinks.get(each) for each in late):
             return " A slow machine with less than half of the data can lower federate.min_work."

@@ -29,12 +29,21 @@ def part_in(
     return make_route(mode, share, 7, topology, 40, members[local], members)
 
 
+def fetched(route, owner: PeerId, round: int):
+    return route.chunks_fetched_by(route.local, owner, round)
+
+
+def waits_for(route: Route, owner: PeerId, round: int) -> bool:
+    return owner == route.local or owner in route.partners(round)
+
+
 def test_a_swarm_takes_everything_of_everybody() -> None:
     mine = part_in("swarm", 6)
     for owner in peers(6):
-        assert mine.chunks_to_fetch(owner, 3).complete
+        assert fetched(mine, owner, 3).complete
         assert mine.weight(owner, 3, 17) == 17.0
-    assert mine.waits_for(PeerId("stranger"), 3)
+    mine.exchange.group.set_members(dict.fromkeys(peers(6), 1))
+    assert mine.partners(3) == set(peers(6))
 
 
 def test_neighbours_are_taken_whole_and_others_not_at_all() -> None:
@@ -42,9 +51,9 @@ def test_neighbours_are_taken_whole_and_others_not_at_all() -> None:
     near = neighbours(peers(6), RING, 7)[mine.local]
     assert len(near) == 2
     for owner in peers(6):
-        taken = mine.chunks_to_fetch(owner, 1)
+        taken = fetched(mine, owner, 1)
         assert taken.complete if owner in near or owner == mine.local else taken.count == 0
-        assert mine.waits_for(owner, 1) == bool(taken.count)
+        assert waits_for(mine, owner, 1) == bool(taken.count)
 
 
 @pytest.mark.thorough
@@ -68,12 +77,12 @@ def test_fragments_are_a_share_drawn_anew_for_each_round_owner_and_receiver() ->
     mine = part_in("fragment", 6, topology=FULL)
     theirs = part_in("fragment", 6, 1, topology=FULL)
     third = PeerId("peer-2")
-    drawn = [mine.chunks_to_fetch(third, round) for round in range(1, 101)]
+    drawn = [fetched(mine, third, round) for round in range(1, 101)]
     assert 0.22 < sum(one.count for one in drawn) / (100 * 40) < 0.28
     assert len({one.to_bytes() for one in drawn}) > 95
-    assert mine.chunks_to_fetch(third, 1) != theirs.chunks_to_fetch(third, 1)
-    assert mine.chunks_to_fetch(third, 1) != mine.chunks_to_fetch(PeerId("peer-3"), 1)
-    assert mine.chunks_to_fetch(mine.local, 1).complete
+    assert fetched(mine, third, 1) != fetched(theirs, third, 1)
+    assert fetched(mine, third, 1) != fetched(mine, PeerId("peer-3"), 1)
+    assert fetched(mine, mine.local, 1).complete
     assert mine.weight(third, 1, 9) == 9.0
 
 
@@ -89,7 +98,7 @@ def test_an_owner_knows_what_others_will_ask(
     modes = [part_in(mode, count, k, topology=MESH, share=share) for k in range(count)]
     for owner in modes:
         for other in modes:
-            expected = other.chunks_to_fetch(owner.local, round)
+            expected = fetched(other, owner.local, round)
             assert owner.chunks_fetched_by(other.local, owner.local, round) == expected
 
 
@@ -97,7 +106,7 @@ def test_an_overlay_drawn_anew_moves_whom_a_peer_takes_from() -> None:
     topology = msgspec.structs.replace(MESH, redraw=2)
     mine = part_in("neighbour", 12, topology=topology)
     taken = [
-        frozenset(owner for owner in peers(12) if mine.waits_for(owner, round))
+        frozenset(owner for owner in peers(12) if waits_for(mine, owner, round))
         for round in range(1, 21)
     ]
     assert all(taken[k] == taken[k + 1] for k in range(0, 20, 2))
@@ -110,7 +119,7 @@ def test_without_redrawing_a_round_changes_no_seed() -> None:
 
 def test_members_that_go_are_taken_from_no_more() -> None:
     mine = part_in("neighbour", 6)
-    (gone, *_) = [owner for owner in peers(6) if owner != mine.local and mine.waits_for(owner, 1)]
+    (gone, *_) = [owner for owner in peers(6) if owner != mine.local and waits_for(mine, owner, 1)]
     mine.set_members([peer for peer in peers(6) if peer != gone])
-    assert not mine.waits_for(gone, 1)
-    assert sum(mine.waits_for(owner, 1) for owner in peers(6)) == 3
+    assert not waits_for(mine, gone, 1)
+    assert sum(waits_for(mine, owner, 1) for owner in peers(6)) == 3

@@ -26,6 +26,7 @@ from p2pfl_torrent.core.lifecycle.phases import TRANSITIONS, PeerPhase, PhaseEve
 from p2pfl_torrent.core.lifecycle.runtime import OwnState
 from p2pfl_torrent.core.model.tensors import Array
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.routes import MODES
 from p2pfl_torrent.core.user_events import PeerEvent
 from p2pfl_torrent.runlog.history.event_text import describe_event
 from tests.drivers.member_drivers import genesis
@@ -107,7 +108,8 @@ def lifecycle(runtime: Any) -> Lifecycle:
         local=PeerId("e"),
         round_terms=rounds,
         merges_missed_round=False,
-        route=SimpleNamespace(review_downlink=lambda now: 0, has_common_model=True),
+        route=SimpleNamespace(review_downlink=lambda now: 0),
+        mode=MODES["swarm"],
         layout=SimpleNamespace(is_masked=False),
         state=SimpleNamespace(pace=Pace(PeerId("e"), rounds), terms=genesis("run").terms),
     )

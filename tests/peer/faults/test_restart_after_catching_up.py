@@ -51,7 +51,7 @@ async def test_a_restarted_peer_continues_from_the_downloaded_state(
     tmp_path: Path, clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(hand_in, "MAX_FIRST_ROUNDS", 0)  # as after a hang, so it hands nothing in
-    monkeypatch.setattr(SwarmRoute, "should_merge_late", lambda route: False)
+    monkeypatch.setattr(SwarmRoute, "on_training_ended", lambda route, now: False)
     model_hash = await one_catches_up_with_round_2(tmp_path)
     clock.rate = 1000.0  # without the other members, it waits for them first
     restarted = Member(config(3, [], str(tmp_path / "1"), SECTIONS), 1)

@@ -61,5 +61,5 @@ async def test_members_wait_for_a_returned_member_from_the_next_round_on(
     is_link_slow, skipping_clock, monkeypatch
 ) -> None:
     # On loopback, the machine's load would decide whether the link counts as slow.
-    monkeypatch.setattr(EverybodyRoute, "should_merge_late", lambda route: is_link_slow)
+    monkeypatch.setattr(EverybodyRoute, "on_training_ended", lambda route, now: is_link_slow)
     await run_rounds(declared_dead=True, expected=MISSED + 2)

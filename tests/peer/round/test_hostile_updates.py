@@ -209,7 +209,7 @@ async def test_an_additional_manifest(name: str) -> None:
     for member in honest:
         counted = {owner.owner for owner in member.reports[0].owners if owner.chunks}
         # Its own seal can name one of its two updates, and all then count the same one.
-        has_decided = member.exchange_driver.machine.route.sealing.seals.head.decider == hostile.id
+        has_decided = member.exchange_driver.machine.sealing.seals.head.decider == hostile.id
         assert (hostile.id in counted) == (has_decided or not equivocates)
         dropped = [event.reason for event in member.events_of(PeerDropped)]
         assert len(dropped) == (1 if equivocates else 0)

@@ -25,7 +25,7 @@ async def test_a_downloaded_state_contains_the_optimizer_state(
     skipping_clock, tmp_path: Path, monkeypatch
 ) -> None:
     monkeypatch.setattr(hand_in, "MAX_FIRST_ROUNDS", 0)  # as after a hang, so it hands nothing in
-    monkeypatch.setattr(SwarmRoute, "should_merge_late", lambda route: False)
+    monkeypatch.setattr(SwarmRoute, "on_training_ended", lambda route, now: False)
     others_are_ahead = trio.Event()
     ahead = 0
 

@@ -17,15 +17,13 @@ from functools import partial
 from msgspec import structs
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
-from p2pfl_torrent.core.exchange.attendance import Attendance
+from p2pfl_torrent.core.exchange.exchange_events import Effects
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
-from p2pfl_torrent.core.membership.groups import form_groups
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId, followers
 from p2pfl_torrent.core.routes.reduce.committee_route import CommitteeRoute
 from p2pfl_torrent.core.routes.reduce.duties import DelegateDuties, Duties, update_weight
-from p2pfl_torrent.core.routes.reduce.forwarding import NUM_FOLLOWERS
 from p2pfl_torrent.core.routes.reduce.round_result import WRONG_COPY, RoundResult
 from p2pfl_torrent.core.routes.reduce.round_state import (
     GRACE_PERIODS_AFTER_COLLECTING,
@@ -37,7 +35,6 @@ from p2pfl_torrent.core.routes.reduce.totals import SectionCommittees, TotalStat
 from p2pfl_torrent.core.seals.seal import NamedUpdate, SignedSeal, name_update
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import Depths, Level, Manifest
-from p2pfl_torrent.core.transfer.transfer_effects import TransferEffect
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
 
 # A delegate takes an unconfirmed average of its group if it must, and needs time to pass it on.
@@ -53,31 +50,15 @@ class GroupRoute(CommitteeRoute):
     """
 
     grace_periods = GRACE_PERIODS_IN_GROUP + GRACE_PERIODS_AFTER_COLLECTING
-    _result: GroupResult
 
     def __init__(self, exchange: ExchangeState) -> None:
-        local, terms = exchange.local, exchange.terms
-        self._groups = form_groups((local,), terms.topology, terms.seed)
-        self._group = {local: 1}
+        self._group = exchange.group
         self._followers_outside: list[PeerId] = []
         self._sections: SectionCommittees | None = None
-        self.group_number: int = self._groups.group_of(local)
         super().__init__(exchange)
-        self.attendance = Attendance(client_num=0)  # a group has no configured size
-
-    @property
-    def group(self) -> Mapping[PeerId, int]:
-        return self._group
-
-    def is_in_group(self, peer: PeerId) -> bool:
-        return self._groups.group_of(peer) == self.group_number
-
-    def _delegates(self) -> Set[PeerId]:
-        group = self.group_number
-        return {each[group] for each in self._groups.delegates if group in each}
 
     def _is_delegate(self, chunk: int) -> bool:
-        return self.totals.committees.delegates(chunk).get(self.group_number) == self.local
+        return self.local in self.totals.committees.delegates(chunk).values()
 
     # --- members and rounds ------------------------------------------------------------------
 
@@ -115,7 +96,7 @@ class GroupRoute(CommitteeRoute):
         seed, num_chunks = exchange.terms.seed, exchange.num_chunks
         uplinks = self._uplinks.reported(exchange.round)
         self._sections = SectionCommittees(
-            seed, exchange.round, num_chunks, self._groups, live, self._sections, uplinks
+            seed, exchange.round, num_chunks, self._group.groups, live, self._sections, uplinks
         )
         return self._sections
 
@@ -124,81 +105,47 @@ class GroupRoute(CommitteeRoute):
         live = self.exchange.on_own_chain(self.exchange.live)
         self.totals.set_members(live, self._choose_sections(live), now)
 
-    def _arrange_members(self, roster: ev.RosterUpdated) -> ev.RosterUpdated:
-        live = roster.live
-        self._groups = form_groups(
-            tuple(live), self.exchange.terms.topology, self.exchange.terms.seed
-        )
-        own_group = self._groups.members.get(self.group_number, ())
-        self._group = {peer: live[peer] for peer in own_group}
-        self._followers = followers(self.local, own_group, NUM_FOLLOWERS)
+    def on_members_changed(self, roster: ev.RosterUpdated) -> Effects:
         self._followers_outside = [
             peer
-            for delegates in self._groups.colleagues(self.local)
+            for delegates in self._group.colleagues
             for peer in followers(self.local, delegates, NUM_FOLLOWERS_OUTSIDE)
         ]
-        self._neighbours = set(self._group).union(*self._groups.colleagues(self.local))
-        gone = (roster.dead, roster.left, roster.revoked)
-        return ev.RosterUpdated(
-            self._group, *(frozenset(filter(self.is_in_group, each)) for each in gone)
-        )
-
-    def observed_members(self) -> Iterable[Collection[PeerId]]:
-        """Also delegates, since a whole group can be left behind."""
-        return self._group, self._delegates(), *self._groups.colleagues(self.local)
-
-    def was_cut_off(self, contributions: Sequence[ev.Contribution]) -> bool:
-        return super().was_cut_off(contributions) and not self._result.has_other_groups()
+        return super().on_members_changed(roster)
 
     # --- seals -------------------------------------------------------------------------------
 
     def departed_members(self, known: Set[PeerId]) -> Set[PeerId]:
         """Of other groups, only a few signatures arrive here. So two stand for all members."""
-        outside = self.exchange.live.keys() - self._group.keys()
+        outside = self.exchange.live.keys() - self._group.members.keys()
         return known | outside if len(outside & known) >= SIGNATURES_NEEDED else known
 
-    def pass_on(self, signed: SignedSeal, via: PeerId, now: float) -> list[TransferEffect]:
+    def pass_on(self, signed: SignedSeal, via: PeerId, now: float) -> Effects:
         """Pass a seal on as the manifest of a total: to the followers, or from outside to all."""
-        members = self._followers if self.is_in_group(via) else self._group
+        members = self._followers if via in self._group else self._group.members
         recipients = {*members, *self._followers_outside} - {via, signed.decider}
         return self.sealing.send(signed, recipients)
 
     # --- who gets which manifests and chunks -------------------------------------------------
 
-    def is_for(self, peer: PeerId, manifest: Manifest) -> bool:
-        """Totals are for all, copies also for delegates, and the rest for the signer's group."""
-        if manifest.level is Level.TOTAL:
-            return True
-        group = self._groups.group_of(peer)
-        if group == self._groups.group_of(manifest.owner):
-            return True
-        if manifest.level is not Level.COPY:
-            return False
-        # Any neighbour in another group may be a delegate: rosters differ for a moment.
-        return manifest.owner == self.local or peer == self.local or not self.is_in_group(peer)
-
     def share_of(self, peer: PeerId, manifest: Manifest) -> Sequence[int]:
         """Only updates are delivered, since most members need no average of their group."""
         return () if manifest.has_averages else super().share_of(peer, manifest)
 
-    def streams_work(self, since: float) -> bool:
-        return True  # gossip would carry this peer's manifest to all groups
-
-    def update_added(self, known: KnownUpdate, via: PeerId) -> list[TransferEffect]:
-        exchange = self.exchange
-        manifest = known.manifest
-        effects = [] if manifest.has_averages else self._review_for_update(known)
-        if manifest.level is Level.TOTAL or self.is_in_group(manifest.owner):
-            exchange.announcer.add_chunks_for(self._followers, manifest.update)
-        if manifest.level is Level.TOTAL or (
+    def _announce_manifest(self, manifest: Manifest, via: PeerId) -> Effects:
+        announcer = self.exchange.announcer
+        is_total = manifest.level is Level.TOTAL
+        if is_total or manifest.owner in self._group:
+            announcer.add_chunks_for(self._followers, manifest.update)
+        if is_total or (
             manifest.level is Level.COPY and any(map(self._is_delegate, manifest.sources))
         ):
-            exchange.announcer.add_chunks_for(self._followers_outside, manifest.update)
-        if manifest.level is Level.TOTAL and via == manifest.owner and not self.is_in_group(via):
-            effects += exchange.announcer.send_to(self._group, manifest)
-        return effects
+            announcer.add_chunks_for(self._followers_outside, manifest.update)
+        if is_total and via == manifest.owner and via not in self._group:
+            return announcer.send_to(self._group.members, manifest)
+        return []
 
-    def _announce_signed(self, known: KnownUpdate, now: float) -> list[TransferEffect]:
+    def _announce_signed(self, known: KnownUpdate, now: float) -> Effects:
         manifest = known.manifest
         if manifest.level is not Level.TOTAL:
             return super()._announce_signed(known, now)
@@ -231,12 +178,12 @@ class GroupRoute(CommitteeRoute):
         if averages.level is Level.COPY:
             return ()
         if averages.level is Level.GROUP:  # only the next signer and the delegate may need it
-            return () if averages.owner in self.exchange.live else self._group
+            return () if averages.owner in self.exchange.live else self._group.members
         if averages.owner not in self.exchange.live:
             return self._neighbours
         spreaders = self._spreaders(chunk)
         if self.local in spreaders:
-            return *self._group, *self._followers_outside
+            return *self._group.members, *self._followers_outside
         if self._is_delegate(chunk):
             return *spreaders, *self._followers_outside
         return () if self._has_slow_uplink() else (*self._followers, *self._followers_outside)
@@ -313,7 +260,6 @@ class GroupResult(RoundResult):
         return super().lacks_nothing() and all(map(self._has_all_groups, self._chosen.values()))
 
     def has_other_groups(self) -> bool:
-        """Whether any total that is here has the average of another group."""
         return any(
             len(total.sources) > (self._own_copy(total, chunk) is not None)
             for chunk, (total, _) in self._here.items()

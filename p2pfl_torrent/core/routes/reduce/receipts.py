@@ -4,7 +4,7 @@ With groups, only the averages of this peer's group name updates that it knows.
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Set
+from collections.abc import Iterator
 from statistics import median_low
 
 from p2pfl_torrent.core.adaptation import lead_rules
@@ -17,27 +17,12 @@ from p2pfl_torrent.core.transfer.manifest import Level, Manifest
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate, UpdateRegistry
 
 
-def counted_of_site(
-    exchange: ExchangeState, is_in_group: Callable[[PeerId], bool], seal: Seal, update: Manifest
-) -> set[int]:
-    """Return the chunks that count of this site's update, also under a former key."""
+def counted_chunks(exchange: ExchangeState, seal: Seal, update: Manifest) -> set[int]:
+    """Return the chunks whose sealed averages may have this site's update, under any key."""
+    registry = exchange.registry
     keys = exchange.pace.former_keys.of(exchange.local, update.round)
-    former = filter(None, (exchange.registry.find(key, update.round) for key in keys))
+    former = filter(None, (registry.find(key, update.round) for key in keys))
     own = {update.update, *(known.manifest.update for known in former)}
-    return counted_chunks(exchange.registry, seal, own, is_in_group)
-
-
-def counted_chunks(
-    registry: UpdateRegistry,
-    seal: Seal,
-    own: Set[UpdateId],
-    is_in_group: Callable[[PeerId], bool],
-) -> set[int]:
-    """Return the chunks whose sealed averages have one of these updates, or may have it.
-
-    Args:
-        is_in_group: whether a member belongs to the group of the updates' owner.
-    """
 
     def may_have(averages: KnownUpdate | None, chunk: int) -> bool:
         if averages is None:
@@ -46,7 +31,7 @@ def counted_chunks(
         if averages.manifest.level is not Level.TOTAL:
             return not own.isdisjoint(sources)
         copies = [registry.get(copy) for copy in sources]
-        of_group = [each for each in copies if each and is_in_group(each.manifest.owner)]
+        of_group = [each for each in copies if each and each.manifest.owner in exchange.group]
         return any(may_have(each, chunk) for each in of_group) if of_group else None in copies
 
     named = seal.named_averages().items()

@@ -5,7 +5,7 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Mapping
 
 from p2pfl_torrent.core.exchange.exchange_events import Contribution
-from p2pfl_torrent.core.exchange.round_closing import RoundProgress
+from p2pfl_torrent.core.exchange.round_closing import RoundProgress, named_contribution
 from p2pfl_torrent.core.model.chunk_values import ChunkSource
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.depths import EXACT
@@ -77,11 +77,6 @@ class RoundResult:
         self._chosen.clear()
         self._missing.clear()
         self._here.clear()
-
-    def is_named(self, manifest: UpdateId) -> bool:
-        """Whether the seal names a manifest."""
-        averages = () if self._signed is None else self._signed.seal.manifests
-        return manifest in self._named_updates or manifest in averages
 
     def is_sealed(self, chunk: int) -> bool:
         """Whether the seal has decided a chunk, so that nobody needs to work on it."""
@@ -347,29 +342,13 @@ class RoundResult:
     def contributions(self, dead: Collection[PeerId]) -> tuple[Contribution, ...]:
         """What each update contributes to the sealed averages, ordered by owner."""
         registry = self._state.registry
-        everything = tuple(range(len(self._layout.chunks)))
         counted = self._counted(self._chosen)
         updates = filter(None, map(registry.get, filter(self._is_listed, counted)))
-        result = []
-        for known in sorted(updates, key=lambda each: each.manifest.owner):
-            owner = known.manifest.owner
-            depths = counted[known.manifest.update]
-            chunks = tuple(depths)
-            critical = registry.top_ranked(known.manifest, everything)
-            partial = "dead" if owner in dead else "partial"
-            result.append(
-                Contribution(
-                    manifest=known.manifest,
-                    weight=float(known.manifest.header.num_samples),
-                    chunks=chunks,
-                    substitutes={},
-                    status="complete" if chunks == everything else partial,
-                    critical_completeness=len(critical.intersection(chunks)) / len(critical),
-                    wanted=everything,
-                    depths={chunk: depth for chunk, depth in depths.items() if depth != EXACT},
-                )
-            )
-        return tuple(result)
+        manifests = sorted((known.manifest for known in updates), key=lambda each: each.owner)
+        return tuple(
+            named_contribution(each, counted[each.update], len(self._layout.chunks), registry, dead)
+            for each in manifests
+        )
 
     def _is_listed(self, update: UpdateId) -> bool:
         """Whether an update is among the contributions, which all peers must agree on."""
@@ -383,6 +362,10 @@ class RoundResult:
             for chunk, (average, copy) in sorted(self._here.items())
             if average.sources
         }
+
+    def has_other_groups(self) -> bool:
+        """Whether any result that is here has the average of another group."""
+        return False
 
     def num_unconfirmed(self) -> int:
         """The number of averages that are used although only one member has signed them."""
