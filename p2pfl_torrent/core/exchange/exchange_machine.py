@@ -241,7 +241,13 @@ class ExchangeMachine:
         state.opened_at = now
         state.is_caught_up = event.caught_up
         self.merges_missed_round = False
-        state.clock = RoundClock(self.round_terms, state.round, now, state.terms.least_updates())
+        state.clock = RoundClock(
+            self.round_terms,
+            state.round,
+            now,
+            state.terms.least_updates(),
+            is_secure=state.terms.secure_sums is not None,
+        )
         state.pace.begin_round(state.round, now, is_caught_up=event.caught_up)
         self.announcer.start_round(now)
         self.picker.start_round(state.round)

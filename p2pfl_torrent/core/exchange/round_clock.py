@@ -70,6 +70,8 @@ class RoundClock:
 
     Args:
         least: with fewer updates, nothing can be averaged, so a quorum is at least so many.
+        is_secure: whether the swarm has secure sums. They carry nothing over, so even a deadline
+            stands still while too few members remain for a sum.
 
     Attributes:
         began_at: when the round began.
@@ -79,7 +81,15 @@ class RoundClock:
         changes: how often the window has opened, and the clock has stopped or gone on.
     """
 
-    def __init__(self, round_terms: RoundTerms, round: int, now: float, least: int = 1) -> None:
+    def __init__(
+        self,
+        round_terms: RoundTerms,
+        round: int,
+        now: float,
+        least: int = 1,
+        *,
+        is_secure: bool = False,
+    ) -> None:
         self.round = round
         self.began_at = now
         self.opened_at = math.inf
@@ -87,6 +97,7 @@ class RoundClock:
         self.extended = False
         self.changes = 0
         self._least = least
+        self._is_secure = is_secure
         self._terms = round_terms
         self._train_deadline = now + round_terms.train_timeout
         self._window = math.inf, round_terms.exchange_timeout  # its start and its length
@@ -129,6 +140,7 @@ class RoundClock:
                 self.opened_at, self._window = now, (now, self._terms.exchange_timeout)
                 self.changes += 1
         is_held = stops_clock(self._terms, reasons, has_quorum=self.opened_at < math.inf)
+        is_held |= self._is_secure and Reason.TOO_FEW in reasons
         self._set_paused(is_held and not self.is_over(now), now)
         if self.changes == before:
             return None

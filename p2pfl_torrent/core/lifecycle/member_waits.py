@@ -210,6 +210,7 @@ class MemberWaits:
         """Wait while the round waits for a member that is away; return whether it has had to.
 
         A member with a full disk cannot deal, so masking without it would cost the round's sum.
+        With a deadline, a round waits only while too few members remain.
         """
         round = self._progress.round
         state = self._machine.state
@@ -218,7 +219,8 @@ class MemberWaits:
         def is_awaited() -> bool:
             until = self._absent_until()
             lacks_room = any(state.live.get(each, math.inf) <= round for each in self._pace.full)
-            if self._progress.needs_update and (state.is_disk_full or lacks_room):
+            may_wait_for_room = self._progress.needs_update and not self._terms.has_deadline
+            if may_wait_for_room and (state.is_disk_full or lacks_room):
                 until = max(until, trained_at + self._pace.longest_wait(Reason.TRANSFER))
             return self._progress.round == round and until > self._runtime.now()
 

@@ -17,6 +17,12 @@ from p2pfl_torrent.core.secure_sums.sum_machine import RoundSums, SumMachine
 DEAL_SHARE = 0.25  # of the exchange time-out: how long an owner waits for a live member's deal
 READY_SHARE = 0.1  # how long it then waits until the others hold each other's deals
 OPEN_SHARE = 0.1  # how long a lead waits for signatures and shares
+NEEDED_SECONDS = 60.0
+"""How long a peer waits at least for a silent member without which there is no sum.
+
+Giving up cannot be undone, and costs the round's training. So this outlasts the time in which a
+member that is cut off is declared dead, after which the round's own wait for it applies.
+"""
 
 MaskedFiles = list[list[File]]
 """The parts of each chunk's file."""
@@ -89,17 +95,18 @@ class SecureRounds:
     async def _find_partners(self) -> RoundSums | None:
         machine = self.machine
         machine.finish_training()
-        await self._wait_until(machine.is_paired, DEAL_SHARE)
-        if machine.current is not None:
-            machine.current.pairing.stop_waiting()
-            await self._wait_until(machine.is_paired, READY_SHARE)
+        await self._wait_until(machine.is_paired, DEAL_SHARE * self._timeout)
+        if (sums := machine.current) is not None:
+            sums.pairing.stop_waiting()
+            await self._wait_until(lambda: not sums.awaits_needed_partner(), NEEDED_SECONDS)
+            await self._wait_until(machine.is_paired, READY_SHARE * self._timeout)
         return machine.current
 
-    async def _wait_until(self, condition: Callable[[], bool], share: float) -> None:
+    async def _wait_until(self, condition: Callable[[], bool], seconds: float) -> None:
         """Wait for a condition on the live members, and again after an absent one has returned."""
-        await self.runtime.wait_until(condition, share * self._timeout)
+        await self.runtime.wait_until(condition, seconds)
         while self.wait_for_absent is not None and await self.wait_for_absent():
-            await self.runtime.wait_until(condition, share * self._timeout)
+            await self.runtime.wait_until(condition, seconds)
 
     def _mask(
         self, masker: Masker, arrays: Arrays, start: Arrays | None, weight: int
@@ -130,7 +137,8 @@ class SecureRounds:
         for chunk, found in by_number.items():
             self._propose(sums, chunk, found)
         await self._wait_until(
-            lambda: self.machine.current is not sums or sums.is_opened(files), OPEN_SHARE
+            lambda: self.machine.current is not sums or sums.is_opened(files),
+            max(OPEN_SHARE * self._timeout, NEEDED_SECONDS),
         )
         averages = {}
         for chunk, found in by_number.items():

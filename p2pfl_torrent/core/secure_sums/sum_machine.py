@@ -59,6 +59,12 @@ class RoundSums:
         """Whether there are enough partners, and no update was masked before."""
         return bool(self.pairing.partners(self.present)) and not self.member.has_masked
 
+    def awaits_needed_partner(self) -> bool:
+        """Whether there are too few partners to mask with, but enough members that may deal."""
+        present = self.present
+        may_be_enough = len(present) >= self._group.needed and not self.member.has_masked
+        return may_be_enough and not self.pairing.partners(present)
+
     def start_masking(self) -> Callable[[], Masker]:
         """Fix the partners, and return a function that makes the masker, which takes a while."""
         member, partners = self.member, self.pairing.partners(self.present)

@@ -109,17 +109,7 @@ def _problems(
         left = f"fewer than {terms.rounds.min_members} members were left"
         yield "solo round", f"{left}, so nothing was averaged. {advice}"
     elif report.untouched == num_chunks and (resting := _lacking_data(report, terms, live)):
-        names = ["this site" if peer == local else peer for peer in resting]
-        rule = terms.aggregator if terms.secure_sums is None else "a secure sum"
-        advice = (
-            "" if terms.secure_sums is None else ", or raise federate.secure_absent in a new run"
-        )
-        yield (
-            "too few with data",
-            f"nothing was averaged, because {named(names)} had no update, as with num_samples 0 "
-            f"or after a restart, and {rule} needs {terms.least_updates()}. "
-            f"Train at more sites in each round{advice}.",
-        )
+        yield "too few with data", _describe_resting(resting, report, terms, local)
     elif report.untouched == num_chunks:
         yield "no average", f"nothing was averaged, because {_too_few(terms)}. {_advice(terms)}"
     else:
@@ -142,6 +132,26 @@ def _problems(
             "this peer caught up with weights that no quorum of the members has confirmed. "
             "Compare the model_hash in this round's report with that at the other sites.",
         )
+
+
+def _describe_resting(
+    resting: list[PeerId], report: RoundReport, terms: Terms, local: PeerId
+) -> str:
+    """Say why nothing was averaged in a round that these members have sat out."""
+    least = terms.least_updates()
+    if terms.secure_sums is not None and local in resting and report.num_samples:
+        return (
+            f"nothing was averaged, because a secure sum needs {least} sites, and this site could "
+            "not mask its update with so many: a site has restarted in that round, or has not "
+            "answered in time. The round's training is lost. Look at the other sites' output."
+        )
+    names = ["this site" if peer == local else peer for peer in resting]
+    rule = terms.aggregator if terms.secure_sums is None else "a secure sum"
+    advice = "" if terms.secure_sums is None else ", or raise federate.secure_absent in a new run"
+    return (
+        f"nothing was averaged, because {named(names)} had no update, as with num_samples 0 or "
+        f"after a restart, and {rule} needs {least}. Train at more sites in each round{advice}."
+    )
 
 
 def _lacking_data(report: RoundReport, terms: Terms, live: Mapping[PeerId, int]) -> list[PeerId]:

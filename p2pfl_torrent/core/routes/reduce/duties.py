@@ -403,6 +403,9 @@ class Duties:
         ends_at = max(state.collect_end, state.after(duty.since, 1))
         if is_enough or state.poll_timer(ends_at, now):
             here, file_depth = duty.collector.choose_depths(state.without_repeats(updates, chunk))
+            may_get_more = not is_enough or state.exchange.pace.awaits_absent
+            if may_get_more and self._is_too_few_to_open(len(here)):
+                return  # a member signs only once, so an empty average would give the chunk up
             is_stand_in = state.committees.of(chunk)[0] != self._local
             if is_stand_in and not is_enough:
                 has_most = 2 * len(here) > len(known)
@@ -414,6 +417,11 @@ class Duties:
             here_of = {peer for peer, update in updates.items() if state.holds(update, chunk)}
             lacking = (peer for peer in state.awaited_members() if peer not in here_of)
             duty.lacking = next(lacking, None)
+
+    def _is_too_few_to_open(self, updates: int) -> bool:
+        """Whether the updates are masked, and too few for a secure sum."""
+        terms = self._state.exchange.terms
+        return self._is_masked and updates < terms.least_updates()
 
     def _would_displace(self, averages: Iterable[Average], chunk: int, own: Set[UpdateId]) -> bool:
         """Whether an average of the ``own`` updates lacks a live member that one of these has.
