@@ -594,8 +594,9 @@ class Participation:
     Attributes:
         rounds: of which the run's record lists the updates, those before a restart included.
         counted: for each member, the number of these rounds in which it has counted.
-        from_other_model: for a member that began rounds with another model than most members, the
-            number of those rounds. What it has learned in them may be missing, even if it counted.
+        from_other_model: for a member that began rounds with a model that the swarm has given up,
+            the number of those rounds. What it has learned in them may be missing, even if it
+            counted.
         cut_off: for a running member whose link carried no update in time, to it or from it, the
             number of those rounds.
         silent: for a member that does not answer, the number of last rounds in which nothing has

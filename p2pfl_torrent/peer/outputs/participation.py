@@ -41,8 +41,9 @@ def participation(
     if life.has_common_model:
         for round in rounds:
             cut_off.update(_cut_off(record, round))
+        for round, kept in _kept_models(record, life.base_hash):
             if round < life.round - 1:  # nobody has trained from the result of the last round
-                from_other_model.update(_with_other_model(record, round))
+                from_other_model.update(_with_other_model(record, round, kept))
     unanswered = sorted(lost.union(overdue))
     silent = {member: count for member in unanswered if (count := _silent_rounds(record, member))}
     affected = {*from_other_model, *cut_off, *silent}
@@ -138,18 +139,33 @@ class RoundCounts:
         self._present.update(dict.fromkeys(counted | self.record.signers(round, None), times))
 
 
-def _with_other_model(record: Record, round: int) -> set[PeerId]:
-    """Return the members that have not ended a round with its most common model.
+def _kept_models(record: Record, final: bytes) -> Iterator[tuple[int, bytes | None]]:
+    """Yield each round, the last one first, with its model from which ``final`` descends.
 
-    If no model has more signers than all others, there is no common one, and these are all.
+    That need not be the model with the most signers. Where the record does not show the descent,
+    that model stands in for it; None if two have equally many.
     """
-    models = {each.entry.model_hash for each in record.entries(round)}
-    if not models:
-        return set()
-    common, *others = sorted((record.signers(round, each) for each in models), key=len)[::-1]
-    if others and len(others[0]) == len(common):
-        return common.union(*others)
-    return set().union(*others) - common
+    wanted: bytes | None = final
+    for round in reversed(record.rounds()):
+        entries = [each.entry for each in record.entries(round)]
+        signers = Counter({e.model_hash: len(record.signers(round, e.model_hash)) for e in entries})
+        kept = wanted if wanted in signers else _single_most_common(signers)
+        yield round, kept
+        wanted = next(
+            (e.start_hash for e in entries if e.model_hash == kept and e.start_hash), None
+        )
+
+
+def _single_most_common(counts: Counter[bytes]) -> bytes | None:
+    most = max(counts.values(), default=0)
+    leaders = [model for model, count in counts.items() if count == most]
+    return leaders[0] if len(leaders) == 1 else None
+
+
+def _with_other_model(record: Record, round: int, kept: bytes | None) -> set[PeerId]:
+    """Return the members that have not ended a round with its kept model; all if it has none."""
+    holders = set() if kept is None else record.signers(round, kept)
+    return record.signers(round, None) - holders
 
 
 def _cut_off(record: Record, round: int) -> set[PeerId]:

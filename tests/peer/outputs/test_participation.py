@@ -12,17 +12,22 @@ from p2pfl_torrent.runlog.history.event_text import describe_event
 COMMON, OWN, TAKEN = "common", "own", "taken"
 
 
-def count(rounds, dead=(), expected=3, *, has_groups=False, last_members="abc"):
-    """Each round has entries of (signers, model, counted); the sites are a, b and c."""
+def count(rounds, dead=(), expected=3, *, has_groups=False, last_members="abc", final=""):
+    """Each round has entries of (signers, model, counted); the sites are a, b and c.
+
+    Args:
+        final: the model that has won. If there is one, each model descends from its namesake.
+    """
     record = Record(b"swarm")
     for round, entries in enumerate(rounds, 1):
         for signers, model, counted in entries:
-            start = b"" if model == TAKEN else bytes(32)
             result = (COMMON if model == TAKEN else model).encode().ljust(32)
+            start = b"" if model == TAKEN else result if final else bytes(32)
             entry = Entry(round, start, result, result, tuple(counted), ())
             record.add(SignedEntry(entry, tuple(Signature(each, "", b"") for each in signers)))
     life = SimpleNamespace(
         round=len(rounds) + 1,
+        base_hash=final.encode().ljust(32),
         last_members=last_members,
         has_common_model=True,
         membership=SimpleNamespace(
@@ -51,6 +56,11 @@ def test_three_like_rounds(entries, from_other_model, cut_off):
     event = count([entries] * 3)
     assert (event.from_other_model, event.cut_off, event.silent) == (from_other_model, cut_off, {})
     assert bool(event.advice) == bool(from_other_model)
+
+
+def test_a_site_whose_model_has_won_is_not_blamed_although_more_had_another():
+    event = count([[("ab", OWN, "ab"), ("c", COMMON, "bc")]] * 3, final=COMMON)
+    assert event.from_other_model == {"a": 2, "b": 2}
 
 
 def test_a_site_that_was_alone_is_not_blamed_once_another_takes_its_model():

@@ -115,8 +115,26 @@ def new_keys_stall_nobody(run: Run) -> Iterator[str]:
             yield f"a round of {site.name} has taken {longest:.0f} s"
         for _, event in site.history:
             if isinstance(event, events.Participation):
-                for blamed in healthy & {*event.cut_off, *event.silent, *event.from_other_model}:
+                named = {*event.cut_off, *event.silent, *event.from_other_model}
+                for blamed in healthy & named - _rightly_named(run, event):
                     yield f"the last line of {site.name} blames {blamed}: {event}"
+
+
+def _rightly_named(run: Run, last_line: events.Participation) -> set[str]:
+    """Return the sites of a last line whose links were slow, or whose models have lost a fork."""
+    slow = {key for key in last_line.cut_off if not run.site_with(key).link.is_healthy}
+    forked = {key for key in last_line.from_other_model if _has_lost_fork(run, run.site_with(key))}
+    return slow | forked
+
+
+def _has_lost_fork(run: Run, site: Site) -> bool:
+    """Whether a site has begun a round with other weights than another, and later given them up."""
+    own = {each.round: each.model_hash for _, each in site.events(events.RoundStarted)}
+    starts = (each for other in run.sites for _, each in other.events(events.RoundStarted))
+    has_forked = any(own.get(each.round, each.model_hash) != each.model_hash for each in starts)
+    calls = site.shared_exchanges
+    has_caught_up = any(call.report.closed_by == "late" for call in calls)
+    return has_forked and (has_caught_up or not calls or calls[-1].average != site.final)
 
 
 def _has_new_key(sites: Sequence[Site]) -> bool:
