@@ -4,7 +4,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
-from p2pfl_torrent.core.exchange.exchange_events import Tick
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.membership.activity import Task
 from p2pfl_torrent.core.membership.statements import Farewell
@@ -102,10 +101,10 @@ class Departure:
 
     async def finish(self) -> None:
         """Upload what the neighbours still need, then leave."""
+        if not (self._rounds.is_cancelled or self._is_settled):
+            await self._finish_last_round(stays=False)
         if self._rounds.is_cancelled:  # this peer may only be cut off, so the others should wait
             self._farewell = Farewell.STOPPED
-        elif not self._is_settled:
-            await self._finish_last_round(stays=False)
         await self.leave()
 
     async def settle(self) -> None:
@@ -115,10 +114,10 @@ class Departure:
         self._keep_final_weights()
 
     async def _finish_last_round(self, *, stays: bool) -> None:
-        self._life.pace.set_ends_if_alone(False)  # nothing would end such a wait from here on
-        self._life.runtime.feed(Tick())
         with self._life.activity.call(Task.WAITING):
             await self._rounds.drain()
+        if self._rounds.is_cancelled:
+            return
         self._life.end_training()
         has_model = self._arrival.was_finished or self._reports.last is not None
         if self._life.is_networked and has_model:

@@ -196,8 +196,12 @@ class MemberRounds:
         await self._keeper.confirm()
 
     async def drain(self) -> None:
-        """Wait for the end of an exchange that overlaps the training."""
-        await self._user_rounds.drain()
+        """Wait for the end of an exchange that overlaps the training.
+
+        If the user gives that exchange up meanwhile, ``is_cancelled`` is true afterwards.
+        """
+        with self.stranding.watching(is_leaving=True):
+            await self._user_rounds.drain()
 
     async def do_jobs(self, exchange: ExchangeDriver) -> None:
         """Carry out the machine's jobs. Sums, which others wait for, never wait for averages."""

@@ -35,18 +35,23 @@ class StrandingWatch:
         self.ending: Ending | None = None
 
     @contextmanager
-    def watching(self) -> Iterator[trio.CancelScope]:
-        """Cancel the block, and set ``ending``, if this peer is stranded meanwhile."""
+    def watching(self, *, is_leaving: bool = False) -> Iterator[trio.CancelScope]:
+        """Cancel the block, and set ``ending``, if this peer is stranded meanwhile.
+
+        Args:
+            is_leaving: whether the program's loop has ended, so that no schedule has steps to lose.
+        """
+        ends_if_alone = self.has_schedule and not is_leaving
         scope = trio.CancelScope()
         watcher = trio.CancelScope()
 
         async def watch() -> None:
             with watcher:
-                self.ending = await until_stranded(self._life, repeats_rounds=not self.has_schedule)
+                self.ending = await until_stranded(self._life, repeats_rounds=not ends_if_alone)
                 scope.cancel()
                 self._background.cancel()
 
-        self._life.pace.set_ends_if_alone(self.has_schedule)
+        self._life.pace.set_ends_if_alone(ends_if_alone)
         self._set_unattended(False)
         self._nursery.start_soon(watch)
         try:

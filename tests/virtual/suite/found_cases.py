@@ -56,6 +56,13 @@ FOUND = {
         faults=(Fault("interrupt", 1, 1, "training", 1, 1, has_new_key=True),
                 Fault("gone", 0, 3, "training", 1, 0)),
     ),
+    "with overlap, go-on ends the wait of a loop that has ended early": Case(
+        (2.2, 1.3), 4, uses_init=False, program="attach", go_on_after=20, seed=1019,
+        longest_job=0.2,
+        faults=(Fault("freeze", 1, 1, "waiting", 0.203, 38.2),
+                Fault("early end", 1, 2, "training", 0, 0)),
+        settings={"federate.overlap": True, PATIENCE: 600},
+    ),
     **{
         f"with overlap, the partner stays away while a site {activity}": Case(
             (2.2, training), 3, hidden=(0,), program="own count", calls_sum=calls_sum, seed=91020,
