@@ -106,6 +106,7 @@ class ExchangeMachine:
         self.local, self.round_terms, self.layout = local, state.round_terms, layout
         self.registry, self.reputation = state.registry, state.reputation
         self.picker, self.downloader, self.uploader = state.picker, state.downloader, state.uploader
+        self.downloader.set_awaiting_state(True)  # a peer that joins needs the model first
         self.inbox = Inbox(state, self.route)
         self._roster = ev.RosterUpdated(dict(state.live), frozenset())
         # A group has no configured size.
@@ -391,7 +392,8 @@ class ExchangeMachine:
 
     def _fetching_state(self, event: ev.FetchingState, now: float) -> Effects:
         is_missed = self.sealing is not None and self.state.phase == "missed"
-        is_expected = event.is_fetching or is_missed or self.inbox.is_left_behind()
+        is_joining = not self.state.round
+        is_expected = event.is_fetching or is_missed or is_joining or self.inbox.is_left_behind()
         self.downloader.set_awaiting_state(is_expected)
         return self.state.request_all(now)
 

@@ -84,3 +84,15 @@ def test_with_overlap_a_round_that_turns_out_long_does_not_wait_for_the_old_key(
     outcome = provoke(case, lambda log: len(keys_with_update(log, 1)) == 2)
     assert not outcome.problems
     assert outcome.seconds < 3 * 70
+
+
+def test_a_site_without_a_model_downloads_no_updates_first(run):
+    fault = Fault("interrupt", 1, 3, "training", 0.5, 2, has_new_key=True)
+    settings = {"federate.mode": "swarm", "bittorrent.timeout": 10}
+    outcome = run(Case((1, 1), 3, (fault,), uses_init=False, settings=settings, is_strict=True))
+    log = "\n".join(outcome.log)
+    print(log)
+    assert not outcome.problems
+    while_joining = log.partition("FAULT is over")[2].partition("s1 RoundStarted")[0]
+    assert "s1 ManifestSeen" in while_joining
+    assert "s1 ChunkReceived" not in while_joining
