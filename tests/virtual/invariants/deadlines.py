@@ -13,6 +13,7 @@ from tests.virtual.exchanges import Exchange
 from tests.virtual.invariants.run import Run
 from tests.virtual.ledger import samples_of
 from tests.virtual.outcome_names import (
+    LATE_CLOCK,
     ONE_MODEL,
     OTHER_START,
     SLOW_FOR_GOOD,
@@ -109,6 +110,9 @@ def _check_counted(run: Run, site: Site, call: Exchange) -> Iterator[str]:
         if site.route.led.get(round) and _was_slow_in(site, call):
             run.exemptions[TIMELY_COUNT] = SLOW_LEAD  # its average may not get through
             continue
+        if site.route.led.get(round) and _collects_beyond_the_deadline(run, site, round):
+            run.exemptions[TIMELY_COUNT] = LATE_CLOCK
+            continue
         lost = _timely_chunks(site, call, entry.owner, round) - possible
         if lost and _have_one_start(site, owner, round):
             yield f"{len(lost)} timely chunks of {owner.name} were discarded"
@@ -200,6 +204,13 @@ def _collecting_end(site: Site, round: int) -> float:
     announced = site.events(events.DeadlineSet)
     opened_at = min((when for when, each in announced if each.round == round), default=math.inf)
     return opened_at + COLLECT_SHARE * site.case.deadline
+
+
+def _collects_beyond_the_deadline(run: Run, site: Site, round: int) -> bool:
+    """Whether a decider's slow link has let a lead's clock begin so late that no seal can wait."""
+    deciders = (each for each in run.sites if round in each.route.decided)
+    slow = (each for each in deciders if not each.link.is_healthy)
+    return any(_deadline_of(each, round) < _collecting_end(site, round) for each in slow)
 
 
 def _was_slow_in(site: Site, call: Exchange) -> bool:
