@@ -69,7 +69,7 @@ def run_seeds(options: argparse.Namespace, run: Runner) -> list[int]:
     drawn = 0
     missed = 0
     for seed in range(options.seed, options.seed + options.seeds):
-        case = _draw(options, seed, run)
+        case = draw_for(options, seed, run)
         outcome = _run_as_kind(options.kind, case, run)
         if options.log:
             print(case, *outcome.log, sep="\n")
@@ -88,7 +88,8 @@ def run_seeds(options: argparse.Namespace, run: Runner) -> list[int]:
     return failed
 
 
-def _draw(options: argparse.Namespace, seed: int, run: Runner) -> Case:
+def draw_for(options: argparse.Namespace, seed: int, run: Runner) -> Case:
+    """Return the case of a seed. A power cut is drawn among the syncs of an undisturbed run."""
     match options.kind:
         case "--healthy":
             return draw_healthy_case(seed)

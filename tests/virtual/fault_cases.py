@@ -78,7 +78,11 @@ def with_distant_relay(case: Case) -> Case:
     """Hide all sites, move their relay far away, and give them a model for further connections."""
     delay = random.Random(f"relay {case.seed}").uniform(0.02, 0.07)
     hidden = tuple(range(len(case.trainings)))
-    return replace(case, hidden=hidden, node_delay=delay, values=1 << 18, rate=4e5)
+    # On such links `auto` may choose layers, whose rounding would blur the shares.
+    settings = case.settings | {"chunk.compression": "none"}
+    return replace(
+        case, hidden=hidden, node_delay=delay, values=1 << 18, rate=4e5, settings=settings
+    )
 
 
 def _draw_stranding(rng: random.Random, case: Case) -> Case:

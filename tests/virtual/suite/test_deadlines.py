@@ -40,7 +40,6 @@ def test_a_seed_passes(seed, passes):
     passes(with_drawn_mode(draw_deadline_case(seed)))
 
 
-@pytest.mark.first_level
 def test_a_tree_has_one_model_within_three_rounds_after_an_inner_site_was_slow(provoke):
     settings = {
         "topology.type": "tree",
@@ -132,8 +131,11 @@ def test_a_site_that_is_lost_for_good_is_counted(run):
     assert outcome.exemptions.keys() == {ONE_MODEL, NOBODY_LOST}
 
 
-@pytest.mark.first_level
-@pytest.mark.parametrize("codec", [LAYERS, DELTA, TOPK], ids=["layers", "delta", "topk"])
+@pytest.mark.parametrize(
+    "codec",
+    [pytest.param(LAYERS, marks=pytest.mark.first_level), DELTA, TOPK],
+    ids=["layers", "delta", "topk"],
+)
 def test_a_ring_keeps_one_model_in_a_cut_round(codec, run):
     outcome = run(deadline_case(4, (SlowLink(3, 3000, 1, 1),), {"topology.type": "ring", **codec}))
     assert (outcome.problems, outcome.exemptions) == ([], {})

@@ -48,8 +48,10 @@ def test_a_late_site_with_its_own_model_is_not_advised_to_compare_models(problem
     assert not problems_of(draw_healthy_case(92044))
 
 
-@pytest.mark.first_level
-@pytest.mark.parametrize("mode", ["reduce", "swarm", "neighbour", "fragment"])
+@pytest.mark.parametrize(
+    "mode",
+    [pytest.param("reduce", marks=pytest.mark.first_level), "swarm", "neighbour", "fragment"],
+)
 def test_the_checks_notice_an_idle_wait(mode, problems_of):
     settings = {"federate.mode": mode, "topology.type": "full"}
     case = healthy_case((Training(1, (MBIT,)),) * 2, settings, 20_000, planted_wait=11)

@@ -39,8 +39,7 @@ def test_a_case_that_has_failed_passes(name, run):
     assert not run(FOUND[name]).problems
 
 
-@pytest.mark.first_level
-@pytest.mark.parametrize("seed", [82090, 91029])
+@pytest.mark.parametrize("seed", [82090, pytest.param(91029, marks=pytest.mark.first_level)])
 def test_a_wait_after_a_restart_is_explained(seed, run):
     assert not run(with_holds(draw_case(seed))).problems
 

@@ -122,8 +122,7 @@ def test_the_only_fast_site_keeps_leading_although_all_its_receivers_are_slow(ru
     assert leads == ["4"] * 4
 
 
-@pytest.mark.first_level
-@pytest.mark.parametrize("route", ["ring", "reduce"])
+@pytest.mark.parametrize("route", ["ring", pytest.param("reduce", marks=pytest.mark.first_level)])
 def test_fast_links_get_exact_averages_although_a_member_claims_a_hopeless_downlink(route, run):
     outcome = run(case_with(route=route, false_downlink=1, rounds=5))
     assert set(depths(outcome, 4).values()) == {100}
