@@ -1,7 +1,7 @@
 """Assigns shares of GPUs to peers. Pure.
 
-Shares are counted in thousandths. Besides its share, each process needs a CUDA context, which no
-allocator counts. Room for the contexts is kept free.
+Shares are counted in thousandths. Besides its share, each process needs a CUDA context, which
+torch does not count. Room for the contexts is kept free.
 """
 
 import math
@@ -136,7 +136,8 @@ def environment(share: GpuShare | None) -> dict[str, str]:
         variables["CUDA_MPS_ACTIVE_THREAD_PERCENTAGE"] = str(max(1, share.thousandths // 10))
         if share.memory is not None:
             device = "0" if share.device.isdecimal() else share.device  # it sees only one GPU
-            variables["CUDA_MPS_PINNED_DEVICE_MEM_LIMIT"] = f"{device}={share.memory >> 20}M"
+            limit = share.memory + CONTEXT_BYTES  # unlike torch, MPS counts the context
+            variables["CUDA_MPS_PINNED_DEVICE_MEM_LIMIT"] = f"{device}={limit >> 20}M"
     return variables
 
 

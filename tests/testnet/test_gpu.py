@@ -82,6 +82,17 @@ def test_each_peer_gets_the_smallest_slice_that_is_large_enough() -> None:
     assert environment(made.shares[3])["P2PFL_TORRENT_GPU_FRACTION"] == "1"
 
 
+def test_the_limits_of_mps_hold_share_and_context_and_fit_the_gpu_together() -> None:
+    card = gpu.Gpu(0, "small", 16 << 30)
+    shares = gpu.allocate_gpus(dict.fromkeys(range(20), 50), [card], "mps").shares.values()
+    settings = [environment(share)["CUDA_MPS_PINNED_DEVICE_MEM_LIMIT"] for share in shares]
+    limits = [int(each.removeprefix("0=").removesuffix("M")) << 20 for each in settings]
+    for share, limit in zip(shares, limits, strict=True):
+        assert 0 <= share.memory + gpu.CONTEXT_BYTES - limit < 1 << 20
+    assert len(limits) == 20
+    assert sum(limits) <= card.memory
+
+
 def test_a_share_becomes_environment_variables() -> None:
     assert environment(GpuShare("1", 350, 0.35, "cooperative", 8 << 30)) == {
         "CUDA_DEVICE_ORDER": "PCI_BUS_ID",
@@ -91,6 +102,6 @@ def test_a_share_becomes_environment_variables() -> None:
     assert environment(None) == {"CUDA_VISIBLE_DEVICES": ""}
     told = environment(GpuShare("1", 355, 0.355, "mps", 8 << 30))
     assert told["CUDA_MPS_ACTIVE_THREAD_PERCENTAGE"] == "35"
-    assert told["CUDA_MPS_PINNED_DEVICE_MEM_LIMIT"] == "0=8192M"
+    assert told["CUDA_MPS_PINNED_DEVICE_MEM_LIMIT"] == "0=8668M"  # with the context
     assert environment(GpuShare("1", 3, 0.003, "mps"))["CUDA_MPS_ACTIVE_THREAD_PERCENTAGE"] == "1"
     assert gpu.FRACTION_VARIABLE == training_task.FRACTION_VARIABLE

@@ -46,7 +46,7 @@ def test_mps_gets_the_uuid_of_a_gpu() -> None:
     gpus = read_gpus(TABLE, LISTING, "0")
     variables = environment(allocate_gpus({1: 100}, gpus, "mps").shares[1])
     assert variables["CUDA_VISIBLE_DEVICES"] == "GPU-1f2e"
-    assert variables["CUDA_MPS_PINNED_DEVICE_MEM_LIMIT"] == "GPU-1f2e=8155M"
+    assert variables["CUDA_MPS_PINNED_DEVICE_MEM_LIMIT"] == "GPU-1f2e=8632M"
 
 
 @pytest.mark.parametrize(("setting", "is_named"), [("1\n", True), ("0\n", False)])
