@@ -14,6 +14,7 @@ from torch import nn, optim
 from torch.nn.parameter import is_lazy
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from p2pfl_torrent.learning.optimizers import records_cuda_graph
 from p2pfl_torrent.learning.tensor_bytes import shapes_of
 from p2pfl_torrent.learning.tensor_memory import TensorMemory
 from p2pfl_torrent.learning.weight_sample import is_plain, spaced_values
@@ -23,7 +24,7 @@ class ProgramWatch:
     """Sees the steps of torch's optimizers in this process, until ``close``.
 
     It keeps no optimizer alive. Only an optimizer's first step in a round costs more than a
-    look-up. Steps inside ``torch.compile`` or a replayed CUDA graph are not seen.
+    look-up. Steps inside ``torch.compile`` or a CUDA graph are not seen.
 
     Attributes:
         on_optimizer: called once with each optimizer of the model, before its first step.
@@ -184,7 +185,8 @@ def _install_hook() -> None:
 def _before_any_step(
     optimizer: optim.Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> None:
-    if not torch.compiler.is_compiling():  # a side effect would break the graph
+    # A side effect would break a compiled graph, and reading a value would end a capture.
+    if not (torch.compiler.is_compiling() or records_cuda_graph()):
         for watch in _watches.alive():
             # A closure computes the gradients later. The first argument is the optimizer.
             watch.record_step(

@@ -1,7 +1,7 @@
 """A peer frees no memory on which a CUDA graph replays. Capturing is imitated on the CPU."""
 
 import copy
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 
 import pytest
 import torch
@@ -9,6 +9,7 @@ from torch import nn, optim
 
 from p2pfl_torrent import GradientStats, P2PFLWarning, Peer, PeerConfig, Scaffold
 from p2pfl_torrent.learning.optimizer_reset import KNOWN, reset_optimizers
+from p2pfl_torrent.learning.program_watch import ProgramWatch
 from tests.peer.sites import Sites
 
 ALONE = {"federate__client_num": 1, "federate__total_round_num": 1, "bittorrent__enable": False}
@@ -91,6 +92,17 @@ def test_scaffold_stays_out_of_a_graph_and_says_so(capturing):
             train(model, optimizer)
         with pytest.warns(P2PFLWarning, match="out of CUDA graphs"):
             peer.exchange(1)
+
+
+def test_a_captured_step_is_not_watched_since_that_may_read_values(capturing):
+    model = nn.Linear(4, 2)
+    optimizer = optim.SGD(model.parameters(), lr=1e-3)
+    with closing(ProgramWatch(model)) as watch:
+        with capturing():
+            train(model, optimizer)
+        assert not watch.stepped
+        train(model, optimizer)
+        assert watch.stepped == [optimizer]
 
 
 def test_gradient_stats_stay_out_of_a_graph(capturing):
