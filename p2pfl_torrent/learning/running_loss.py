@@ -16,7 +16,8 @@ class RunningLoss:
         """Add the loss of one batch."""
         if hasattr(loss, "detach"):  # also the loss of Opacus's ghost clipping, which is no tensor
             loss = loss.detach()
-        self._sum += loss.float().mean() if isinstance(loss, torch.Tensor) else float(loss)
+        value = loss.float().mean() if isinstance(loss, torch.Tensor) else float(loss)
+        self._sum = self._sum + value  # not in place: the model may have moved to a GPU
         self._count += 1
 
     def take_own_mean(self) -> float | None:
