@@ -15,6 +15,7 @@ from p2pfl_torrent.learning.tensor_bytes import (
     array_view,
     byte_parts,
     checksum,
+    checksums,
     has_values,
     is_sharded,
     whole_tensor,
@@ -146,7 +147,7 @@ class FrozenWatch:
         watched = [name for name in names if name in self._checksums]
         gone = [name for name in watched if name not in tensors]
         present = (name for name in watched if name in tensors)
-        now = {name: checksum(tensors[name]) for name in present if has_values(tensors[name])}
+        now = checksums((name, tensors[name]) for name in present if has_values(tensors[name]))
         changed = [name for name, value in now.items() if value != self._checksums[name]]
         harmless = self._harmless(changed, tensors) if changed else []
         for name in harmless:

@@ -25,6 +25,7 @@ from torch import nn
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.importance import GradientMoments
+from p2pfl_torrent.learning.device_copies import read_tensors
 from p2pfl_torrent.learning.gradient_sums import DeviceSums, ParameterSlice, moment_sums, widen_half
 from p2pfl_torrent.learning.optimizers import (
     call_before_updates,
@@ -371,8 +372,10 @@ class GradientStats:
             if entry.squares is not None and entry.steps is not None:
                 mean = entry.squares.div_(entry.steps.clamp(min=1).to(entry.squares.dtype))
                 means.append((number, mean, entry.steps.clamp(max=1)))
-        size = sum(float(counts) * mean.numel() for _, mean, counts in means)
-        damping_term = damping * sum(float(mean.sum()) for _, mean, _ in means) / max(1, size)
+        counted = read_tensors((mean.numel(), counts) for _, mean, counts in means)
+        size = sum(values * float(counts) for values, counts in counted)
+        totals = read_tensors((number, mean.sum()) for number, mean, _ in means)
+        damping_term = damping * sum(float(total) for _, total in totals) / max(1, size)
         slice_sums = {}
         for number, mean, counts in means:
             roots = mean.add_(damping_term).sqrt_()

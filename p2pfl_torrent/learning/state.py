@@ -7,13 +7,14 @@ adds to the state_dict is only compared. Names are those of the state_dict witho
 """
 
 import difflib
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
 
 import numpy as np
 import torch
 from msgspec.structs import replace
 from torch import nn, optim
+from torch.utils import dlpack
 
 from p2pfl_torrent.core.errors import ConfigError, quoted
 from p2pfl_torrent.core.model.tensor_order import reorder_spec
@@ -26,6 +27,7 @@ from p2pfl_torrent.core.model.tensors import (
     TensorSpec,
     check_arrays,
 )
+from p2pfl_torrent.learning.device_copies import DeviceCopies, read_tensors
 from p2pfl_torrent.learning.norm_layers import RUNNING_STATISTICS, NormPolicy, local_tensors
 from p2pfl_torrent.learning.tensor_bytes import array_view, checksum
 from p2pfl_torrent.learning.tensor_memory import TensorMemory
@@ -66,7 +68,7 @@ STORED_DTYPES: Mapping[torch.dtype, str] = {
 """The same for all dtypes that a base's file may have."""
 
 CHECKED_AT_A_TIME = 1 << 21  # values
-LOADED_AT_A_TIME = 4 << 20  # bytes; read-only arrays are copied in parts of this size
+LOADED_AT_A_TIME = 4 << 20  # bytes; arrays that torch cannot read are copied in such parts
 
 FINAL_SHAPES = (
     "Shapes cannot change during a run: run one forward pass before you join, or list buffers that "
@@ -221,7 +223,7 @@ def to_arrays(model: nn.Module, spec: ModelSpec) -> dict[str, Array]:
         ConfigError: the model does not fit the spec.
     """
     state = _checked_state(model, spec)
-    return {tensor.name: _to_array(_on_cpu(state[tensor.name])) for tensor in spec.tensors}
+    return {name: _to_array(values) for name, values in _read(state, spec)}
 
 
 def snapshot(model: nn.Module, spec: ModelSpec) -> dict[str, Array]:
@@ -232,24 +234,28 @@ def snapshot(model: nn.Module, spec: ModelSpec) -> dict[str, Array]:
     """
     state = _checked_state(model, spec)
     arrays = {}
-    for tensor in spec.tensors:
-        source = state[tensor.name]
-        found = _on_cpu(source)
-        aliasing = found.untyped_storage().data_ptr() == source.untyped_storage().data_ptr()
-        arrays[tensor.name] = _to_array(found.clone() if aliasing else found)
+    for name, found in _read(state, spec):
+        aliasing = found.untyped_storage().data_ptr() == state[name].untyped_storage().data_ptr()
+        arrays[name] = _to_array(found.clone() if aliasing else found)
     return arrays
 
 
 def weights_hash(model: nn.Module, spec: ModelSpec) -> bytes:
-    """Return the ``model_hash`` of the model's tensors, of which one at a time is on the CPU.
+    """Return the ``model_hash`` of the model's tensors, of which only a few at a time are copied.
 
     Raises:
         ConfigError: the model does not fit the spec.
     """
     state, hasher = _checked_state(model, spec), ModelHasher(spec)
-    for tensor in spec.tensors:
-        hasher.add(_to_array(_on_cpu(state[tensor.name])))
+    for _, values in _read(state, spec):
+        hasher.add(_to_array(values))
     return hasher.digest()
+
+
+def _read(state: Mapping[str, torch.Tensor], spec: ModelSpec) -> Iterator[tuple[str, torch.Tensor]]:
+    """Yield the name of each tensor of a spec, with its values as ``_on_cpu`` returns them."""
+    for name, values in read_tensors((each.name, state[each.name]) for each in spec.tensors):
+        yield name, _on_cpu(values)
 
 
 def load_arrays(model: nn.Module, spec: ModelSpec, arrays: Arrays) -> None:
@@ -268,19 +274,27 @@ def load_arrays(model: nn.Module, spec: ModelSpec, arrays: Arrays) -> None:
 
 @torch.inference_mode()  # tensors that were made in this mode can be written only in it
 def _write(state: Mapping[str, torch.Tensor], spec: ModelSpec, arrays: Arrays) -> None:
-    for expected in spec.tensors:
-        array, target = arrays[expected.name], state[expected.name]
-        if array.ndim == 0:
-            target.copy_(_to_tensor(array))
-            continue
-        row_bytes = max(1, expected.nbytes // max(1, len(array)))
-        step = max(1, LOADED_AT_A_TIME // row_bytes)
-        for begin in range(0, len(array), step):
-            rows = slice(begin, begin + step)
-            target[rows].copy_(_to_tensor(array[rows]))
-    for alias, name in spec.aliases:
-        if _identity(alias, state[alias]) != _identity(name, state[name]):  # an untied buffer
-            state[alias].copy_(state[name])
+    untied = [  # buffers that a move to a device has separated
+        (alias, name)
+        for alias, name in spec.aliases
+        if _identity(alias, state[alias]) != _identity(name, state[name])
+    ]
+    with DeviceCopies() as copies:
+        for tensor in spec.tensors:
+            _write_array(copies, state[tensor.name], arrays[tensor.name])
+        for alias, name in untied:
+            _write_array(copies, state[alias], arrays[name])
+
+
+def _write_array(copies: DeviceCopies, target: torch.Tensor, array: Array) -> None:
+    if array.ndim == 0:
+        copies.add(target, _to_tensor(array))
+        return
+    row_bytes = max(1, array.nbytes // max(1, len(array)))
+    step = max(1, LOADED_AT_A_TIME // row_bytes)
+    for begin in range(0, len(array), step):
+        rows = slice(begin, begin + step)
+        copies.add(target[rows], _to_tensor(array[rows]))
 
 
 def named_tensors(model: nn.Module) -> dict[str, torch.Tensor]:
@@ -398,11 +412,10 @@ def _to_array(on_cpu: torch.Tensor) -> Array:
 
 
 def _to_tensor(array: Array) -> torch.Tensor:
-    if not (array.flags.writeable and array.flags.c_contiguous):
-        array = array.copy()  # torch warns about read-only memory
-    if array.dtype == np.uint16:
-        return torch.from_numpy(array.view(np.int16)).view(torch.bfloat16)
-    return torch.from_numpy(array)
+    """Return a tensor that may share an array's memory. It is as writable as the array."""
+    array = np.require(array, requirements=["C_CONTIGUOUS", "ALIGNED"])
+    tensor = dlpack.from_dlpack(array)  # ``from_numpy`` would warn of read-only memory
+    return tensor.view(torch.bfloat16) if array.dtype == np.uint16 else tensor
 
 
 def _describe_tensor(name: str, tensor: torch.Tensor, owned: set[int]) -> TensorSpec:

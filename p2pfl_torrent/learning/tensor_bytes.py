@@ -11,6 +11,7 @@ import torch
 from torch import nn
 from torch.utils import dlpack
 
+from p2pfl_torrent.learning.device_copies import read_tensors
 from p2pfl_torrent.learning.wrappers import name_unwrapper
 
 ROW = 1021  # words of 8 bytes that give one sum; odd, so that flipping every sign changes the sum
@@ -80,22 +81,34 @@ def checksum(tensor: torch.Tensor) -> str:
     It finds mistakes, not forgeries. Each row of words is reduced on the tensor's device to a sum
     with odd factors, which is several times faster than a hash, and changes with any single word.
     """
-    hasher = hashlib.sha256()
-    for part in byte_parts(tensor):
-        end = len(part) - len(part) % (8 * ROW)
-        if end:
-            body = part[:end].clone() if part.storage_offset() % 8 else part[:end]
-            hasher.update(_row_sums(body.view(torch.int64).view(-1, ROW)))
-        hasher.update(array_view(part[end:].cpu()).data)
-    return hasher.hexdigest()[:DIGITS]
+    return checksums([(None, tensor)])[None]
 
 
-def _row_sums(rows: torch.Tensor) -> bytes:
-    if rows.device.type == "cpu":  # without the products in memory
-        return bytes(np.einsum("ij,j->i", array_view(rows), _factors()).data)
-    factors = torch.from_numpy(_factors()).to(rows.device)
-    sums = [(some * factors).sum(1) for some in torch.split(rows, ROWS_AT_A_TIME)]
-    return torch.cat(sums).cpu().numpy().tobytes()
+def checksums[K](items: Iterable[tuple[K, torch.Tensor]]) -> dict[K, str]:
+    """Return each key with its tensor's ``checksum``, without waiting for a device after each."""
+    hashers = {}
+    factors_on = cache(torch.from_numpy(_factors()).to)
+
+    def reduced_parts() -> Iterator[tuple[K, torch.Tensor]]:
+        for key, tensor in items:
+            hashers[key] = hashlib.sha256()
+            for part in byte_parts(tensor):
+                end = len(part) - len(part) % (8 * ROW)
+                if end:
+                    body = part[:end].clone() if part.storage_offset() % 8 else part[:end]
+                    rows = body.view(torch.int64).view(-1, ROW)
+                    yield key, _row_sums(rows, factors_on(rows.device))
+                yield key, part[end:]
+
+    for key, values in read_tensors(reduced_parts()):
+        hashers[key].update(array_view(values).data)
+    return {key: hasher.hexdigest()[:DIGITS] for key, hasher in hashers.items()}
+
+
+def _row_sums(rows: torch.Tensor, factors: torch.Tensor) -> torch.Tensor:
+    if rows.is_cpu:  # without the products in memory
+        return torch.from_numpy(np.einsum("ij,j->i", array_view(rows), _factors()))
+    return torch.cat([(some * factors).sum(1) for some in torch.split(rows, ROWS_AT_A_TIME)])
 
 
 @cache

@@ -1,6 +1,6 @@
 """`AsyncPeer`: a peer in a trio program."""
 
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import AsyncExitStack
 from functools import partial
 from types import TracebackType
@@ -11,6 +11,7 @@ import trio
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.round_report import RoundReport
+from p2pfl_torrent.learning.device_copies import between_streams
 from p2pfl_torrent.learning.subnormals import keeping_subnormals
 from p2pfl_torrent.peer.base_peer import BasePeer
 from p2pfl_torrent.peer.member.inputs import (
@@ -68,7 +69,7 @@ class AsyncPeer(BasePeer):
         try:
             with self._output.shown(JOINING):
                 await self._stack.enter_async_context(self._runner.run(score_adopted))
-            await trio.to_thread.run_sync(self._load_start)
+            await self._use_model(self._load_start)
             self._feed.warnings.issue()
         except BaseException as error:
             # The block is never entered, so __aexit__ will not be called.
@@ -86,12 +87,19 @@ class AsyncPeer(BasePeer):
             result = await self._stack.__aexit__(kind, error, trace)
         try:
             with trio.CancelScope(shield=True):
-                await trio.to_thread.run_sync(
-                    partial(self._load_final, has_failed=kind is not None)
-                )
+                await self._use_model(partial(self._load_final, has_failed=kind is not None))
         finally:
             self._feed.warnings.issue()
         return result
+
+    async def _use_model[T](self, function: Callable[..., T], *args: object) -> T:
+        """Call a function in a worker thread, whose stream on a GPU need not be the program's."""
+
+        def run() -> T:
+            with between_streams(self.model):
+                return function(*args)
+
+        return await trio.to_thread.run_sync(run)
 
     async def rounds(self) -> AsyncGenerator[int]:
         """Yield the number of each round to train; call ``exchange`` once for each."""
@@ -107,15 +115,15 @@ class AsyncPeer(BasePeer):
         repeated: it continues the same round with the update already published.
         """
         samples, values = sample_count(num_samples), metric_values(metrics)
-        before = await trio.to_thread.run_sync(self._score_if_due)
-        arrays = await trio.to_thread.run_sync(self._read_update, samples)
+        before = await self._use_model(self._score_if_due)
+        arrays = await self._use_model(self._read_update, samples)
         self._feed.warnings.issue()  # before the update leaves
         # The program shares this thread, and may have changed how it rounds since the peer joined.
         with self._output.shown(EXCHANGING), keeping_subnormals():
             result = await self._member.exchange(arrays, samples, values)
         finished = partial(trio.from_thread.run_sync, self._member.reports.finished)
         with trio.CancelScope(shield=True):  # the next round has begun: the model needs its start
-            report = await trio.to_thread.run_sync(self._apply_result, result, before, finished)
+            report = await self._use_model(self._apply_result, result, before, finished)
         self._output.show_round(report)
         self._feed.warnings.issue()
         return report

@@ -2,8 +2,9 @@
 
 Its values are in host memory, and the CPU's kernels compute them. It refuses what CUDA refuses:
 ``.numpy()``, operands on the CPU, and generators of the CPU. Its process group refuses tensors on
-the CPU, as NCCL does. It has no streams and no limit of memory, so it shows neither races nor a
-lack of memory.
+the CPU, as NCCL does. It counts the host's waits, and a copy to the host that does not wait arrives
+only with the next one. It has no streams and no limit of memory, so it shows neither races between
+streams nor a lack of memory.
 """
 
 import contextlib
@@ -14,23 +15,51 @@ import torch.distributed as dist
 from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 from torch.utils.backend_registration import _setup_privateuseone_for_python_backend
 
+from p2pfl_torrent.learning import device_copies
+
 TYPE, BACKEND = "pretended", "pretended_ccl"
 TAKE_CPU_OPERANDS = {"index", "index_put_", "_index_put_impl_"}  # as they do with CUDA
+WAITING = {"_local_scalar_dense", "equal", "nonzero"}  # the host needs their results
 CPU_KERNELS = torch._C.DispatchKeySet(torch._C.DispatchKey.CPU)
 
 missing_dtypes = set()
 """Add ``torch.float64`` for a device like Apple's."""
 
+waits = 0
+"""How often the host has waited for the device."""
+
 _storages = {}  # the host's, by their addresses
+_arriving = []  # each tensor on the host that a queued copy will write, with the values
 
 
 def _nothing(*args, **kwargs):
     return None
 
 
+def _wait(*args):
+    global waits
+    waits += 1
+    for target, values in _arriving:
+        target.copy_(values)
+    _arriving.clear()
+
+
+def _copy(source, target, non_blocking=False):
+    """Copy between the device and the host."""
+    if not non_blocking:
+        _wait()
+    if target.device.type == TYPE:
+        _on_host(target).copy_(source)
+    elif non_blocking:
+        _arriving.append((target, _on_host(source).clone()))
+    else:
+        target.copy_(_on_host(source))
+
+
 class _IdleQueue(contextlib.nullcontext):
     """Stands for streams and events: each operation is over when its call returns."""
 
+    device = property(lambda self: DEVICE)
     stream_id = 0
     device_index = 0
     device_type = int(torch._C._autograd.DeviceType.PrivateUse1)
@@ -44,14 +73,18 @@ class _IdleQueue(contextlib.nullcontext):
     def query(self):
         return True
 
+    def is_capturing(self):
+        return False
+
     record = wait = wait_event = wait_stream = synchronize = _nothing
 
 
 def _device_module():
     """Return what ``torch.cuda`` is for CUDA."""
     module = types.ModuleType(TYPE)
-    for name in ("set_device", "manual_seed_all", "set_rng_state", "synchronize", "empty_cache"):
+    for name in ("set_device", "manual_seed_all", "set_rng_state", "empty_cache"):
         setattr(module, name, _nothing)
+    module.synchronize = _wait
     for name in ("Stream", "Event", "current_stream", "stream", "device"):
         setattr(module, name, _IdleQueue)
     answers = {
@@ -114,6 +147,11 @@ def _kernel(operator, *args, **kwargs):
         return operator.redispatch(CPU_KERNELS, *args, **kwargs)
     if name == "record_stream":
         return None
+    if name == "_copy_from" and args[0].device != args[1].device:
+        _copy(*args, **kwargs)
+        return args[1]
+    if name in WAITING:
+        _wait()
     pairs = []
 
     def for_cpu(value):
@@ -215,6 +253,8 @@ def _do_without_an_allocator():
     blocking_to = torch.Tensor.to
     torch.Tensor.to = lambda *args, non_blocking=False, **kwargs: blocking_to(*args, **kwargs)
     torch.Tensor.pin_memory = lambda self, *args, **kwargs: self
+    device_copies._pinned_bytes = lambda size: torch.empty(size, dtype=torch.uint8)
 
 
 _do_without_an_allocator()
+device_copies.QUEUED_TYPES.add(TYPE)

@@ -1,4 +1,4 @@
-"""Every feature that touches a tensor, at a site with the pretended GPU beside one with a CPU."""
+"""Every feature that touches a tensor, at a site with a GPU beside one with a CPU."""
 
 import copy
 from functools import partial
@@ -16,7 +16,7 @@ from p2pfl_torrent.learning.demo.datasets import Dataset
 from p2pfl_torrent.learning.demo.trainer import Trainer
 from p2pfl_torrent.learning.proximal import proximal_term
 from p2pfl_torrent.learning.tensor_bytes import checksum
-from tests.gpu.processes import alone, gpu, in_process, needs_the_device
+from tests.gpu.processes import alone, gpu, in_process, is_pretended, needs_the_device
 from tests.peer.sites import NOISE, OVERLAP, SECURE, Sites, merged
 
 pytestmark = [needs_the_device, pytest.mark.slow]
@@ -66,14 +66,15 @@ def without_float64():
 
 
 def refusals():
-    without_float64()
     ones = torch.ones(2, device=gpu())
     with pytest.raises(TypeError):
         ones.numpy()
     with pytest.raises(RuntimeError, match="same device"):
         ones + torch.ones(2)
-    with pytest.raises(TypeError, match="float64"):
-        ones.double()
+    if is_pretended():
+        without_float64()
+        with pytest.raises(TypeError, match="float64"):
+            ones.double()
     with pytest.raises(RuntimeError, match="generator"):
         ones.normal_(generator=torch.Generator())
     ones.cpu().add_(1)
@@ -131,7 +132,7 @@ def test_both_sites_end_with_one_model(feature, tmp_path):
     "feature", ["auto", "corrections", "scaffold", "magnitude", "snip", "fisher"]
 )
 def test_a_device_without_float64(feature, tmp_path):
-    in_process(train_together, feature, tmp_path, False)
+    in_process(train_together, feature, tmp_path, False, pretended=True)
 
 
 @pytest.mark.parametrize("feature", ["auto", "corrections", "scaffold", "snip", "fisher"])
@@ -140,7 +141,8 @@ def test_a_model_that_moves_to_the_device_in_a_round(feature, tmp_path):
 
 
 def built_in_trainer():
-    without_float64()
+    if is_pretended():
+        without_float64()
     data = Dataset(X.view(16, 1, 2, 4).numpy(), Y.numpy(), 8)
     model = nn.Sequential(nn.Flatten(), nn.Linear(8, 8))
     trainer = Trainer(model, data, batch_size=4, lr=0.1, momentum=0.5, proximal=0.1, device=gpu())

@@ -1,4 +1,4 @@
-"""Ways to spread a model over ranks with the pretended GPU: each is exchanged, or refused truly."""
+"""Ways to spread a model over ranks with GPUs: each is exchanged, or refused truly."""
 
 import gc
 import queue
@@ -19,7 +19,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from p2pfl_torrent import ConfigError, DistributedPeer, Peer, PeerConfig, UpdateError
 from p2pfl_torrent.learning.ranks import rank_group
-from tests.gpu.processes import alone, gpu, in_ranks, needs_the_device
+from tests.gpu.processes import alone, gpu, in_ranks, is_pretended, needs_the_device
 from tests.peer.sites import mean, weights
 
 pytestmark = [needs_the_device, pytest.mark.slow]
@@ -113,9 +113,10 @@ def test_every_rank_gets_the_start_weights_and_the_average(layout):
 
 
 def with_every_option():
-    from tests.gpu.pretended import missing_dtypes
+    if is_pretended():
+        from tests.gpu.pretended import missing_dtypes
 
-    missing_dtypes.add(torch.float64)
+        missing_dtypes.add(torch.float64)
     model = fully_shard(network().append(nn.BatchNorm1d(8)).to(gpu()), mesh=mesh(2))
     optimizer, x = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9), torch.eye(8)
     config = PeerConfig().with_values(

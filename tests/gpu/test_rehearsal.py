@@ -8,7 +8,7 @@ import torch
 from p2pfl_torrent.cli import main
 from p2pfl_torrent.cli.machine_checks import _check_torch
 from p2pfl_torrent.learning import state, tensor_bytes
-from tests.gpu.processes import in_process, needs_the_device
+from tests.gpu.processes import in_process, needs_the_device, require_cuda
 
 
 def findings(file, *options):
@@ -22,14 +22,14 @@ def rehearsal(file, fault):
 
     pretended.missing_dtypes.add(torch.float64)
     if fault == "reads":
-        read = state._on_cpu
-        state._on_cpu = lambda t: read(t) if t.is_cpu else read(t).clone().zero_()
+        read = state.read_tensors
+        state.read_tensors = lambda items: read((k, t if t.is_cpu else 0 * t) for k, t in items)
     elif fault == "computes":
         tanh = torch.tanh
         torch.tanh = lambda x: tanh(x) if x.is_cpu else 0.9 * tanh(x)
     elif fault == "sums":
         sums = tensor_bytes._row_sums
-        tensor_bytes._row_sums = lambda rows: sums(rows) if rows.is_cpu else sums(rows)[::-1]
+        tensor_bytes._row_sums = lambda rows, factors: sums(rows, factors) + (not rows.is_cpu)
     elif fault == "raises":
         pretended.missing_dtypes.add(torch.int64)
     return findings(file, "--gpu")
@@ -48,10 +48,19 @@ def rehearsal(file, fault):
     ],
 )
 def test_the_rehearsal_passes_a_good_device_and_names_a_fault(fault, states, tmp_path):
-    code, found = in_process(rehearsal, tmp_path / "found.json", fault)
+    code, found = in_process(rehearsal, tmp_path / "found.json", fault, pretended=True)
     assert [state for state, _ in found.values()] == states, found
     assert code == bool(fault)
     assert ("does not support torch.int64" if fault == "raises" else "pretended") in str(found)
+
+
+@needs_the_device
+@pytest.mark.slow
+def test_the_rehearsal_passes_a_real_gpu(tmp_path):
+    require_cuda()
+    code, found = in_process(findings, tmp_path / "found.json", "--gpu")
+    assert [state for state, _ in found.values()] == ["works"] * 4, found
+    assert code == 0
 
 
 # As a string, the condition does not run in the process that forks the other tests.

@@ -1,4 +1,4 @@
-"""The callbacks in their trainers, on the pretended GPU."""
+"""The callbacks in their trainers, on a GPU."""
 
 import os
 
@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader
 
 from p2pfl_torrent import DistributedPeer
 from p2pfl_torrent.cli import main
-from tests.gpu.processes import alone, gpu, in_process, in_ranks, needs_the_device
+from tests.gpu.processes import alone, gpu, in_process, in_ranks, is_pretended, needs_the_device
 
 hf, lightning = pytest.importorskip("transformers"), pytest.importorskip("lightning.pytorch")
 peft = pytest.importorskip("peft")
@@ -32,14 +32,15 @@ def huggingface(folder):
     base = hf.LlamaForCausalLM(hf.LlamaConfig(vocab_size=16, num_hidden_layers=1, **sizes))
     model, row = peft.get_peft_model(base, peft.LoraConfig()), torch.arange(8)
     arguments = OnTheDevice(
-        folder, max_steps=6, learning_rate=0.01, optim="sgd", use_cpu=True, report_to=[],
+        folder, max_steps=6, learning_rate=0.01, optim="sgd", use_cpu=is_pretended(), report_to=[],
         save_strategy="no", disable_tqdm=True,
     )  # fmt: skip
     config = alone(storage__state_dir=f"{folder}/state", **AUTO)
     callback = HuggingFaceCallback(config, steps_per_round=3)
     data = [{"input_ids": row, "labels": row}] * 8
     trainer = hf.Trainer(model, arguments, train_dataset=data, callbacks=[callback])
-    type(trainer.accelerator).device = property(lambda self: gpu())
+    if is_pretended():
+        type(trainer.accelerator).device = property(lambda self: gpu())
     trainer.train()
     assert {parameter.device for parameter in model.parameters()} == {gpu()}
     return [report.metrics["loss"] for report in callback.reports]
@@ -76,6 +77,9 @@ def fit(strategy, **options):
 
 
 def lightning_on_the_device():
+    if not is_pretended():
+        return fit("auto", accelerator="cuda", devices=1)
+
     class Accelerator(lightning.accelerators.CPUAccelerator):
         def setup_device(self, device):
             assert device == gpu()
@@ -94,7 +98,7 @@ def in_a_notebook():
 
 
 def test_lightning_in_a_notebook_brings_back_the_reports_with_the_loss_of_all_ranks():
-    assert in_process(in_a_notebook) == [2, 2]
+    assert in_process(in_a_notebook, pretended=True) == [2, 2]
 
 
 def sharded_adapter(folder):

@@ -9,6 +9,7 @@ from torch import nn, optim
 from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimizer_pre_hooks
 
 from p2pfl_torrent.core.model.adam_correction import Floats, count_sizes
+from p2pfl_torrent.learning.device_copies import read_tensors
 
 ADAMS = (optim.Adam, optim.AdamW, optim.NAdam, optim.RAdam, optim.SparseAdam)
 """The classes whose steps are known to add no noise. A subclass might."""
@@ -39,7 +40,8 @@ class AdamSteps:
         self._versions: list[int] = []
         self._read = _checksum
         self._values: torch.Tensor | None = None
-        self._has_other_changes = torch.tensor(False)
+        self._was_written = False
+        self._has_other_values: torch.Tensor | None = None  # on the device
 
     def record(self, steps: int) -> None:
         """Record the parameters for ``compare``, after so many steps of the round."""
@@ -52,27 +54,34 @@ class AdamSteps:
         """Note whether the parameters have changed since ``record``."""
         if self._values is None:
             return
-        is_written = self._versions != [parameter._version for parameter in self.parameters]
+        self._was_written |= self._versions != [parameter._version for parameter in self.parameters]
         values = self._read_all()
-        is_changed = (values != self._values.to(values.device)).any() | is_written
-        self._has_other_changes = is_changed | self._has_other_changes.to(values.device)
+        is_changed = (values != self._values.to(values.device)).any()
+        if self._has_other_values is not None:
+            is_changed |= self._has_other_values.to(values.device)
+        self._has_other_values = is_changed
 
     @property
     def has_other_changes(self) -> bool:
         """Whether ``compare`` has found a change. This waits for the device."""
-        return bool(self._has_other_changes)
+        return self._was_written or bool(self._has_other_values)
 
     def _read_all(self) -> torch.Tensor:
         parts = [self._read(parameter.detach()) for parameter in self.parameters]
         return torch.cat([part.to(parts[0].device) for part in parts])
 
+    def sizes(self) -> dict[torch.Tensor, Floats | None]:
+        """Return the result of ``MeasureSizes`` for each of ``parameters``."""
+        means = read_tensors((each, self._mean_roots(each)) for each in self.parameters)
+        return {parameter: _relative(values, parameter) for parameter, values in means}
+
     @torch.no_grad()
-    def sizes(self, parameter: torch.Tensor) -> Floats | None:
-        """As ``MeasureSizes``, for one of ``parameters``."""
+    def _mean_roots(self, parameter: torch.Tensor) -> torch.Tensor:
+        """Return the mean root of the second moments in each row, and then in each column."""
         state = self._optimizer.state.get(parameter, {})
         squares = state.get("max_exp_avg_sq", state.get("exp_avg_sq"))
         if squares is None:
-            return np.zeros(count_sizes(tuple(parameter.shape)), np.float32)
+            return torch.zeros(count_sizes(tuple(parameter.shape)), device="cpu")
         rows = []
         column_sums: torch.Tensor | float = 0.0
         squares = torch.atleast_1d(squares)  # type: ignore[no-untyped-call]
@@ -83,10 +92,16 @@ class AdamSteps:
             rows.append(roots.mean(1))
             column_sums = column_sums + roots.sum(0)
         columns = [torch.as_tensor(column_sums) / len(squares)] if squares.ndim > 1 else []
-        means = torch.cat([*rows, *columns]).cpu().double().numpy()
-        if not np.isfinite(means).all():
-            return None
-        return np.asarray(means / (means[: len(squares)].mean() or 1.0), np.float32)
+        return torch.cat([*rows, *columns])
+
+
+def _relative(mean_roots: torch.Tensor, parameter: torch.Tensor) -> Floats | None:
+    """Divide ``_mean_roots`` by the mean of the whole parameter; None unless all are finite."""
+    means = mean_roots.double().numpy()
+    if not np.isfinite(means).all():
+        return None
+    rows = len(parameter) if parameter.ndim else 1
+    return np.asarray(means / (means[:rows].mean() or 1.0), np.float32)
 
 
 def has_foreign_hooks(optimizer: Any) -> bool:

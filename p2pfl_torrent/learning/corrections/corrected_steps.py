@@ -4,6 +4,7 @@ import inspect
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import batched
 from typing import Any
 
 import torch
@@ -14,6 +15,7 @@ from p2pfl_torrent.core.model.adam_correction import Floats
 from p2pfl_torrent.core.model.restated_norms import NormValues
 from p2pfl_torrent.core.model.tensors import Array
 from p2pfl_torrent.learning.corrections.adam_steps import ADAMS, AdamSteps
+from p2pfl_torrent.learning.device_copies import DeviceCopies, read_tensors
 from p2pfl_torrent.learning.norm_layers import batch_norms
 from p2pfl_torrent.learning.optimizers import (
     all_optimizers,
@@ -52,16 +54,20 @@ class _GradientSum:
     skipped: torch.Tensor | int = 0
     norms: list[torch.Tensor] = field(default_factory=list)
 
-    def without_spike(self, steps: int) -> torch.Tensor:
-        """Return the sum on the CPU, shrunk to the usual size if a spike dominates it.
+    def tensors(self) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
+        """Return ``total``, ``norms`` and ``skipped``, each as one tensor."""
+        norms = torch.stack([norm.to(self.total.device) for norm in self.norms])
+        return self.total, norms, torch.as_tensor(self.skipped)
 
-        Adam limits the step of one huge gradient, but as an offset it would act for many rounds.
-        """
-        total = self.total.cpu()
-        norms = torch.stack([norm.to(self.total.device) for norm in self.norms]).cpu()
-        norms = norms[norms.isfinite() & (norms > 0)]
-        excess = float(total.norm() / steps / norms.median()) if len(norms) else 0.0
-        return total / excess if excess > SPIKE else total
+
+def _without_spike(total: torch.Tensor, norms: torch.Tensor, steps: int) -> torch.Tensor:
+    """Return a sum of gradients, shrunk to the usual size if a spike dominates it.
+
+    Adam limits the step of one huge gradient, but as an offset it would act for many rounds.
+    """
+    norms = norms[norms.isfinite() & (norms > 0)]
+    excess = float(total.norm() / steps / norms.median()) if len(norms) else 0.0
+    return total / excess if excess > SPIKE else total
 
 
 class CorrectedSteps:
@@ -158,19 +164,24 @@ class CorrectedSteps:
         self._measured = {self._parameters[name] for name in measured if name in self._parameters}
         self._embeddings = set(_embedding_tables(self._model))
         norms = batch_norms(self._model)
-        for name, array in adjustments:
-            parameter = self._parameters.get(f"{name}weight" if name in norms else name)
-            if parameter is None or parameter not in trained:
-                continue
-            if name not in norms:
-                self._offsets[parameter] = _wide_zeros(parameter).copy_(torch.from_numpy(array))
-            elif self.needs_gradient(f"{name}bias") and self._parameters[f"{name}bias"] in trained:
-                self._prepare_layer(parameter, norms[name], array)
+        with DeviceCopies() as copies:
+            for name, array in adjustments:
+                parameter = self._parameters.get(f"{name}weight" if name in norms else name)
+                if parameter is None or parameter not in trained:
+                    continue
+                bias = f"{name}bias"
+                if name not in norms:
+                    self._offsets[parameter] = _wide_zeros(parameter)
+                    copies.add(self._offsets[parameter], torch.from_numpy(array))
+                elif self.needs_gradient(bias) and self._parameters[bias] in trained:
+                    self._prepare_layer(parameter, norms[name], array, copies)
         if not self._hooks:  # new ones would make torch compile the step again
             self._install_hooks()
 
-    def _prepare_layer(self, weight: torch.Tensor, norm: nn.Module, table: Array) -> None:
-        values = torch.from_numpy(table).to(weight.device, _wide(weight))
+    def _prepare_layer(
+        self, weight: torch.Tensor, norm: nn.Module, table: Array, copies: DeviceCopies
+    ) -> None:
+        values = copies.to_device(torch.from_numpy(table), weight.device, _wide(weight))
         self._norms[weight] = RestatedLayer(norm, values)
 
     def _await_optimizers(self, adjustments: Adjustments) -> None:
@@ -178,10 +189,12 @@ class CorrectedSteps:
         norms = batch_norms(self._model)
         if self.is_closed or self._optimizers or not norms or _find_obstacle(self._model, ()):
             return
-        for name, array in adjustments:
-            is_trained = all(self.needs_gradient(name + each) for each in ("weight", "bias"))
-            if name in norms and is_trained:
-                self._prepare_layer(self._parameters[f"{name}weight"], norms[name], array)
+        with DeviceCopies() as copies:
+            for name, array in adjustments:
+                is_trained = all(self.needs_gradient(name + each) for each in ("weight", "bias"))
+                if name in norms and is_trained:
+                    weight = self._parameters[f"{name}weight"]
+                    self._prepare_layer(weight, norms[name], array, copies)
         if self._watch is None:
             self._watch = ProgramWatch(self._model)
             self._watch.on_optimizer = self._hook_found_optimizer
@@ -250,11 +263,12 @@ class CorrectedSteps:
         is_passive = parameter in self._without_gradient and parameter.grad is None
         return not (is_passive and self._stepped)
 
-    def gradient_sizes(self, name: str) -> Floats | None:
-        """As ``MeasureSizes``, from the state of the first Adam that has this parameter."""
-        parameter = self._parameters.get(name)
-        adam = next((each for each in self.adams.values() if parameter in each.parameters), None)
-        return None if adam is None or parameter is None else adam.sizes(parameter)
+    def gradient_sizes(self) -> dict[str, Floats | None]:
+        """Return the results of ``MeasureSizes``, each from the first Adam with that parameter."""
+        sizes: dict[torch.Tensor, Floats | None] = {}
+        for adam in self.adams.values():
+            sizes = adam.sizes() | sizes
+        return {name: sizes.get(parameter) for name, parameter in self._parameters.items()}
 
     def needs_gradient(self, name: str) -> bool:
         """Whether this is a parameter that is not frozen."""
@@ -265,12 +279,16 @@ class CorrectedSteps:
         weight = self._parameters.get(f"{prefix}weight")
         return weight in self._norms and (self._is_resumed or weight in self._stepped)
 
-    def gradient_sum(self, name: str) -> tuple[Array, int] | None:
-        """Return the sum of a parameter's uncorrected gradients and their number, or None."""
-        found = self._sums.get(self._parameters[name]) if name in self._parameters else None
-        if found is None or not (steps := found.steps - int(found.skipped)):
-            return None
-        return found.without_spike(steps).numpy(), steps
+    def gradient_sums(self, names: Iterable[str]) -> dict[str, tuple[Array, int]]:
+        """Return the sum of the uncorrected gradients and their number, for those that have any."""
+        parameters = {name: self._parameters[name] for name in names if name in self._parameters}
+        found = {name: self._sums[each] for name, each in parameters.items() if each in self._sums}
+        on_cpu = read_tensors((name, each) for name in found for each in found[name].tensors())
+        sums = {}
+        for (name, total), (_, norms), (_, skipped) in batched(on_cpu, 3, strict=True):
+            if steps := found[name].steps - int(skipped):
+                sums[name] = _without_spike(total, norms, steps).numpy(), steps
+        return sums
 
     @torch.no_grad()
     def _before_step(self, optimizer: Any) -> None:

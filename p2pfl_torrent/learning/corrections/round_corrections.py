@@ -151,10 +151,11 @@ class Corrections:
         if self.norms and (self._steps.can_restate or self._restatements):
             update |= as_own(self._own_statistics(trained))
         if self._corrects_drift:
+            sums = self._steps.gradient_sums(self._measured)
             update |= next_controls(
                 self._spec,
                 self._start,
-                self._steps.gradient_sum,
+                lambda name: sums.pop(name, None),  # frees each sum once its control exists
                 is_resumed=self.is_resumed and self.sends_gradients,
             )
         if SIZES in self._start:
@@ -171,7 +172,7 @@ class Corrections:
         self.check_weights()
         if self.adam_obstacle():
             return next_sizes(self._spec, self._start, lambda name: None)
-        return next_sizes(self._spec, self._start, self._steps.gradient_sizes)
+        return next_sizes(self._spec, self._start, self._steps.gradient_sizes().get)
 
     def _restated_layers(self, trained: Arrays) -> dict[Restatement, NormValues]:
         return {

@@ -11,6 +11,7 @@ from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.model.control_variates import CONTROL_SUFFIX
 from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.learning.demo.sgd import SGD
+from p2pfl_torrent.learning.device_copies import DeviceCopies, read_tensors
 from p2pfl_torrent.learning.optimizers import (
     call_before_updates,
     gradient_scale,
@@ -78,13 +79,14 @@ class Scaffold:
         }
         self._tracked = {}
         self._parameters = {name: p for name, (_, p) in real_parameters(self._model).items()}
-        for name, server in self._server.items():
-            parameter = self._parameters.get(name.removesuffix(CONTROL_SUFFIX))
-            if parameter is not None:
-                correction = torch.from_numpy(np.asarray(np.subtract(server, self._own[name])))
-                self._tracked[parameter] = _TrackedParameter(
-                    correction.to(parameter.device, parameter.dtype), parameter.detach().clone()
-                )
+        with DeviceCopies() as copies:
+            for name, server in self._server.items():
+                parameter = self._parameters.get(name.removesuffix(CONTROL_SUFFIX))
+                if parameter is not None:
+                    values = torch.from_numpy(np.asarray(np.subtract(server, self._own[name])))
+                    correction = copies.to_device(values, parameter.device, parameter.dtype)
+                    start = parameter.detach().clone()
+                    self._tracked[parameter] = _TrackedParameter(correction, start)
 
     @torch.no_grad()
     def _before_step(self, optimizer: optim.Optimizer | SGD) -> None:
@@ -124,13 +126,16 @@ class Scaffold:
     def controls(self) -> Mapping[str, Array]:
         """Return this peer's new c_i by name. Those of tensors without a step do not change."""
         result = dict(self._own)
-        for name, own in self._own.items():
+        stepped = {}
+        for name in self._own:
             parameter = self._parameters.get(name.removesuffix(CONTROL_SUFFIX))
-            tracked = None if parameter is None else self._tracked.get(parameter)
-            if parameter is None or tracked is None or not tracked.rate_sum:
-                continue
-            before, now = tracked.start.cpu().double(), parameter.detach().cpu().double()
-            mean = ((before - now) / tracked.rate_sum).numpy()
+            if parameter in self._tracked and self._tracked[parameter].rate_sum:
+                stepped[name] = parameter
+        starts = read_tensors((name, self._tracked[each].start) for name, each in stepped.items())
+        for (name, before), (_, now) in zip(starts, read_tensors(stepped.items()), strict=True):
+            own = self._own[name]
+            rate_sum = self._tracked[stepped[name]].rate_sum
+            mean = ((before.double() - now.double()) / rate_sum).numpy()
             new = own.astype(np.float64) - self._server[name].astype(np.float64) + mean
             result[name] = np.asarray(new, own.dtype)
         return result

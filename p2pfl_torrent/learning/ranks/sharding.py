@@ -8,10 +8,11 @@ import torch
 from torch import nn
 
 from p2pfl_torrent.core.errors import ConfigError
+from p2pfl_torrent.learning.device_copies import DeviceCopies, read_tensors
 from p2pfl_torrent.learning.norm_layers import RUNNING_STATISTICS
 from p2pfl_torrent.learning.ranks.rank_group import RankGroup, count_ranks
 from p2pfl_torrent.learning.state import named_tensors, trainable_names
-from p2pfl_torrent.learning.tensor_bytes import checksum, is_sharded, whole_tensor
+from p2pfl_torrent.learning.tensor_bytes import checksums, is_sharded, whole_tensor
 from p2pfl_torrent.learning.wrappers import (
     CHECKPOINTED,
     name_unwrapper,
@@ -71,23 +72,29 @@ class SpreadModel:
     def gather(self, names: Iterable[str]) -> None:
         """Copy tensors from the model to ``whole`` at rank 0."""
         if self.whole is not self.model:
-            tensors, copies = named_tensors(self.model), named_tensors(self.whole)
-            for name in names:
-                tensor = whole_tensor(tensors[name])
-                if self._group.is_first:
-                    copies[name].copy_(tensor)
+            tensors = named_tensors(self.model)
+            wholes = named_tensors(self.whole)
+            with DeviceCopies() as copies:
+                for name in names:
+                    tensor = whole_tensor(tensors[name])
+                    if self._group.is_first:
+                        copies.add(wholes[name], tensor)
 
     @torch.no_grad()
     def scatter(self, names: Iterable[str]) -> None:
         """Copy tensors from ``whole`` at rank 0 into the model at every rank."""
-        tensors, copies = named_tensors(self.model), named_tensors(self.whole)
-        for name in names:
-            target: Any = tensors[name]
-            values = self._from_first_rank(copies[name] if self._group.is_first else target)
-            if is_sharded(target):
-                target.to_local().copy_(_own_shard(values, target))
-            else:
-                target.copy_(values)
+        tensors = named_tensors(self.model)
+        wholes = named_tensors(self.whole)
+        sources = ((name, wholes[name]) for name in names)
+        with DeviceCopies() as copies:
+            for name, source in read_tensors(sources) if self._group.is_first else sources:
+                target: Any = tensors[name]
+                values = self._from_first_rank(source)
+                if is_sharded(target):
+                    whole = copies.to_device(values, target.device_mesh.device_type, values.dtype)
+                    copies.add(target.to_local(), _own_shard(whole, target))
+                else:
+                    copies.add(target, values)
 
     def _from_first_rank(self, tensor: torch.Tensor) -> torch.Tensor:
         """Return rank 0's tensor on the CPU. Of the other ranks' only shape and dtype count."""
@@ -106,7 +113,8 @@ class SpreadModel:
         """
         tensors, synced = named_tensors(self.model), _broadcast_buffers(self.model)
         names = [n for n in names if n not in synced and _has_copies(n, tensors[n])]
-        codes = [int(checksum(whole_tensor(tensors[name])), 16) >> 1 for name in names]
+        sums = checksums((name, whole_tensor(tensors[name])) for name in names)
+        codes = [int(sums[name], 16) >> 1 for name in names]
         names = list(compress(names, self._group.differ(codes)))
         wholes = (whole_tensor(tensors[name]).cpu() for name in names)
         apart = [not _is_close(ours, self._from_first_rank(ours)) for ours in wholes]
