@@ -16,7 +16,7 @@ from p2pfl_torrent import (
     attach,
     join,
 )
-from p2pfl_torrent.core.exchange import pace, waiting
+from p2pfl_torrent.core.exchange import waiting
 from p2pfl_torrent.core.lifecycle import stranding
 from p2pfl_torrent.peer.member import services
 from tests.integrations.test_delivered_model import recorded_warnings
@@ -60,7 +60,7 @@ def at_once(*programs):
 
 def strand_at_once(monkeypatch):
     """Skip the absence time-out of a site with too few others. Joining keeps its time-out."""
-    monkeypatch.setattr(pace, "strands_at", lambda *_, **__: 0.0)
+    monkeypatch.setattr(waiting.Facts, "strands_at", lambda *_, **__: 0.0)
     monkeypatch.setattr(stranding, "IDLE_PAUSE", stranding.PAUSE)
 
 

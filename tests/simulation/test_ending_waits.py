@@ -50,7 +50,7 @@ def test_a_request_without_a_majority_ends_with_its_round():
 def test_a_round_stays_open_for_the_only_partner_while_that_is_stuck():
     sites = Consortium(2, rounds=2, changes={"federate.wait_timeout": HOUR}, **ONE_SLOW_SITE)
     sites.reach(1, 50 * MINUTE)
-    sites[SMALL].life.pace._facts.is_open = False
+    sites[SMALL].life.pace.is_open = False
     sites[SMALL].life.pace.set_ends_if_alone(True)
     dismiss(sites, SMALL)
     assert "p000 (its program is stuck)" in last_line(sites[SMALL], events.WaitingForAbsent)

@@ -17,7 +17,6 @@ from p2pfl_torrent.core.exchange.waiting import (
     SHORT_PATIENCE,
     Absence,
     Facts,
-    patience_seconds,
 )
 from p2pfl_torrent.core.membership.activity import MAX_STANCES, Activity, Stance, Task, short_id
 from p2pfl_torrent.core.peers import PeerId
@@ -42,9 +41,6 @@ class SavedAbsences(NamedTuple):
 class Absences:
     """Changes the absences among a peer's facts.
 
-    Args:
-        is_open: whether the swarm admits any key, so that a site can return with a new one.
-
     Attributes:
         predecessor: the member whose place this peer has taken, if any.
         repeated: another member whose update of this round was probably this site's, if any.
@@ -53,8 +49,7 @@ class Absences:
             The last round still waits for them, or it would end with another model than theirs.
     """
 
-    def __init__(self, facts: Facts, *, is_open: bool) -> None:
-        self._is_open = is_open
+    def __init__(self, facts: Facts) -> None:
         self.predecessor: PeerId | None = None
         self.repeated: PeerId | None = None
         self.is_restored = False
@@ -63,7 +58,7 @@ class Absences:
         self._changed_at = 0.0  # when a member was last lost or found
         self._behind_since = math.inf  # when it saw that most others are in a later round
         self._has_gathered = False  # other members may then be in round 1 before this peer is
-        self._absences = facts.absences
+        self._absences = facts.lost
         self._joined: Mapping[PeerId, int] = {}
         self._by_short_id: dict[str, PeerId] = {}  # the peers that are not live, and may return
         self._replaced: set[PeerId] = set()
@@ -89,7 +84,7 @@ class Absences:
         self._has_gathered |= len(before) >= facts.terms.client_num
         # This comes before the new losses are recorded: a member that was live until it finished
         # and left has not finished apart from this peer.
-        is_patient_end = facts.round == facts.terms.total and patience_seconds(facts) > 0
+        is_patient_end = facts.round == facts.terms.total and facts.patience_seconds > 0
         self.finished_apart = roster.finished & self._absences.keys() if is_patient_end else set()
         for member in sorted(before.keys() - roster.live.keys() - {facts.local}):
             # A peer that goes while the swarm still gathers is not awaited. Once all have come, the
@@ -122,7 +117,7 @@ class Absences:
         Args:
             is_caught_up: whether the next round begins with the weights of other members.
         """
-        facts, is_patient = self._facts, patience_seconds(self._facts) > 0
+        facts, is_patient = self._facts, self._facts.patience_seconds > 0
 
         def has_ended(member: PeerId, absence: Absence) -> bool:
             if member in facts.live:
@@ -147,7 +142,7 @@ class Absences:
     def review(self, activities: Mapping[PeerId, Activity], now: float) -> None:
         """Follow the stances of the others, and end the patience where it is over."""
         facts = self._facts
-        for other, activity in facts.activities.items():
+        for other, activity in facts.trusted.items():
             for name, stance in activity.stances:
                 member = self._by_short_id.get(name)
                 if member is not None and member not in self._replaced:
@@ -166,7 +161,7 @@ class Absences:
             ahead: the activities of the members that this peer follows into a later round.
         """
         facts = self._facts
-        seconds = patience_seconds(facts) if self._absences else 0.0
+        seconds = facts.patience_seconds if self._absences else 0.0
         for member, absence in self._absences.items():
             is_away = member in facts.away
             if not facts.round:  # no stances are announced yet
@@ -184,7 +179,7 @@ class Absences:
     def _learn(self, member: PeerId, stance: Stance, other: PeerId, now: float) -> None:
         facts = self._facts
         if stance is Stance.REPLACED:
-            if not self._is_open:
+            if not self._facts.is_open:
                 return
             self._replaced.add(member)
             absence = self._absences.pop(member, None)
@@ -193,14 +188,14 @@ class Absences:
         elif other != facts.local and stance not in (Stance.DISMISSED, Stance.REPEATED):
             is_awaited = stance.is_waiting
             self._absences.setdefault(member, Absence(now, now, 1, is_given_up=not is_awaited))
-            if is_awaited and not facts.activities[other].waits_briefly:
+            if is_awaited and not facts.trusted[other].waits_briefly:
                 # It has seen that rounds are long. All must wait alike, or their models differ.
                 facts.work_seconds = max(facts.work_seconds, LONG_ROUND)
 
     def follow_later_round(self, now: float) -> bool:
         """Give up the members without which most others have gone on; return whether they have."""
         facts = self._facts
-        ahead = [each for each in facts.activities.values() if each.round > facts.round]
+        ahead = [each for each in facts.trusted.values() if each.round > facts.round]
         if 2 * len(ahead) <= len(facts.live.keys() - {facts.local}):
             return False
         self._behind_since = min(self._behind_since, now)
@@ -227,7 +222,7 @@ class Absences:
         met = {m for m in vacant if self.was_lost_after(m, joined_at)}
         if is_settled:
             vacant = [member for member in vacant if member not in met]
-        if self.predecessor is not None or not vacant or not self._is_open:
+        if self.predecessor is not None or not vacant or not self._facts.is_open:
             return False
         self._chosen_at = now
         self._replace_last_lost([member for member in vacant if member in published] or vacant)
@@ -249,7 +244,7 @@ class Absences:
     def _is_occupied(self, member: PeerId) -> bool:
         """Whether a member is live, or a newcomer with a lower id announces that it replaces it."""
         facts = self._facts
-        lower = (each for other, each in facts.activities.items() if other < facts.local)
+        lower = (each for other, each in facts.trusted.items() if other < facts.local)
         is_replaced = any(each.stance_on(member) is Stance.REPLACED for each in lower)
         return member in facts.live or is_replaced
 
@@ -266,8 +261,8 @@ class Absences:
     def dismiss(self, members: Set[PeerId]) -> None:
         """Record that the user wants to go on without these members, if they train or are full."""
         facts = self._facts
-        training = {m for m, each in facts.activities.items() if each.task is Task.TRAINING}
-        dispensable = training | facts.full() if facts.can_spare_full else training - facts.full()
+        training = {m for m, each in facts.trusted.items() if each.task is Task.TRAINING}
+        dispensable = training | facts.full if facts.can_spare_full else training - facts.full
         self._dismissed |= (dispensable & members) - {facts.local}
 
     def _forget(self, members: Collection[PeerId]) -> None:
@@ -291,7 +286,7 @@ class Absences:
         absence = self._absences.get(member)
         if absence is None or absence.is_given_up or member not in self._facts.live:
             return -math.inf
-        patient_until = absence.since + patience_seconds(self._facts)
+        patient_until = absence.since + self._facts.patience_seconds
         return min(self._changed_at + REUNION_SECONDS, patient_until)
 
     def first_rounds(self) -> dict[PeerId, int]:
@@ -317,7 +312,7 @@ class Absences:
         """Return the members that are away, and whose patience still runs."""
         if not self._facts.away:
             return []
-        seconds = patience_seconds(self._facts)
+        seconds = self._facts.patience_seconds
         found = ((member, self._absences[member]) for member in sorted(self._facts.away))
         return [m for m, each in found if not each.is_given_up and now < each.since + seconds]
 
@@ -338,29 +333,29 @@ class Absences:
         If its disk is full, it counts like an absent member: half of the waiting ones are enough.
         """
         facts = self._facts
-        current = (each for each in facts.activities.values() if each.round >= facts.round)
+        current = (each for each in facts.trusted.values() if each.round >= facts.round)
         votes = sum(each.stance_on(facts.local) is Stance.DISMISSED for each in current)
-        if facts.local in (full := facts.full()):
+        if facts.local in (full := facts.full):
             return facts.can_spare_full and 2 * votes >= len(facts.live) - len(full)
         return 2 * votes >= max(1, len(facts.live))
 
     def _count(self, member: PeerId, *stances: Stance) -> int:
         """Return how many other live members announce one of these stances on a member."""
         facts = self._facts
-        others = (each for other, each in facts.activities.items() if other != facts.local)
+        others = (each for other, each in facts.trusted.items() if other != facts.local)
         return sum(each.stance_on(member) in stances for each in others)
 
     def needs_announcing(self, now: float) -> bool:
         """Whether other members need this peer's stances, even in a short round."""
         facts = self._facts
-        others = (each for member, each in facts.activities.items() if member != facts.local)
+        others = (each for member, each in facts.trusted.items() if member != facts.local)
         if any(stance.is_waiting for each in others for _, stance in each.stances):
             return True
         return any(stance is not Stance.GIVEN_UP for _, stance in self.stances(now))
 
     def waits_briefly(self, now: float) -> bool:
         """Whether this peer awaits a member, and no longer than is usual in short rounds."""
-        return bool(self.awaited(now)) and patience_seconds(self._facts) <= SHORT_PATIENCE
+        return bool(self.awaited(now)) and self._facts.patience_seconds <= SHORT_PATIENCE
 
     def stances(self, now: float) -> tuple[tuple[str, Stance], ...]:
         """Return what this peer announces; the most important stances, if there are many."""

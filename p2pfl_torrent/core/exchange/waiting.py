@@ -1,8 +1,8 @@
 """Decides for whom a peer waits, until when, and why. ``Pace`` collects the facts.
 
 A time-out that the user has set is a deadline. Any other time-out counts only the time in which
-``decide`` returns nothing. So a round takes as long as its work does, and a member that is merely
-silent costs no more in a round of hours than in one of seconds.
+``Facts.waits`` returns nothing. So a round takes as long as its work does, and a member that is
+merely silent costs no more in a round of hours than in one of seconds.
 
 ``longest_wait`` has a case for each row of "Who waits for whom" in docs/reference/failures.md.
 """
@@ -104,15 +104,16 @@ class Absence:
     is_own_outage: bool = False
 
 
-@dataclass(slots=True)
+@dataclass(eq=False)
 class Facts:
-    """All that ``decide`` depends on. Times are those of this peer's clock.
+    """All that ``waits`` depends on. Times are those of this peer's clock.
 
     Attributes:
         began_at: when the round began, or for ``Goal.SUM`` the call.
         live: the live members, each with the first round that awaits it.
         dead, left: the members that were declared dead, and those that have left.
-        activities: of the live members, except those that have claimed to work for too long.
+        trusted: the activities of the live members, unless they have claimed to work for too long.
+        lost: the absences that have not ended.
         away: the members with an absence that are neither back nor stuck.
         drawn: the members that train in this round; None if all do.
         delivered: the members whose part has arrived.
@@ -140,8 +141,8 @@ class Facts:
     live: Mapping[PeerId, int] = field(default_factory=dict)
     dead: Set[PeerId] = frozenset()
     left: Set[PeerId] = frozenset()
-    activities: Mapping[PeerId, Activity] = field(default_factory=dict)
-    absences: dict[PeerId, Absence] = field(default_factory=dict)
+    trusted: Mapping[PeerId, Activity] = field(default_factory=dict)
+    lost: dict[PeerId, Absence] = field(default_factory=dict)
     away: Set[PeerId] = frozenset()
     drawn: Set[PeerId] | None = None
     delivered: Set[PeerId] = frozenset()
@@ -170,34 +171,139 @@ class Facts:
         """Whether this peer ends its rounds by itself if too few members are left."""
         return self.ends_if_alone and not (self.is_open or self.terms.has_deadline)
 
+    @property
     def full(self) -> set[PeerId]:
-        """Return the live members that announce a full disk."""
-        return {member for member, each in self.activities.items() if each.is_disk_full}
+        """The live members that announce a full disk."""
+        return {member for member, each in self.trusted.items() if each.is_disk_full}
 
     @property
     def can_spare_full(self) -> bool:
         """Whether enough members remain for an average, or a secure sum, without the full ones."""
-        return len(self.live) - len(self.full()) >= self.terms.min_members
+        return len(self.live) - len(self.full) >= self.terms.min_members
 
     def owing(self) -> set[PeerId]:
         """Return the awaited members that announce that their update is yet to come."""
         return {
             member
-            for member, activity in self.activities.items()
+            for member, activity in self.trusted.items()
             if self.live[member] <= self.round and activity.owes_update(self.round)
         }
 
-
-def decide(facts: Facts, goal: Goal, now: float) -> list[Wait]:
-    """Return the members for which a peer waits now, each with the reason and the limit."""
-    if goal is Goal.SUM and facts.is_wait_ended:
-        return []
-    if goal is Goal.DEAL:
-        is_late = facts.terms.has_countdown or now >= training_ends_at(facts)
-        if is_late or facts.has_too_few:  # with too few, the peer gathers members instead
+    def waits(self, goal: Goal, now: float) -> list[Wait]:
+        """Return the members for which a peer waits now, each with the reason and the limit."""
+        if goal is Goal.SUM and self.is_wait_ended:
             return []
-    rules = _for_work, _for_absent, _for_enough, _for_any_partner
-    return [wait for rule in rules for wait in rule(facts, goal) if now < wait.until]
+        if goal is Goal.DEAL:
+            is_late = self.terms.has_countdown or now >= self.training_ends_at()
+            if is_late or self.has_too_few:  # with too few, the peer gathers members instead
+                return []
+        rules = _for_work, _for_absent, _for_enough, _for_any_partner
+        return [wait for rule in rules for wait in rule(self, goal) if now < wait.until]
+
+    def may_return(self) -> Set[PeerId]:
+        """Return the members for which a round stays open if too few are left."""
+        if self.terms.has_deadline:
+            return self.away & self.dead
+        is_patient = self.patience.is_members_set or self.patience_seconds
+        return self.away if is_patient else self.away - self.left
+
+    # --- limits --------------------------------------------------------------------------------
+
+    def longest_wait(self, reason: Reason, training_seconds: float = 0.0) -> float:
+        """Return for how many seconds a peer waits for a reason.
+
+        Args:
+            training_seconds: the length of this peer's last training, if it is not announced yet.
+        """
+        terms = self.terms
+        patience = self.patience
+        match reason:
+            case Reason.MEMBERS:
+                return terms.join_timeout
+            case Reason.TRAINING:
+                return terms.train_timeout if terms.is_set("train_timeout") else MAX_WAIT
+            case Reason.TRANSFER:
+                return MAX_WAIT
+            case Reason.AWAY:
+                return self.patience_seconds
+            case Reason.TOO_FEW:
+                if patience.is_members_set or not self.may_return():
+                    return patience.members
+                return self._wait_for_return(training_seconds)
+            case Reason.FINAL_MODEL:
+                return patience.linger
+
+    def _wait_for_return(self, training_seconds: float) -> float:
+        longest = max(training_seconds, self.work_seconds)
+        return max(self.patience.members, min(MAX_WAIT, TRAININGS * longest))
+
+    def wait_without_this_peer(self) -> float:
+        """Return how long the others wait for this peer if they are too few without it."""
+        if self.patience.is_members_set:
+            return self.patience.members
+        return max(self.patience_seconds, self._wait_for_return(0.0))
+
+    @property
+    def patience_seconds(self) -> float:
+        """How long rounds wait for a member, from its first loss on."""
+        if self.terms.has_deadline:
+            return 0.0
+        if self.patience.away is not None:
+            return self.patience.away
+        members = len(self.live) + sum(not self.lost[each].is_given_up for each in self.away)
+        if max(members, self.terms.client_num) > MAX_PATIENT_MEMBERS:
+            return 0.0
+        return SHORT_PATIENCE if self.work_seconds < LONG_ROUND else _trainings(self.work_seconds)
+
+    def strands_at(self, until: float, *, has_final_leaver: bool) -> float:
+        """Return when a site with too few members ends its rounds, rather than train on alone.
+
+        Args:
+            until: the limit of its wait for them.
+        """
+        if self.is_open or self.terms.has_deadline:
+            return math.inf
+        if has_final_leaver and len(self.live) + len(self.away) < self.terms.min_members:
+            return min(self.too_few_since + DESERTED_SECONDS, until - STRANDING_LEAD)
+        return until - STRANDING_LEAD if self.patience_seconds else math.inf
+
+    def gives_up_at(self, training_seconds: float) -> float:
+        """Return when a site with a deadline stops repeating a round that has too few members.
+
+        The others do not wait for it, so they may have finished. If they are too few to go on without
+        it, and it has not restarted, they must be waiting too.
+
+        Args:
+            training_seconds: the length of this peer's last training.
+        """
+        missing = self.terms.client_num - len(self.live)
+        may_have_finished = missing >= self.terms.min_members or not self.has_had_enough
+        if not (self.terms.has_deadline and self.has_too_few and may_have_finished):
+            return math.inf
+        patience = self.patience
+        seconds = _trainings(training_seconds) if patience.away is None else patience.away
+        return max(self.began_at, self.too_few_since) + max(seconds, patience.members)
+
+    def members_to_gather(self, usual: int, given_up: Set[PeerId], final_leavers: int) -> int:
+        """Return for how many members a run waits before it continues, this peer included.
+
+        Args:
+            usual: how many it has had recently.
+            given_up: the members that are away, and whose patience is over.
+            final_leavers: the number of members that have left for good.
+        """
+        expected = len({self.local, *self.live, *self.away} - given_up)
+        if not (given_up or self.waives_all):
+            # If all others have ended their loops, the run was paused, and all of them will return.
+            is_under_way = self.round and self.lost
+            expected = max(expected, usual - final_leavers) if is_under_way else usual
+        return min(usual, max(self.terms.min_members, expected))
+
+    def training_ends_at(self) -> float:
+        """Return when a peer stops waiting for members that announce that they work."""
+        is_deadline = self.terms.is_set("train_timeout")
+        since = self.began_at if is_deadline else max(self.waited_since, self.away_at)
+        return since + self.longest_wait(Reason.TRAINING)
 
 
 def _for_work(facts: Facts, goal: Goal) -> Iterator[Wait]:
@@ -207,16 +313,16 @@ def _for_work(facts: Facts, goal: Goal) -> Iterator[Wait]:
     """
     terms = facts.terms
     owing = facts.owing()
-    until = training_ends_at(facts)
+    until = facts.training_ends_at()
     # The limit for transfers counts from the last training, or a long one would use it up.
     trained_at = until if owing else min(until, max(facts.owed_at, facts.away_at))
     if goal is Goal.SUM and not terms.is_set("train_timeout"):
         # A program may call ``sum`` at any point of a round, so the limit counts from the call.
-        until = max(facts.began_at, facts.away_at) + longest_wait(facts, Reason.TRAINING)
+        until = max(facts.began_at, facts.away_at) + facts.longest_wait(Reason.TRAINING)
     elif goal is Goal.LEAVE:
         # This peer has finished, so it stays for a day at most, however long a training may take.
         until = min(until, facts.began_at + MAX_WAIT)
-    for member, activity in facts.activities.items():
+    for member, activity in facts.trusted.items():
         is_training = activity.task is Task.TRAINING
         is_behind = activity.round < facts.round
         match goal:
@@ -224,7 +330,7 @@ def _for_work(facts: Facts, goal: Goal) -> Iterator[Wait]:
                 is_awaited = member in owing
                 # The transfers of a member in a later round add nothing to this one.
                 if activity.is_transferring and activity.round <= facts.round:
-                    seconds = longest_wait(facts, Reason.TRANSFER)
+                    seconds = facts.longest_wait(Reason.TRANSFER)
                     yield Wait(member, Reason.TRANSFER, trained_at + seconds)
             case Goal.DEAL:
                 # A member that has trained and waits to deal still owes its update. If members
@@ -251,8 +357,8 @@ def _for_work(facts: Facts, goal: Goal) -> Iterator[Wait]:
 
 def _for_absent(facts: Facts, goal: Goal) -> Iterator[Wait]:
     patience = facts.patience
-    seconds = longest_wait(facts, Reason.AWAY)
-    for member, absence in facts.absences.items():
+    seconds = facts.longest_wait(Reason.AWAY)
+    for member, absence in facts.lost.items():
         is_drawn = facts.drawn is None or member in facts.drawn
         trains = is_drawn and facts.live.get(member, absence.first_round) <= facts.round
         is_needed = trains or goal in (Goal.SUM, Goal.LEAVE)
@@ -263,12 +369,12 @@ def _for_absent(facts: Facts, goal: Goal) -> Iterator[Wait]:
             until = min(until, absence.lost_at + patience.members)
         if member in facts.away:
             yield Wait(member, Reason.AWAY, until)
-        elif member in facts.live and member not in facts.activities and goal is not Goal.LEAVE:
+        elif member in facts.live and member not in facts.trusted and goal is not Goal.LEAVE:
             yield Wait(member, Reason.TRAINING, until)  # it is back, and has yet to announce that
 
 
 def _for_enough(facts: Facts, goal: Goal) -> Iterator[Wait]:
-    returning = _may_return(facts)
+    returning = facts.may_return()
     if goal is Goal.LEAVE or len(facts.live) + len(returning) < facts.terms.min_members:
         return
     until = facts.unsettled_at + REUNION_SECONDS
@@ -276,7 +382,7 @@ def _for_enough(facts: Facts, goal: Goal) -> Iterator[Wait]:
         until = _too_few_until(facts)
     longest = max(MAX_WAIT, facts.patience.members)  # for a member that comes and goes
     for member in sorted(returning - facts.delivered):
-        yield Wait(member, Reason.TOO_FEW, min(until, facts.absences[member].since + longest))
+        yield Wait(member, Reason.TOO_FEW, min(until, facts.lost[member].since + longest))
 
 
 def _for_any_partner(facts: Facts, goal: Goal) -> Iterator[Wait]:
@@ -291,121 +397,7 @@ def _too_few_until(facts: Facts) -> float:
     """Return when the wait with too few members ends. A site can strand only in a call."""
     if facts.can_strand and facts.is_unattended:
         return math.inf
-    return facts.too_few_since + longest_wait(facts, Reason.TOO_FEW)
-
-
-def _may_return(facts: Facts) -> Set[PeerId]:
-    """Return the members for which a round stays open if too few are left."""
-    if facts.terms.has_deadline:
-        return facts.away & facts.dead
-    is_patient = facts.patience.is_members_set or patience_seconds(facts)
-    return facts.away if is_patient else facts.away - facts.left
-
-
-# --- limits ------------------------------------------------------------------------------------
-
-
-def longest_wait(facts: Facts, reason: Reason, training_seconds: float = 0.0) -> float:
-    """Return for how many seconds a peer waits for a reason.
-
-    Args:
-        training_seconds: the length of this peer's last training, if it is not announced yet.
-    """
-    terms = facts.terms
-    patience = facts.patience
-    match reason:
-        case Reason.MEMBERS:
-            return terms.join_timeout
-        case Reason.TRAINING:
-            return terms.train_timeout if terms.is_set("train_timeout") else MAX_WAIT
-        case Reason.TRANSFER:
-            return MAX_WAIT
-        case Reason.AWAY:
-            return patience_seconds(facts)
-        case Reason.TOO_FEW:
-            if patience.is_members_set or not _may_return(facts):
-                return patience.members
-            return _wait_for_return(facts, training_seconds)
-        case Reason.FINAL_MODEL:
-            return patience.linger
-
-
-def _wait_for_return(facts: Facts, training_seconds: float) -> float:
-    longest = max(training_seconds, facts.work_seconds)
-    return max(facts.patience.members, min(MAX_WAIT, TRAININGS * longest))
-
-
-def wait_for_needed_member(facts: Facts) -> float:
-    """Return how long the others wait for a member without which they are too few."""
-    if facts.patience.is_members_set:
-        return facts.patience.members
-    return max(patience_seconds(facts), _wait_for_return(facts, 0.0))
-
-
-def patience_seconds(facts: Facts) -> float:
-    """Return how long rounds wait for a member, from its first loss on."""
-    if facts.terms.has_deadline:
-        return 0.0
-    if facts.patience.away is not None:
-        return facts.patience.away
-    members = len(facts.live) + sum(not facts.absences[each].is_given_up for each in facts.away)
-    if max(members, facts.terms.client_num) > MAX_PATIENT_MEMBERS:
-        return 0.0
-    return SHORT_PATIENCE if facts.work_seconds < LONG_ROUND else _trainings(facts.work_seconds)
-
-
-def strands_at(facts: Facts, until: float, *, has_final_leaver: bool) -> float:
-    """Return when a site with too few members ends its rounds, rather than train on alone.
-
-    Args:
-        until: the limit of its wait for them.
-    """
-    if facts.is_open or facts.terms.has_deadline:
-        return math.inf
-    if has_final_leaver and len(facts.live) + len(facts.away) < facts.terms.min_members:
-        return min(facts.too_few_since + DESERTED_SECONDS, until - STRANDING_LEAD)
-    return until - STRANDING_LEAD if patience_seconds(facts) else math.inf
-
-
-def gives_up_at(facts: Facts, training_seconds: float) -> float:
-    """Return when a site with a deadline stops repeating a round for which too few are left.
-
-    The others do not wait for it, so they may have finished. If they are too few to go on without
-    it, and it has not restarted, they must be waiting too.
-
-    Args:
-        training_seconds: the length of this peer's last training.
-    """
-    missing = facts.terms.client_num - len(facts.live)
-    may_have_finished = missing >= facts.terms.min_members or not facts.has_had_enough
-    if not (facts.terms.has_deadline and facts.has_too_few and may_have_finished):
-        return math.inf
-    patience = facts.patience
-    seconds = _trainings(training_seconds) if patience.away is None else patience.away
-    return max(facts.began_at, facts.too_few_since) + max(seconds, patience.members)
-
-
-def members_to_gather(facts: Facts, usual: int, given_up: Set[PeerId], final_leavers: int) -> int:
-    """Return for how many members a run waits before it continues, this peer included.
-
-    Args:
-        usual: how many it has had recently.
-        given_up: the members that are away, and whose patience is over.
-        final_leavers: the number of members that have left for good.
-    """
-    expected = len({facts.local, *facts.live, *facts.away} - given_up)
-    if not (given_up or facts.waives_all):
-        # If all others have ended their loops, the run was paused, and all of them will return.
-        is_under_way = facts.round and facts.absences
-        expected = max(expected, usual - final_leavers) if is_under_way else usual
-    return min(usual, max(facts.terms.min_members, expected))
-
-
-def training_ends_at(facts: Facts) -> float:
-    """Return when a peer stops waiting for members that announce that they work."""
-    is_deadline = facts.terms.is_set("train_timeout")
-    since = facts.began_at if is_deadline else max(facts.waited_since, facts.away_at)
-    return since + longest_wait(facts, Reason.TRAINING)
+    return facts.too_few_since + facts.longest_wait(Reason.TOO_FEW)
 
 
 def stuck_after(terms: RoundTerms, usual_seconds: float) -> float:

@@ -35,7 +35,7 @@ def set_roster(pace, live, now=0, **gone):
 def after_loss(usual=3600, patience=UNSET, is_open=True, **terms):
     """Return the pace of "a", which has lost "c" at the time 0."""
     pace = Pace("a", structs.replace(TERMS, **terms), is_open=is_open)
-    pace.set_patience(patience)
+    pace.patience = patience
     set_roster(pace, "abc")
     pace.begin_round(2, 0, is_caught_up=False)
     pace.set_activity("a", Activity(2, Task.WAITING, 1, has_published=True), 0)
@@ -129,7 +129,7 @@ def test_only_an_open_swarm_lets_a_member_take_the_place_of_another(is_open):
 def newcomer_after_two_losses(published=frozenset()):
     """Return the pace of "n", which has chosen a place while "c" and "d" are away."""
     pace = Pace("n", TERMS)
-    pace.set_patience(replace(UNSET, away=600))
+    pace.patience = replace(UNSET, away=600)
     set_roster(pace, "abnz", away=frozenset("cd"))
     pace.begin_round(2, 0, is_caught_up=True)
     stances = ("c", Stance.AWAITED), ("d", Stance.AWAITED)
@@ -170,7 +170,7 @@ def test_a_newcomer_does_not_replace_a_member_that_ran_beside_it():
 @pytest.mark.parametrize(("joined_at", "predecessor"), [(5, None), (15, "c")])
 def test_a_settled_newcomer_replaces_only_a_member_lost_before_it_joined(joined_at, predecessor):
     pace = Pace("n", TERMS)
-    pace.set_patience(replace(UNSET, away=600))
+    pace.patience = replace(UNSET, away=600)
     set_roster(pace, "abcn")
     pace.begin_round(2, 0, is_caught_up=True)
     set_roster(pace, "abn", 10, away=LOST)
@@ -218,7 +218,7 @@ def test_a_full_disk_holds_up_the_end_only_without_a_deadline(has_deadline):
 
 def test_a_restarted_site_of_two_gives_up_after_ten_minutes_with_a_deadline():
     pace = Pace("a", structs.replace(TERMS, client_num=2, **DEADLINE), is_open=True)
-    pace.set_patience(UNSET)
+    pace.patience = UNSET
     set_roster(pace, "a")
     pace.begin_round(2, 50, is_caught_up=False)
     assert (pace.gives_up_at(1), pace.gives_up_at(1000)) == (650, 3050)
