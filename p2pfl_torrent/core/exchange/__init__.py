@@ -4,7 +4,8 @@
 
     exchange_machine  takes events and returns effects; start reading here
     inbox             handles what other peers send
-    route             what the machine asks of the mode's route
+    route             the events that the mode's route takes, and the verdict that it returns
+    mode              the facts about a route that hold in every swarm
     waiting           for whom a peer waits; ``pace`` collects the facts
     round_clock       the deadline
     round_closing     when enough has arrived

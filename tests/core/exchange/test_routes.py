@@ -1,5 +1,7 @@
 """Routes: whose chunks a peer takes, and with what weight."""
 
+import ast
+import inspect
 from math import fsum
 
 import msgspec
@@ -35,6 +37,12 @@ def fetched(route, owner: PeerId, round: int):
 
 def waits_for(route: Route, owner: PeerId, round: int) -> bool:
     return owner == route.local or owner in route.partners(round)
+
+
+def test_the_interface_of_routes_is_narrow() -> None:
+    (route,) = ast.parse(inspect.getsource(Route)).body
+    methods = [each for each in route.body if isinstance(each, ast.FunctionDef)]
+    assert len(methods) <= 20, "put the answer into Mode, RoundProgress or RoundOutcome"
 
 
 def test_a_swarm_takes_everything_of_everybody() -> None:
