@@ -114,7 +114,7 @@ def estimate_exchange(
     if MODES[config.federate.mode].has_committees:
         one_way = max(update / rate, seconds / 2)
         needed = round_seconds(one_way, one_way, config.federate.collect_share)
-    elif MODES[config.federate.mode].has_common_model:
+    elif MODES[config.federate.mode].relays_later_rounds:
         # The others begin a round while the slow peer still receives the last one's updates.
         lag = seconds - update / rate
         needed = lag + min(SENT_COPIES, updates) * update / rate

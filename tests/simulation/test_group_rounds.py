@@ -84,15 +84,16 @@ class SmallLearner(Learner):
 def test_groups_with_different_models_have_one_again_after_a_round(
     settings, odd_groups, monkeypatch
 ):
-    sources = GroupResult.sources
+    outcome = GroupResult.outcome
 
     def without_a_chunk(result):
-        found, group = sources(result), result._own_group
-        if result._totals.round == 1 and group < odd_groups:
-            del found[group]
+        found = outcome(result)
+        group = result._state.exchange.group.number
+        if result._state.round == 1 and group < odd_groups:
+            del found.averages[group]
         return found
 
-    monkeypatch.setattr(GroupResult, "sources", without_a_chunk)
+    monkeypatch.setattr(GroupResult, "outcome", without_a_chunk)
     groups = {"federate.mode": "reduce", "topology.type": "groups", "topology.group_size": 4}
     run = unstarted([Link(FAST, FAST)] * 12, groups | settings, rounds=2, learner=SmallLearner)
     run.run()

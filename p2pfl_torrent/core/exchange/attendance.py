@@ -47,7 +47,6 @@ class Attendance:
         self,
         live: Mapping[PeerId, int],
         round: int,
-        *,
         dead: Set[PeerId],
         left: frozenset[PeerId],
         revoked: frozenset[PeerId],
@@ -106,13 +105,10 @@ class DataGaps:
         """Record the live members, each with the round from which it takes part."""
         self._interrupted.update(self._live.keys() - live.keys())
         self._live = live
-        self._note_first_members(max(1, round))
+        self.note_round(max(1, round))
 
-    def open_round(self, round: int) -> None:
-        """Record that a round begins."""
-        self._note_first_members(round)
-
-    def _note_first_members(self, round: int) -> None:
+    def note_round(self, round: int) -> None:
+        """Record the current round. Those that take part in this peer's first one keep up."""
         if not self._has_closed_round:
             self._keeping_up.update(peer for peer, first in self._live.items() if first <= round)
 

@@ -13,7 +13,7 @@ from p2pfl_torrent.core.exchange.attendance import Absentees, Attendance, DataGa
 from p2pfl_torrent.core.exchange.exchange_events import Effects, ExchangeEffect, ExchangeEvent
 from p2pfl_torrent.core.exchange.exchange_state import ExchangePolicy, ExchangeState
 from p2pfl_torrent.core.exchange.inbox import Inbox
-from p2pfl_torrent.core.exchange.round_clock import DeadlineChange, RoundClock
+from p2pfl_torrent.core.exchange.round_clock import RoundClock
 from p2pfl_torrent.core.exchange.round_closing import expired_updates, predicted_miss
 from p2pfl_torrent.core.exchange.route import Route
 from p2pfl_torrent.core.exchange.sampling import draw_members
@@ -28,7 +28,7 @@ from p2pfl_torrent.core.transfer.manifest import Manifest
 from p2pfl_torrent.core.transfer.pubsub_announcer import PubsubAnnouncer
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
 from p2pfl_torrent.core.transfer.uploader import Upload
-from p2pfl_torrent.core.user_events import DeadlineSet, RoundClosed
+from p2pfl_torrent.core.user_events import RoundClosed
 
 
 class ExchangeMachine:
@@ -67,6 +67,7 @@ class ExchangeMachine:
         rounds: the genesis's terms of rounds, with the schedule that is configured now.
 
     Attributes:
+        sealing: None without a common model.
         state: shared with the route. It also describes the attributes that are taken from it.
     """
 
@@ -84,10 +85,9 @@ class ExchangeMachine:
         rounds: RoundTerms | None = None,
     ) -> None:
         terms = genesis.terms
-        terms = replace(terms, topology=topology or terms.topology, rounds=rounds or terms.rounds)
-        if route.mode.has_common_model:  # what has missed its round stays with its owner
-            terms = replace(terms, rounds=replace(terms.rounds, max_staleness=0))
-        deadline = terms.rounds.exchange_timeout if terms.rounds.is_set("exchange_timeout") else 0.0
+        rounds = route.mode.terms_in_force(rounds or terms.rounds)
+        terms = replace(terms, topology=topology or terms.topology, rounds=rounds)
+        deadline = rounds.exchange_timeout if rounds.is_set("exchange_timeout") else 0.0
         picker = dataclasses.replace(
             policy.picker, deadline_seconds=deadline, **route.picker_settings
         )
@@ -190,13 +190,8 @@ class ExchangeMachine:
         state.members.update(event.live, state.pace.absences.first_rounds())  # also restored ones
         drawn = None if state.draw is None else state.draw.drawn
         state.pace.set_members(self._roster, state.live, drawn, now)
-        self._attendance.update(
-            self.group.members,
-            state.round,
-            dead=self.group.own(event.dead),
-            left=self.group.own(event.left),
-            revoked=self.group.own(event.revoked),
-        )
+        gone = map(self.group.own, (event.dead, event.left, event.revoked))
+        self._attendance.update(self.group.members, state.round, *gone)
         effects = self.route.on_members_changed(event)
         if self.sealing is not None:
             self.sealing.members_changed(now)
@@ -252,12 +247,12 @@ class ExchangeMachine:
         state.pace.begin_round(state.round, now, is_caught_up=event.caught_up)
         self.announcer.start_round(now)
         self.picker.start_round(state.round)
-        self._data_gaps.open_round(state.round)
+        self._data_gaps.note_round(state.round)
         effects: list[ExchangeEffect] = []
         for update in event.removed:
             known = self.registry.get(update)
             if known is not None and (known.arrived_late or not event.caught_up):
-                self.inbox.missed_updates.add_removed(known)
+                self.inbox.missed_updates.add_unmerged(known)
             effects.extend(self.downloader.remove_update(update))
             self.registry.remove(update)
             state.restored_blocks.pop(update, None)
@@ -433,7 +428,7 @@ class ExchangeMachine:
         )
         members = state.training(self.group.members.keys())
         change = state.clock.advance(members, now, pace.reasons, pace.late_owners)
-        return [] if change is None else [self._report_deadline(change, now)]
+        return [] if change is None else [ev.ReportEvent(change)]
 
     def has_others_update(self, round: int) -> bool:
         """Whether any chunk of another member's update of a round is here."""
@@ -527,12 +522,8 @@ class ExchangeMachine:
         if decision == "missed":
             return self._miss_round(now)
         if decision == "extend":
-            return [self._report_deadline(clock.extend(now), now)]
+            return [ev.ReportEvent(clock.extend(now))]
         return self._close_round(decision, now)
-
-    def _report_deadline(self, change: DeadlineChange, now: float) -> ev.ReportEvent:
-        seconds, is_set = change.deadline - now, self.round_terms.has_deadline
-        return ev.ReportEvent(DeadlineSet(self.state.round, seconds, change.why, is_set))
 
     def _close_round(self, closed_by: ClosedBy, now: float) -> list[ExchangeEffect]:
         state = self.state
@@ -548,16 +539,11 @@ class ExchangeMachine:
             self.registry.mark_merged(
                 contribution.manifest.update, contribution.chunks, state.round
             )
-        expired = expired_updates(self.registry, state.round, self.round_terms.max_staleness)
-        for known in expired:
-            known.reported_dropped = True
-        dropped = {(known.manifest.owner, known.manifest.round) for known in expired}
         missing = tuple(sorted(set(progress.waiting_for) - present))
-        dropped.update(
-            self.inbox.missed_updates.close_round(
-                state.round, missing, state.live.keys(), state.dead, contributions
-            )
-        )
+        missed = self.inbox.missed_updates
+        for known in expired_updates(self.registry, state.round, self.round_terms.max_staleness):
+            missed.add_unmerged(known)
+        dropped = missed.close_round(state.round, missing, state.live, state.dead, contributions)
         completeness = progress.completeness
         has_others = any(each.manifest.owner != self.local for each in contributions)
         if not (has_others or outcome.is_connected):
@@ -573,7 +559,7 @@ class ExchangeMachine:
             members=len(state.live),
             contributions=contributions,
             missing=missing,
-            dropped=tuple(sorted(dropped)),
+            dropped=tuple(dropped),
             completeness=completeness,
             extended=state.clock.extended,
             below_min_completion=completeness < self.round_terms.min_completion_ratio,

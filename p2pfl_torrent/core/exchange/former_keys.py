@@ -155,28 +155,18 @@ class FormerKeys:
         self, contributions: Sequence[Contribution], registry: UpdateRegistry
     ) -> tuple[Contribution, ...]:
         """Mark the updates of a site's keys as complete if they have all chunks together."""
-        result = []
-        for each in contributions:
-            others = self._chunks_of_other_keys(each, contributions, registry)
-            is_part = bool(others) and each.status in ("partial", "dead")
-            has_all = is_part and set(each.chunks).union(*others.values()).issuperset(each.wanted)
-            result.append(replace(each, status="complete") if has_all else each)
-        return tuple(result)
+        counted = {each.manifest.update: each.chunks for each in contributions}
 
-    def _chunks_of_other_keys(
-        self, own: Contribution, contributions: Sequence[Contribution], registry: UpdateRegistry
-    ) -> dict[PeerId, set[int]]:
-        """Return the chunks of the same site and round that count now, or have counted earlier."""
-        found = {}
-        for key in self.same_sites({own.manifest.owner}, own.manifest.round):
-            known = registry.find(key, own.manifest.round)
-            if known is None:
-                continue
-            current = [
-                each for each in contributions if each.manifest.update == known.manifest.update
+        def has_all(own: Contribution) -> bool:
+            keys = self.same_sites({own.manifest.owner}, own.manifest.round)
+            others = [
+                counted.get(known.manifest.update, known.held)
+                for known in filter(None, (registry.find(key, own.manifest.round) for key in keys))
+                if known.manifest.update in counted or known.merged_in is not None
             ]
-            if current:
-                found[key] = set(current[0].chunks)
-            elif known.merged_in is not None:
-                found[key] = set(known.held)
-        return found
+            return bool(others) and set(own.chunks).union(*others).issuperset(own.wanted)
+
+        return tuple(
+            replace(each, status="complete") if each.status != "late" and has_all(each) else each
+            for each in contributions
+        )

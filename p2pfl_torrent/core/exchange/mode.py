@@ -3,6 +3,9 @@
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from msgspec.structs import replace
+
+from p2pfl_torrent.core.terms.genesis import RoundTerms
 from p2pfl_torrent.core.transfer.average_manifest import decode_update_or_average
 from p2pfl_torrent.core.transfer.manifest import Manifest, decode_manifest
 
@@ -39,6 +42,10 @@ class Mode:
     def decode_manifest(self) -> Callable[..., Manifest]:
         """The decoder of the manifests that members sign."""
         return decode_update_or_average if self.has_committees else decode_manifest
+
+    def terms_in_force(self, rounds: RoundTerms) -> RoundTerms:
+        """Return the terms of rounds, without late updates and substitutes if seals decide."""
+        return replace(rounds, max_staleness=0, fill_max_age=0) if self.has_common_model else rounds
 
     def updates_per_round(self, neighbours: int, members: int, fragment_share: float) -> float:
         """Return how many updates, or how much of them together, a peer fetches in a round."""

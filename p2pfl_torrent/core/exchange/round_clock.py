@@ -7,28 +7,16 @@ peer can start the countdown by publishing early. ``waiting`` says when the cloc
 
 import math
 from collections.abc import Collection, Set
-from dataclasses import dataclass
 
 from p2pfl_torrent.core.exchange.waiting import Reason, planning_seconds, stops_clock
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.terms.genesis import RoundTerms
+from p2pfl_torrent.core.user_events import DeadlineSet
 
 EXTENSION_SHARE = 0.5  # of the exchange timeout: enough for updates that are nearly complete
 # without doubling the wait
 MAX_PAUSES = 256  # in a round; further ones prolong the last
 MIN_QUORUM = 2  # members; a single manifest, even this peer's own, never sets the deadline
-
-
-@dataclass(frozen=True, slots=True)
-class DeadlineChange:
-    """The exchange deadline was set or extended.
-
-    Attributes:
-        why: "quorum", "train_timeout", "extension" or "resumed".
-    """
-
-    deadline: float
-    why: str
 
 
 def quorum(round_terms: RoundTerms, members: int) -> int:
@@ -126,7 +114,7 @@ class RoundClock:
         now: float,
         reasons: Collection[Reason] = (),
         late_owners: Set[PeerId] = frozenset(),
-    ) -> DeadlineChange | None:
+    ) -> DeadlineSet | None:
         """Set the deadline if it is time, or stop the clock. Returns a new deadline, or None.
 
         Args:
@@ -147,7 +135,9 @@ class RoundClock:
         self._train_deadline = self.after(self.began_at, self._terms.train_timeout)
         deadline = self.after(*self._window)
         self.deadline = None if deadline == math.inf else deadline
-        return None if self.deadline is None else DeadlineChange(deadline, why)
+        if self.deadline is None:
+            return None
+        return DeadlineSet(self.round, deadline - now, why, self._terms.has_deadline)
 
     def _has_quorum(self, live: Set[PeerId], late_owners: Set[PeerId]) -> bool:
         """Whether enough members have published. Late weights must not hurry the others."""
@@ -171,13 +161,13 @@ class RoundClock:
         """Seconds by which the deadline can be extended, once."""
         return self._terms.exchange_timeout * EXTENSION_SHARE
 
-    def extend(self, now: float) -> DeadlineChange:
+    def extend(self, now: float) -> DeadlineSet:
         """Extend the deadline, counted from now."""
         if self.extended or self.deadline is None:
             raise AssertionError("a deadline can be extended once, after it was set")
         self.extended, self._window = True, (now, self.extension())
         self.deadline = now + self.extension()
-        return DeadlineChange(self.deadline, "extension")
+        return DeadlineSet(self.round, self.deadline - now, "extension", self._terms.has_deadline)
 
     def seconds_to_plan_for(self, now: float) -> float:
         """Return the time that is left for transfers which the round could do without.

@@ -1,9 +1,9 @@
 """The rules by which a round closes, and which updates are then merged."""
 
 import math
-from collections.abc import Callable, Collection, Mapping, Set
+from collections.abc import Callable, Collection, Container, Mapping, Set
 from dataclasses import dataclass
-from typing import Literal, Protocol
+from typing import Literal
 
 from p2pfl_torrent.core.exchange.exchange_events import Contribution, Substitute
 from p2pfl_torrent.core.exchange.round_clock import quorum
@@ -14,6 +14,7 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.seals.seal import Reason
 from p2pfl_torrent.core.terms.genesis import RoundTerms
 from p2pfl_torrent.core.transfer.manifest import Manifest
+from p2pfl_torrent.core.transfer.picker import Picker
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate, UpdateRegistry
 
 MIN_FILL_FACTOR = 2.0**-40  # negligible beside fresh values, yet above zero, so that substitutes
@@ -21,18 +22,6 @@ MIN_FILL_FACTOR = 2.0**-40  # negligible beside fresh values, yet above zero, so
 
 type Decision = Reason | Literal["extend", "missed"]
 """Why to close a round now; or else to extend its deadline, or to download its result."""
-
-
-class DownloadProgress(Protocol):
-    """What the rules need to know of the downloads."""
-
-    def bytes_verified(self, update: UpdateId) -> int:
-        """Verified bytes of an update that is being downloaded."""
-        ...
-
-    def missing_available(self, update: UpdateId) -> bool:
-        """Whether a holder has a chunk of an update that is missing here."""
-        ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,12 +65,15 @@ def measure_progress(
     round: int,
     round_terms: RoundTerms,
     registry: UpdateRegistry,
-    downloads: DownloadProgress,
+    downloads: Picker,
+    live: Container[PeerId],
     expected: Mapping[PeerId, int],
 ) -> RoundProgress:
     """Measure the progress of a round.
 
     Args:
+        live: the members whose announcements count. Others could announce chunks, and never send
+            them.
         expected: the members whose updates are needed, each with the round from which it takes
             part.
     """
@@ -100,7 +92,7 @@ def measure_progress(
         has_missing = True
         here = min(total, downloads.bytes_verified(known.manifest.update))
         verified += here
-        if downloads.missing_available(known.manifest.update):
+        if downloads.missing_available(known.manifest.update, among=live):
             available += total - here
     waiting_for = tuple(
         sorted(peer for peer in expected if is_awaited(peer, local, round, registry, expected))
@@ -338,15 +330,11 @@ def named_contribution(
 
 def expired_updates(registry: UpdateRegistry, round: int, max_staleness: int) -> list[KnownUpdate]:
     """The updates that are too old to be merged, and were not reported as dropped yet."""
-    expired = (
-        known
-        for known in registry
-        if known.merged_in is None
-        and known.wanted.count
-        and not known.reported_dropped
-        and known.manifest.round < round - max_staleness
-    )
-    return sorted(expired, key=lambda known: (known.manifest.owner, known.manifest.round))
+    return [k for k in registry if k.manifest.round < round - max_staleness and _is_unreported(k)]
+
+
+def _is_unreported(known: KnownUpdate) -> bool:
+    return known.merged_in is None and known.wanted.count > 0 and not known.reported_dropped
 
 
 class MissedUpdates:
@@ -367,9 +355,10 @@ class MissedUpdates:
             self._missing_since[owner] = round + 1
             self._dropped.add((owner, round))
 
-    def add_removed(self, known: KnownUpdate) -> None:
-        """Record that an update was deleted from the store, perhaps without having been merged."""
-        if known.merged_in is None and known.wanted.count and not known.reported_dropped:
+    def add_unmerged(self, known: KnownUpdate) -> None:
+        """Record an update that has expired or was deleted, if it was wanted and never merged."""
+        if _is_unreported(known):
+            known.reported_dropped = True
             self._dropped.add((known.manifest.owner, known.manifest.round))
 
     def close_round(

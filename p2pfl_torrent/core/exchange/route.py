@@ -81,9 +81,9 @@ class Route(ABC):
     def on_published(self, known: KnownUpdate, now: float, *, is_new: bool) -> Effects:
         """Send this peer's update; ``is_new`` unless it is ahead, or from before a restart."""
 
-    @abstractmethod
     def on_training_ended(self, now: float) -> bool:
         """Begin the exchange. Returns whether to merge the round even if its deadline is over."""
+        return True
 
     def on_exchange_ended(self, now: float) -> None:  # noqa: B027
         """Note that the round is missed, or is about to be closed."""

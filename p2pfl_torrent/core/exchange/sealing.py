@@ -28,9 +28,6 @@ class SealedRoute(Protocol):
     def round_members(self) -> Set[PeerId]:
         """Return the live members that take part in the round."""
 
-    def departed_members(self, known: Set[PeerId]) -> Set[PeerId]:
-        """Return ``RoundFacts.departed``, given the members whose own signatures show it."""
-
     def own_verdict(self, now: float) -> Decision | None:
         """Return how this peer would end the round by itself, as ``Route.verdict``."""
 
@@ -169,7 +166,7 @@ class Sealing:
         return RoundFacts(
             members=route.round_members(),
             live=exchange.live.keys(),
-            departed=route.departed_members(self._departed_members()),
+            departed=self._departed_members(),
             neighbours=self._neighbours(),
             starts={known.manifest.owner: known.manifest.header.base_hash for known in updates},
             has_next_updates=len(registry.publishers(exchange.round + 1)) > 1,
@@ -187,7 +184,7 @@ class Sealing:
         exchange = self._exchange
         round = exchange.round
         headers = (known.manifest.header for known in exchange.registry)
-        return exchange.latest_rounds.beyond(round).union(
+        known = exchange.latest_rounds.beyond(round).union(
             (
                 PeerId(header.owner)
                 for header in headers
@@ -197,6 +194,9 @@ class Sealing:
             (member for member, each in exchange.pace.activities.items() if each.round > round),
             (member for member, first in exchange.live.items() if first > round),
         )
+        # Of other groups, only a few signatures arrive here. So two stand for all members.
+        outside = exchange.live.keys() - exchange.group.members.keys()
+        return known | outside if len(outside & known) > 1 else known
 
     def _carry_out(self, step: Ask | Sign | None) -> list[ExchangeEffect]:
         if isinstance(step, Ask):

@@ -270,8 +270,8 @@ class Facts:
     def gives_up_at(self, training_seconds: float) -> float:
         """Return when a site with a deadline stops repeating a round that has too few members.
 
-        The others do not wait for it, so they may have finished. If they are too few to go on without
-        it, and it has not restarted, they must be waiting too.
+        The others do not wait for it, so they may have finished. If they are too few to go on
+        without it, and it has not restarted, they must be waiting too.
 
         Args:
             training_seconds: the length of this peer's last training.

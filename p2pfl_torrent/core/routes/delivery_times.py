@@ -97,14 +97,13 @@ class DeliveryTimes:
         exchange = self._exchange
         local = exchange.local
         update = self._underway[local].known.manifest.update
-        least = self.least_downlink()
+        least = exchange.least_downlink(self._num_updates())
         neighbours = [
             peer
             for peer in exchange.uploader.fetchers
             if peer in exchange.live and not 0 < exchange.seen.downlinks.get(peer, 0) < least
         ]
-        announced = (exchange.downloader.announced_by(peer, update) for peer in neighbours)
-        reached = sum(chunks is not None and chunks.complete for chunks in announced)
+        reached = sum(exchange.downloader.has_all(peer, update) for peer in neighbours)
         if reached:
             self._to_first = min(
                 self._to_first, self._exact_seconds(local, now, time_rules.LATENCY)
@@ -132,16 +131,6 @@ class DeliveryTimes:
         del self._underway[owner]
 
     # --- the downlink ------------------------------------------------------------------------
-
-    def least_downlink(self) -> float:
-        """Return the rate below which a member is ignored."""
-        seconds = planning_seconds(self._exchange.round_terms, 0.0)
-        return downlink_rules.least_downlink(self._exchange.layout, self._num_updates(), seconds)
-
-    def slowest_downlink(self) -> float:
-        """Return the slowest downlink that a member announces, and that is not ignored."""
-        exchange = self._exchange
-        return downlink_rules.slowest_downlink(exchange.seen, exchange.live, self.least_downlink())
 
     def _usual_downlink(self) -> float:
         """Return the rate that over half of the members do not exceed; infinite for fast links."""
@@ -199,7 +188,8 @@ class DeliveryTimes:
         All members are sent each new rate, so a small change is ignored.
         """
         seen = self._exchange.seen
-        rate = downlink_rules.choose_downlink(self._estimates(now), self.least_downlink())
+        least = self._exchange.least_downlink(self._num_updates())
+        rate = downlink_rules.choose_downlink(self._estimates(now), least)
         if max(rate, seen.downlink) > downlink_rules.LEAST_DOWNLINK_CHANGE * min(
             rate, seen.downlink
         ):
@@ -228,7 +218,8 @@ class DeliveryTimes:
         training = now - exchange.opened_at
         seconds = planning_seconds(exchange.round_terms, training)
         is_last = exchange.round >= exchange.round_terms.total
-        slowest = self._num_updates() * self._exact_bytes / self.slowest_downlink()
+        updates = self._num_updates()
+        slowest = updates * self._exact_bytes / exchange.slowest_downlink(updates)
         # Without a deadline, the slowest member loses nothing by an update that must be exact.
         at_risk = slowest if exchange.round_terms.has_deadline else 0.0
         depth = swarm_rules.choose_fixed_depth(
@@ -242,7 +233,7 @@ class DeliveryTimes:
             training_seconds=training,
         )
         if depth is None:
-            usual = self._num_updates() * self._exact_bytes / self._usual_downlink()
+            usual = updates * self._exact_bytes / self._usual_downlink()
             depth = swarm_rules.choose_depth(
                 seen, layout, seconds, slowest, training, self._depth, usual
             )

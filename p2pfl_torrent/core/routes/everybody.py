@@ -1,7 +1,7 @@
 """The route of the mode ``independent``: each peer fetches all updates, and decides by itself."""
 
 import math
-from collections.abc import Iterable, Mapping, Sequence, Set
+from collections.abc import Iterable, Sequence, Set
 from dataclasses import dataclass
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
@@ -28,29 +28,11 @@ from p2pfl_torrent.core.routes.slow_uplinks import SlowUplinks
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.manifest import Manifest
 from p2pfl_torrent.core.transfer.messages import ManifestData
-from p2pfl_torrent.core.transfer.picker import Picker
 from p2pfl_torrent.core.transfer.stripes import Stripes
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
 
 MESHED_TOPOLOGIES = ("full", "mesh")  # topologies in which a peer's neighbours are also connected
 # to each other, and so can exchange chunks
-
-
-@dataclass(frozen=True, slots=True)
-class _MemberDownloads:
-    """The picker's progress, without chunks that only non-members have announced.
-
-    A round does not wait for those: a non-member could announce chunks and never send them.
-    """
-
-    picker: Picker
-    live: Mapping[PeerId, int]
-
-    def bytes_verified(self, update: UpdateId) -> int:
-        return self.picker.bytes_verified(update)
-
-    def missing_available(self, update: UpdateId) -> bool:
-        return self.picker.missing_available(update, among=self.live)
 
 
 @dataclass(slots=True)
@@ -84,12 +66,10 @@ class EverybodyRoute(Route):
         self._awaited: PeerId | None = None  # one of the members that the round waits for
         self._last_live = exchange.live
         self._gone_ahead: set[PeerId] = set()  # were awaited until they sat out the next round
-        self._slow_uplinks: SlowUplinks | None = None
         has_deadline = self.mode.passes_updates_on and exchange.policy.picker.deadline_seconds
         # With layers, a slow owner offers fewer of them instead.
         self._has_stripes = bool(has_deadline) and not exchange.layout.compression.is_layered
-        if self._has_stripes:
-            self._slow_uplinks = SlowUplinks(exchange)
+        self._slow_uplinks = SlowUplinks(exchange)
         self._unforwarded: dict[UpdateId, _NewManifest] = {}
         self._overlay: Neighbours = {}
         self._overlay_key: object = None  # the round and the members that it was computed for
@@ -124,7 +104,7 @@ class EverybodyRoute(Route):
             if known is None or known.is_complete or now >= new.waits_until:
                 del self._unforwarded[update]
                 effects += [] if known is None else self._forward(known, new.via, now)
-        if self._slow_uplinks is not None:
+        if self._has_stripes:
             effects += self._slow_uplinks.advance(now)
         return effects
 
@@ -239,9 +219,6 @@ class EverybodyRoute(Route):
         self._gone_ahead.update(peer for peer in ahead if before[peer] <= self.exchange.round)
         return []
 
-    def on_training_ended(self, now: float) -> bool:
-        return True
-
     # --- closing a round ---------------------------------------------------------------------
 
     def verdict(self, now: float) -> Decision | None:
@@ -311,7 +288,8 @@ class EverybodyRoute(Route):
             round=round,
             round_terms=exchange.round_terms,
             registry=self.registry,
-            downloads=_MemberDownloads(exchange.picker, live),
+            downloads=exchange.picker,
+            live=live,
             expected=self._expected(live),
         )
 

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping
 
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.routes.reduce.duties import is_mean
+from p2pfl_torrent.core.routes.reduce.round_state import is_mean
 from p2pfl_torrent.core.seals.seal import NamedUpdate, Seal, name_update
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
@@ -29,18 +29,20 @@ class Naming:
     def name_updates(self, members: int) -> list[NamedUpdate]:
         """Return the updates of a round in which so many members take part."""
         exchange = self._exchange
-        found = (exchange.registry.find(owner, exchange.round) for owner in self._publishers())
+        publishers = sorted(exchange.registry.publishers(exchange.round))
+        found = (exchange.registry.find(owner, exchange.round) for owner in publishers)
         updates = {
             known.manifest.owner: known
             for known in found
             if known is not None and known.manifest.header.base_hash == exchange.start
         }
         spread = {owner: self._spread_chunks(known) for owner, known in updates.items()}
-        named = self._without_minorities(self._once_per_site(spread), members)
+        named = self._once_per_site(spread)
+        omitted = self._minorities(named.values(), members)
         return [
-            name_update(owner, updates[owner].manifest.update, chunks)
+            name_update(owner, updates[owner].manifest.update, kept)
             for owner, chunks in named.items()
-            if chunks.count
+            if (kept := chunks - omitted).count
         ]
 
     def is_own_delivered(self) -> bool:
@@ -52,13 +54,8 @@ class Naming:
 
     def is_sound(self, seal: Seal, members: int) -> bool:
         """Whether each chunk has a majority's updates or none, if the aggregator needs that."""
-        if not self._needs_majority:
-            return True
         named = (each.counted(self._exchange.num_chunks) for each in seal.updates)
-        return all(2 * count > members for count in _count(named).values())
-
-    def _publishers(self) -> list[PeerId]:
-        return sorted(self._exchange.registry.publishers(self._exchange.round))
+        return not self._minorities(named, members).count
 
     def _spread_chunks(self, known: KnownUpdate) -> Bitfield:
         exchange = self._exchange
@@ -88,14 +85,11 @@ class Naming:
                 kept[owner].add(chunk)
         return kept
 
-    def _without_minorities(
-        self, named: Mapping[PeerId, Bitfield], members: int
-    ) -> Mapping[PeerId, Bitfield]:
-        if not self._needs_majority:
-            return named
-        rare = (chunk for chunk, count in _count(named.values()).items() if 2 * count <= members)
-        omitted = Bitfield.from_indices(self._exchange.num_chunks, rare)
-        return {owner: chunks - omitted for owner, chunks in named.items()}
+    def _minorities(self, named: Iterable[Bitfield], members: int) -> Bitfield:
+        """Return the chunks of which the aggregator needs a majority's updates, and has fewer."""
+        counts = _count(named) if self._needs_majority else {}
+        rare = (chunk for chunk, count in counts.items() if 2 * count <= members)
+        return Bitfield.from_indices(self._exchange.num_chunks, rare)
 
 
 def _count(bitfields: Iterable[Bitfield]) -> Counter[int]:

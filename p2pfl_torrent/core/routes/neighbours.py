@@ -3,6 +3,7 @@
 import hashlib
 import math
 from collections.abc import Collection
+from functools import lru_cache
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.exchange_events import Effects
@@ -134,18 +135,11 @@ class FragmentRoute(PartialRoute):
 
     def __init__(self, exchange: ExchangeState) -> None:
         super().__init__(exchange)
-        self._fragments: dict[tuple[PeerId, PeerId, int], Bitfield] = {}
+        self._fragment = lru_cache(MAX_FRAGMENTS)(self._draw)
 
     def chunks_fetched_by(self, peer: PeerId, owner: PeerId, round: int) -> Bitfield:
         chunks = super().chunks_fetched_by(peer, owner, round)
-        if peer == owner or not chunks.count:
-            return chunks
-        key = peer, owner, round
-        if key not in self._fragments:
-            if len(self._fragments) >= MAX_FRAGMENTS:
-                del self._fragments[next(iter(self._fragments))]
-            self._fragments[key] = self._draw(peer, owner, round)
-        return self._fragments[key]
+        return chunks if peer == owner or not chunks.count else self._fragment(peer, owner, round)
 
     def close(self) -> RoundOutcome:
         """With few chunks, a round may draw none of any neighbour."""

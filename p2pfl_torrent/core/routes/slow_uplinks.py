@@ -56,7 +56,9 @@ class SlowUplinks:
             own = exchange.registry.find(exchange.local, round)
             if own is None:
                 continue
-            has_arrived = any(self._has_all(peer, own) for peer in neighbours)
+            has_arrived = any(
+                exchange.downloader.has_all(peer, own.manifest.update) for peer in neighbours
+            )
             if has_arrived or now >= own.seen_at + timeout:
                 exchange.uploader.set_narrow(SLOT_SHARE * timeout if self._is_cut(own) else 0.0)
                 return
@@ -65,14 +67,12 @@ class SlowUplinks:
         """Whether several neighbours wait for an update, and their own links are not the cause."""
         exchange = self._exchange
         neighbours = exchange.uploader.fetchers & exchange.live.keys()
-        if len(neighbours) < 2 or any(self._has_all(peer, own) for peer in neighbours):
+        has_all = exchange.downloader.has_all
+        if len(neighbours) < 2 or any(has_all(peer, own.manifest.update) for peer in neighbours):
             return False
         return any(
-            self._has_all(peer, known)
+            has_all(peer, known.manifest.update)
             for known in exchange.registry
             if known.manifest.round == own.manifest.round
             for peer in neighbours - {known.manifest.owner}
         )
-
-    def _has_all(self, peer: PeerId, known: KnownUpdate) -> bool:
-        return self._exchange.downloader.has_all(peer, known.manifest.update)

@@ -1,7 +1,7 @@
 """The route of the mode ``swarm``: each peer fetches all updates, and merges what a seal names."""
 
 import math
-from collections.abc import Iterable, Sequence, Set
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
@@ -98,9 +98,6 @@ class SwarmRoute(EverybodyRoute):
     def round_members(self) -> set[PeerId]:
         expected = self._expected(self.exchange.live)
         return {member for member, first in expected.items() if first <= self.exchange.round}
-
-    def departed_members(self, known: Set[PeerId]) -> Set[PeerId]:
-        return known
 
     def own_verdict(self, now: float) -> Decision | None:
         assert self.exchange.clock is not None

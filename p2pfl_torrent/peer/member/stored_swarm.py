@@ -123,7 +123,7 @@ def _make_store(local: LocalPeer, genesis: Genesis, layout: Layout) -> Store:
         swarm=genesis.swarm_id,
         # Updates that may still be merged are needed, even with a lower storage.keep_rounds.
         keep_rounds=max(local.config.storage.keep_rounds, terms.max_staleness),
-        fill_max_age=0 if mode.has_common_model else local.config.bittorrent.fill_max_age,
+        fill_max_age=mode.terms_in_force(terms).fill_max_age,
         decode=decode,
         saves_space=is_reduced and not local.config.storage.keep_rounds,
         is_durable=bool(local.config.storage.state_dir),
@@ -136,7 +136,7 @@ async def restore_updates(store: Store, exchange: ExchangeDriver, feed: EventFee
     merged = store.merged_updates()
     if (last := store.last_round()) is not None:
         exchange.feed(ev.Restarted(last[0] + 1))
-    if exchange.machine.mode.has_common_model:
+    if exchange.machine.sealing is not None:
         head = b"".join(decode_finished(report).seal for report in store.last_reports(1))
         exchange.feed(ev.SealsRestored(head, load_own_seal(store.state_dir)))
     for manifest in store.manifests():

@@ -99,8 +99,7 @@ class PathCheck:
 
     def _needs_all_edges(self) -> bool:
         """Whether no other member can pass on what a neighbour sends."""
-        mode = self._exchange.machine.mode
-        return mode.needs_direct_links or not mode.has_common_model
+        return not self._exchange.machine.mode.relays_later_rounds
 
     def _count_missing_paths(self) -> None:
         membership = self._membership

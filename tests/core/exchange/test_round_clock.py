@@ -4,8 +4,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pfl_torrent.core.exchange.round_clock import DeadlineChange, RoundClock
+from p2pfl_torrent.core.exchange.round_clock import RoundClock
 from p2pfl_torrent.core.peers import PeerId
+from p2pfl_torrent.core.user_events import DeadlineSet
 from tests.core.swarm_world import terms
 
 FOUR = {PeerId(name) for name in "abcd"}
@@ -21,7 +22,7 @@ def test_a_quorum_sets_the_deadline_once() -> None:
     ours.add_publisher(PeerId("a"))
     assert ours.advance(FOUR, 1002.0) is None
     ours.add_publisher(PeerId("b"))
-    assert ours.advance(FOUR, 1003.0) == DeadlineChange(1033.0, "quorum")
+    assert ours.advance(FOUR, 1003.0) == DeadlineSet(1, 30.0, "quorum")
     ours.add_publisher(PeerId("c"))
     assert ours.advance(FOUR, 1004.0) is None
     assert [ours.is_over(now) for now in (1032.9, 1033.0)] == [False, True]
@@ -48,7 +49,7 @@ def test_the_training_deadline_sets_the_exchange_deadline_too() -> None:
     ours = clock()
     assert ours.next_wakeup() == 1100.0
     assert ours.advance(FOUR, 1099.0) is None
-    assert ours.advance(FOUR, 1100.0) == DeadlineChange(1130.0, "train_timeout")
+    assert ours.advance(FOUR, 1100.0) == DeadlineSet(1, 30.0, "train_timeout")
     assert ours.next_wakeup() == 1130.0
 
 
@@ -57,7 +58,7 @@ def test_the_deadline_is_extended_once_by_half() -> None:
     with pytest.raises(AssertionError):
         ours.extend(1001.0)
     ours.advance(FOUR, 1100.0)
-    assert ours.extend(1130.0) == DeadlineChange(1145.0, "extension")
+    assert ours.extend(1130.0) == DeadlineSet(1, 15.0, "extension")
     assert not ours.is_over(1144.0)
     with pytest.raises(AssertionError):
         ours.extend(1145.0)
@@ -81,6 +82,6 @@ def test_the_deadline_is_put_off_until_an_average_is_possible() -> None:
         assert each.advance(members, 5.0) is None
     lucky.add_publisher(PeerId("c"))
 
-    assert lucky.advance(members, 12.0).deadline == 22.0
+    assert lucky.advance(members, 12.0).in_seconds == 10.0
     assert patient.next_wakeup() == 1000.0
-    assert patient.advance(members, 1000.0).deadline == 1010.0
+    assert patient.advance(members, 1000.0).in_seconds == 10.0

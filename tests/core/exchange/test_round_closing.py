@@ -40,7 +40,7 @@ class Verified:
     def bytes_verified(self, update: UpdateId) -> int:
         return self._here.get(update, 0)
 
-    def missing_available(self, update: UpdateId) -> bool:
+    def missing_available(self, update: UpdateId, among: object) -> bool:
         return update in self._offered
 
 
@@ -48,7 +48,13 @@ def stand(
     made: UpdateRegistry, downloads: Verified, live: Mapping[PeerId, int], round: int = 2
 ) -> RoundProgress:
     return measure_progress(
-        local=A, round=round, round_terms=TERMS, registry=made, downloads=downloads, expected=live
+        local=A,
+        round=round,
+        round_terms=TERMS,
+        registry=made,
+        downloads=downloads,
+        live=live,
+        expected=live,
     )
 
 

@@ -12,31 +12,18 @@ from p2pfl_torrent.core.adaptation import average_rules
 from p2pfl_torrent.core.adaptation.choice import Choice
 from p2pfl_torrent.core.adaptation.choice_log import describe_depth
 from p2pfl_torrent.core.adaptation.observations import Arrival, ChunkArrivals
-from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.depths import EXACT, shallowest_depth
 from p2pfl_torrent.core.model.update_id import UpdateId
-from p2pfl_torrent.core.routes.reduce.planner import (
-    affordable_depth,
-    slowest_downlink,
-    timeout_if_set,
-)
+from p2pfl_torrent.core.routes.reduce.planner import affordable_depth, timeout_if_set
 from p2pfl_torrent.core.routes.reduce.round_state import RoundState
-from p2pfl_torrent.core.transfer.manifest import Level
 
 
 class Collector:
-    """A lead's download of one chunk, of which each source has a single file.
+    """A lead's download of one chunk, of which each source has a single file."""
 
-    Attributes:
-        is_stepwise: whether each file that arrives can change what the lead and its checker fetch.
-    """
-
-    is_stepwise = False
-
-    def __init__(self, state: RoundState, chunk: int, layout: Layout) -> None:
+    def __init__(self, state: RoundState, chunk: int) -> None:
         self._state = state
         self._chunk = chunk
-        self._layout = layout
 
     def review(
         self, updates: Collection[UpdateId], now: float, *, has_all: bool
@@ -59,20 +46,13 @@ class Collector:
         return {update: depths[-1] for update, depths in held.items() if depths}
 
 
-def collector_type(layout: Layout, level: Level) -> type[Collector]:
-    """Return the class that collects the sources of the averages of a level."""
-    return LayerCollector if level is Level.GROUP and layout.num_layers else Collector
-
-
 class LayerCollector(Collector):
     """A lead's download of one chunk, of which each update has layers and an exact file."""
 
-    is_stepwise = True
-
-    def __init__(self, state: RoundState, chunk: int, layout: Layout) -> None:
-        super().__init__(state, chunk, layout)
+    def __init__(self, state: RoundState, chunk: int) -> None:
+        super().__init__(state, chunk)
         self._arrivals: dict[UpdateId, Arrival] = {}
-        self._observed = ChunkArrivals(layout, (), (), 0.0, is_last_round=False)
+        self._observed = ChunkArrivals(state.exchange.layout, (), (), 0.0, is_last_round=False)
         self._exact: Choice[average_rules.ExactFiles] | None = None
         self._chosen_at = 0.0
 
@@ -134,12 +114,12 @@ class LayerCollector(Collector):
                 arrival.ended = now
         arrivals = [self._arrivals[update] for update in updates]
         return ChunkArrivals(
-            self._layout,
+            exchange.layout,
             all=arrivals,
             others=[each for each in arrivals if each.manifest.owner != state.local],
             training_seconds=max(each.began for each in arrivals) - exchange.opened_at,
             is_last_round=state.round >= exchange.round_terms.total,
-            downlink=slowest_downlink(exchange),
+            downlink=exchange.slowest_downlink(1),
         )
 
     def _exact_while_waiting(self, now: float) -> dict[UpdateId, int]:

@@ -12,7 +12,6 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import Protocol
 
-from p2pfl_torrent.core.adaptation.checker_rules import has_spare_uplink
 from p2pfl_torrent.core.adaptation.lead_rules import REGULAR, Candidate
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.transfer.manifest import Manifest
@@ -65,8 +64,6 @@ class Signers(Protocol):
     def of(self, chunk: int) -> tuple[PeerId, ...]: ...
 
     def may_sign(self, peer: PeerId, chunk: int) -> bool: ...
-
-    def has_fast_lead(self, chunk: int) -> bool: ...
 
 
 class Committees:
@@ -138,11 +135,6 @@ class Committees:
     def lead(self, chunk: int) -> Candidate | None:
         """The lead of a chunk; None if there is no member."""
         return next((self.candidates[peer] for peer in self._members[chunk]), None)
-
-    def has_fast_lead(self, chunk: int) -> bool:
-        """Whether a chunk's lead has uplink to spare while it still sends its own update."""
-        lead = self.lead(chunk)
-        return lead is not None and has_spare_uplink(lead)
 
     def may_sign(self, peer: PeerId, chunk: int) -> bool:
         """Whether a member's signature counts for a chunk.

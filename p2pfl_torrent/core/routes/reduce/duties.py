@@ -18,15 +18,13 @@ from dataclasses import dataclass, field
 from enum import Enum
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
-from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.chunk_values import ChunkSource
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.model.depths import EXACT
-from p2pfl_torrent.core.model.importance import importance_factor
 from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.routes.reduce.collecting import Collector, collector_type
-from p2pfl_torrent.core.routes.reduce.round_state import GIVE_UP_AFTER, RoundState
+from p2pfl_torrent.core.routes.reduce.collecting import Collector, LayerCollector
+from p2pfl_torrent.core.routes.reduce.round_state import GIVE_UP_AFTER, RoundState, is_mean
 from p2pfl_torrent.core.routes.reduce.tally import Average
 from p2pfl_torrent.core.terms.genesis import Terms
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
@@ -44,12 +42,6 @@ MAX_UNBATCHED_CHUNKS = 256  # with more, layers wait too: each manifest costs a 
 NO_SEED = bytes(SEED_BYTES)  # of a copy, for which no owner is asked
 
 
-def is_mean(terms: Terms) -> bool:
-    """Whether a swarm's averages are weighted means, not the result of a robust rule."""
-    aggregator = make_aggregator(terms.aggregator, terms.aggregation)
-    return aggregator.is_weighted and aggregator.combine is None and not terms.clip_norm
-
-
 def is_linear(terms: Terms, layout: Layout) -> bool:
     """Whether sums can check a swarm's averages.
 
@@ -57,14 +49,6 @@ def is_linear(terms: Terms, layout: Layout) -> bool:
     error behind a coarse scale. Of progressive averages, they can check the exact ones.
     """
     return is_mean(terms) and not layout.is_masked and layout.compression.can_be_exact
-
-
-def update_weight(terms: Terms, update: Manifest, chunk: int) -> float:
-    """Return the weight of an update in the average of a chunk."""
-    weight = float(update.header.num_samples)
-    if terms.aggregation.importance_weighting:
-        weight *= importance_factor(update.ranks[chunk], len(update.ranks))
-    return weight
 
 
 class Role(Enum):
@@ -124,35 +108,20 @@ class _Duty:
 class Duties:
     """This peer's work for the others in one round.
 
-    Args:
-        level: of the averages that it signs.
-        weight: returns the weight of a chunk of an update.
-        is_linear: whether averages are exact, unmasked weighted means, which sums can check.
-        secret: random bytes from which the seeds of checks are derived.
-
     Attributes:
-        is_stepwise: as that of its `Collector`.
+        is_stepwise: whether updates have layers, so that each file that arrives can change what a
+            lead and its checker fetch.
     """
 
-    def __init__(
-        self,
-        state: RoundState,
-        layout: Layout,
-        *,
-        level: Level,
-        weight: Callable[[Manifest, int], float],
-        is_linear: bool,
-        secret: bytes,
-    ) -> None:
+    def __init__(self, state: RoundState, secret: bytes) -> None:
+        """``secret`` has the random bytes from which the seeds of checks are derived."""
         self._local = state.local
         self._state = state
-        self._weight = weight
-        self._layout = layout
-        self._level = level
-        self._is_linear = is_linear
+        self._layout = layout = state.exchange.layout
+        self._level = state.level
+        self._is_linear = is_linear(state.exchange.terms, layout)
         self._is_masked = layout.is_masked
-        self._collector_type = collector_type(layout, level)
-        self.is_stepwise = self._collector_type.is_stepwise
+        self.is_stepwise = state.level is Level.GROUP and layout.num_layers > 0
         self._secret = secret
         self._duties: dict[int, _Duty] = {}
         self._done: set[int] = set()  # chunks that this peer has signed, or cannot average
@@ -358,7 +327,7 @@ class Duties:
         check.unanswered = {update for update in check.unanswered if self._can_ask(update)}
         # In place of an owner that does not answer, this peer sums its chunk itself.
         duty.needs += [u for u in average.sources if u not in check.sums.keys() | check.unanswered]
-        if not check.unanswered and self._holds_all(duty.needs, chunk):
+        if not check.unanswered and all(state.holds(update, chunk) for update in duty.needs):
             sums_check = ev.SumsCheck(copy, check.seed, dict(check.sums))
             duty.task = ev.ChunkTask(chunk, self._sources(average.sources, chunk), sums_check)
 
@@ -396,7 +365,8 @@ class Duties:
         senders = (peer for peer in state.live if not state.exchange.has_lost(peer))
         awaited = {*state.awaited(), *(updates.keys() & senders)}
         known = [update for contributor, update in updates.items() if contributor in awaited]
-        duty.collector = duty.collector or self._collector_type(state, chunk, self._layout)
+        if duty.collector is None:
+            duty.collector = (LayerCollector if self.is_stepwise else Collector)(state, chunk)
         depths, is_enough = duty.collector.review(known, now, has_all=len(known) == len(awaited))
         others = (update for update in duty.needs if update not in depths)
         duty.depths = {update: state.available_depth(update, chunk) for update in others} | depths
@@ -439,13 +409,10 @@ class Duties:
         )
         return not state.live.keys().isdisjoint(lacking)
 
-    def _holds_all(self, updates: Iterable[UpdateId], chunk: int) -> bool:
-        return all(self._state.holds(update, chunk) for update in updates)
-
     def _sources(self, updates: Iterable[UpdateId], chunk: int) -> tuple[ChunkSource, ...]:
         """The updates with their weights, in the order in which all members sum them."""
         manifests = (self._state.registry[update].manifest for update in updates)
-        return tuple(sorted((m.owner, m.update, self._weight(m, chunk)) for m in manifests))
+        return tuple(sorted((m.owner, m.update, self._state.weight(m, chunk)) for m in manifests))
 
     # --- batches of chunks -------------------------------------------------------------------
 
@@ -553,15 +520,10 @@ class DelegateDuties(Duties):
         is_delegate: whether this peer is the group's delegate for a chunk.
     """
 
-    def __init__(
-        self,
-        state: RoundState,
-        layout: Layout,
-        *,
-        weight: Callable[[Manifest, int], float],
-        is_delegate: Callable[[int], bool],
-    ) -> None:
-        super().__init__(state, layout, level=Level.COPY, weight=weight, is_linear=True, secret=b"")
+    def __init__(self, state: RoundState, is_delegate: Callable[[int], bool]) -> None:
+        super().__init__(state, secret=b"")
+        self._level = Level.COPY
+        self.is_stepwise = False
         self._is_delegate = is_delegate
 
     def review(self, chunk: int, now: float) -> None:

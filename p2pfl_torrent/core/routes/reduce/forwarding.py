@@ -5,6 +5,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from itertools import product
 
+from p2pfl_torrent.core.adaptation.checker_rules import has_spare_uplink
 from p2pfl_torrent.core.exchange.exchange_events import AverageChunks, ToFetcher
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
 from p2pfl_torrent.core.model.depths import EXACT
@@ -25,23 +26,24 @@ class Forwarding:
 
     Args:
         is_linear: whether sums can check an exact average.
-        may_wait: whether announcements wait for a while, in which most rounds end without them.
 
     Attributes:
         due_at: when to call ``announce_due``.
         quiet_since: when the latest update arrived, or the last announcements were made.
     """
 
-    def __init__(self, exchange: ExchangeState, *, is_linear: bool, may_wait: bool) -> None:
+    def __init__(self, exchange: ExchangeState, *, is_linear: bool) -> None:
         self.due_at, self.quiet_since = math.inf, -math.inf
         self._exchange = exchange
         self._is_linear = is_linear
-        self._may_wait = may_wait
         self._planned: list[tuple[Iterable[PeerId], Manifest, tuple[int, ...]]] = []
 
     def plan(self, peers: Iterable[PeerId], manifest: Manifest, *files: int) -> None:
-        """Plan to announce a manifest, and some of its files."""
-        if self._may_wait:
+        """Announce a manifest and some of its files after a while, in which most rounds end.
+
+        Totals reach most members only through others, so with groups nothing waits.
+        """
+        if self._exchange.group.number is None:
             self._planned.append((peers, manifest, files))
         else:
             self._exchange.announcer.add_chunks_for(peers, manifest.update, *files)
@@ -74,7 +76,8 @@ class Forwarding:
     def announce_layer(self, committees: Committees, update: Manifest, file: int) -> None:
         """As a lead with a fast uplink, let the checker fetch a layer that it will need."""
         chunk = update.chunk_of(file)
-        if committees.has_fast_lead(chunk) and committees.of(chunk)[0] == self._exchange.local:
+        lead = committees.lead(chunk)
+        if lead is not None and lead.peer == self._exchange.local and has_spare_uplink(lead):
             checker = committees.of(chunk)[1:2]
             self._exchange.announcer.add_chunks_for(checker, update.update, file)
 

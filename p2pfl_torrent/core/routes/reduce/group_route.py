@@ -11,24 +11,22 @@ The way of a chunk:
 """
 
 import math
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence, Set
-from functools import partial
+from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from msgspec import structs
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
 from p2pfl_torrent.core.exchange.exchange_events import Effects
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
-from p2pfl_torrent.core.model.chunking import Layout
+from p2pfl_torrent.core.exchange.route import RoundOutcome
 from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId, followers
 from p2pfl_torrent.core.routes.reduce.committee_route import CommitteeRoute
-from p2pfl_torrent.core.routes.reduce.duties import DelegateDuties, Duties, update_weight
+from p2pfl_torrent.core.routes.reduce.duties import DelegateDuties, Duties
 from p2pfl_torrent.core.routes.reduce.round_result import WRONG_COPY, RoundResult
 from p2pfl_torrent.core.routes.reduce.round_state import (
     GRACE_PERIODS_AFTER_COLLECTING,
     UNCONFIRMED_AFTER,
-    RoundState,
 )
 from p2pfl_torrent.core.routes.reduce.tally import SIGNATURES_NEEDED, Average
 from p2pfl_torrent.core.routes.reduce.totals import SectionCommittees, TotalState
@@ -63,36 +61,16 @@ class GroupRoute(CommitteeRoute):
     # --- members and rounds ------------------------------------------------------------------
 
     def _begin_round(self) -> None:
-        exchange = self.exchange
         super()._begin_round()
-        live = self.exchange.on_own_chain(exchange.live)
-        self.totals = TotalState(
-            exchange,
-            live=live,
-            committees=self._choose_sections(live),
-            spread_seconds=GRACE_PERIODS_AFTER_COLLECTING * self.state.grace_period,
-            grace_period=self.state.grace_period,
-            is_robust=False,
-        )
+        self.totals = TotalState(self.state, self._choose_sections())
         self.levels.append(self.totals)
-        self._duties[Level.COPY] = DelegateDuties(
-            self.state,
-            exchange.layout,
-            weight=partial(update_weight, exchange.terms),
-            is_delegate=self._is_delegate,
-        )
-        self._duties[Level.TOTAL] = Duties(
-            self.totals,
-            exchange.layout,
-            level=Level.TOTAL,
-            weight=lambda copies, chunk: copies.weights[chunk],
-            is_linear=self._is_linear,
-            secret=exchange.rng.randbytes(32),
-        )
-        self._result = GroupResult(self.totals, self.state, exchange.layout)
+        self._duties[Level.COPY] = DelegateDuties(self.state, self._is_delegate)
+        self._duties[Level.TOTAL] = Duties(self.totals, self.exchange.rng.randbytes(32))
+        self._result = GroupResult(self.totals, self.state)
 
-    def _choose_sections(self, live: Mapping[PeerId, int]) -> SectionCommittees:
+    def _choose_sections(self) -> SectionCommittees:
         exchange = self.exchange
+        live = exchange.on_own_chain(exchange.live)
         seed, num_chunks = exchange.terms.seed, exchange.num_chunks
         uplinks = self._uplinks.reported(exchange.round)
         self._sections = SectionCommittees(
@@ -102,8 +80,7 @@ class GroupRoute(CommitteeRoute):
 
     def _update_committees(self, now: float) -> None:
         super()._update_committees(now)
-        live = self.exchange.on_own_chain(self.exchange.live)
-        self.totals.set_members(live, self._choose_sections(live), now)
+        self.totals.set_committees(self._choose_sections(), now)
 
     def on_members_changed(self, roster: ev.RosterUpdated) -> Effects:
         self._followers_outside = [
@@ -114,11 +91,6 @@ class GroupRoute(CommitteeRoute):
         return super().on_members_changed(roster)
 
     # --- seals -------------------------------------------------------------------------------
-
-    def departed_members(self, known: Set[PeerId]) -> Set[PeerId]:
-        """Of other groups, only a few signatures arrive here. So two stand for all members."""
-        outside = self.exchange.live.keys() - self._group.members.keys()
-        return known | outside if len(outside & known) >= SIGNATURES_NEEDED else known
 
     def pass_on(self, signed: SignedSeal, via: PeerId, now: float) -> Effects:
         """Pass a seal on as the manifest of a total: to the followers, or from outside to all."""
@@ -156,14 +128,6 @@ class GroupRoute(CommitteeRoute):
         self.exchange.announcer.hurry()
         return self.exchange.announcer.send_to_all(manifest)
 
-    def _count_signatures(self, manifest: Manifest, now: float) -> None:
-        if manifest.level is Level.GROUP:
-            super()._count_signatures(manifest, now)
-        elif manifest.level is Level.COPY:
-            self.totals.add_copies(manifest, now)
-        else:
-            self.totals.tally.add(manifest, self.totals.committees, now)
-
     def _announce_average(self, averages: Manifest, chunk: int) -> None:
         self._forwarding.plan(self._next_recipients(averages, chunk), averages, chunk)
         is_on_way = self._is_delegate(chunk) or self.local in self._spreaders(chunk)
@@ -192,21 +156,14 @@ class GroupRoute(CommitteeRoute):
 class GroupResult(RoundResult):
     """The chosen total of each chunk. Of the updates in it, a peer knows its own group's."""
 
-    level = Level.TOTAL
-
-    def __init__(self, totals: TotalState, group: RoundState, layout: Layout) -> None:
-        super().__init__(totals, layout)
-        self._totals = totals
-        self._group = group
-        self._own_group = totals.committees.groups.group_of(totals.local)
+    _state: TotalState
 
     def _own_copy(self, total: Average, chunk: int) -> Manifest | None:
         """The manifest by which the average of this peer's group is in a total, if it is."""
-        groups = self._totals.committees.groups
-        for known in filter(None, map(self._totals.registry.get, total.sources)):
+        for known in filter(None, map(self._state.registry.get, total.sources)):
             # Its signer need not be known as a delegate, for instance after a restart.
             copy = known.manifest
-            if groups.group_of(copy.owner) == self._own_group and chunk in copy.weights:
+            if copy.owner in self._state.exchange.group and chunk in copy.weights:
                 return copy
         return None
 
@@ -218,14 +175,14 @@ class GroupResult(RoundResult):
         lacks_groups = self._signed is None and chunk == 0 and not self._has_all_groups(average)
         if self._own_copy(average, chunk) is not None and not lacks_groups:
             return []
-        return [copy for copy in average.sources if copy not in self._totals.registry]
+        return [copy for copy in average.sources if copy not in self._state.registry]
 
     def _has_all_groups(self, total: Average) -> bool:
-        return len(total.sources) >= len(self._totals.awaited())
+        return len(total.sources) >= len(self._state.awaited())
 
     def name_updates(self) -> list[NamedUpdate]:
         """Name the members of this peer's group that count, and all of the groups that count."""
-        state = self._totals
+        state = self._state
         groups = state.committees.groups
         awaited = set(state.awaited())
         totals = self._nameable()
@@ -236,7 +193,7 @@ class GroupResult(RoundResult):
         chunks = Bitfield.from_indices(len(self._layout.chunks), totals)
         others = [
             name_update(member, b"", chunks)
-            for group in counted - {self._own_group}
+            for group in counted - {state.exchange.group.number}
             for member in groups.members.get(group, ())
             if state.live.get(member, math.inf) <= state.round
         ]
@@ -252,18 +209,16 @@ class GroupResult(RoundResult):
         copy = self._own_copy(average, chunk)
         return ((), {}) if copy is None else (copy.sources[chunk], copy.depths[chunk])
 
-    def _awaited_members(self) -> list[PeerId]:
-        return self._group.awaited_members()
-
     def lacks_nothing(self) -> bool:
         """Whether the totals have all updates of this peer's group, and all other groups."""
         return super().lacks_nothing() and all(map(self._has_all_groups, self._chosen.values()))
 
-    def has_other_groups(self) -> bool:
-        return any(
+    def outcome(self) -> RoundOutcome:
+        has_other_groups = any(
             len(total.sources) > (self._own_copy(total, chunk) is not None)
             for chunk, (total, _) in self._here.items()
         )
+        return super().outcome()._replace(is_connected=has_other_groups)
 
     def _misbehaviour(self, average: Average, chunk: int) -> Iterator[tuple[PeerId, str]]:
         yield from super()._misbehaviour(average, chunk)

@@ -4,10 +4,8 @@ import math
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Mapping
 
-from p2pfl_torrent.core.exchange.exchange_events import Contribution
 from p2pfl_torrent.core.exchange.round_closing import RoundProgress, named_contribution
-from p2pfl_torrent.core.model.chunk_values import ChunkSource
-from p2pfl_torrent.core.model.chunking import Layout
+from p2pfl_torrent.core.exchange.route import RoundOutcome
 from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
@@ -15,7 +13,7 @@ from p2pfl_torrent.core.routes.reduce.round_state import RoundState
 from p2pfl_torrent.core.routes.reduce.tally import Average
 from p2pfl_torrent.core.seals.seal import NamedUpdate, SignedSeal, name_update
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
-from p2pfl_torrent.core.transfer.manifest import Depths, Level
+from p2pfl_torrent.core.transfer.manifest import Depths
 from p2pfl_torrent.core.user_events import AverageRejected
 
 STALLED_AFTER = 0.5  # grace periods in which no average has arrived
@@ -27,19 +25,21 @@ WRONG_COPY = "as a delegate it passed on another average than its group's"
 class RoundResult:
     """The chosen average of each chunk: the one that the seal names, or that this peer would name.
 
+    Args:
+        state: about the averages that a seal may name.
+        group: about the updates in them. Without groups, both are the same.
+
     Attributes:
-        level: of the averages that a seal may name.
         fault: why the seal is invalid; empty if it is not.
         reviewed_at: when it may last have changed.
         fetch_seconds: the time in which any chosen average was missing.
         has_requests: whether requests for manifests are queued, but not sent yet.
     """
 
-    level = Level.GROUP
-
-    def __init__(self, state: RoundState, layout: Layout) -> None:
+    def __init__(self, state: RoundState, group: RoundState) -> None:
         self._state = state
-        self._layout = layout
+        self._group = group
+        self._layout = state.exchange.layout
         self._signed: SignedSeal | None = None
         self._named: Mapping[int, bytes] = {}  # the manifest of each chunk in the seal
         self._named_updates: set[UpdateId] = set()
@@ -122,7 +122,7 @@ class RoundResult:
             return None
         manifest = known.manifest
         origin = manifest.round, manifest.header.base_hash, manifest.level
-        is_of_round = origin == (state.round, state.exchange.start, self.level)
+        is_of_round = origin == (state.round, state.exchange.start, state.level)
         if not is_of_round or chunk not in manifest.sources:
             self.fault = "the seal names an average that does not belong to it"
             return None
@@ -299,7 +299,9 @@ class RoundResult:
             for key in former_keys.of(member, self._state.round):
                 counted.setdefault(member, set()).update(counted.get(key, ()))
         needed = max(1, len(self._chosen))
-        lacking = (peer for peer in self._awaited_members() if len(counted.get(peer, ())) < needed)
+        lacking = (
+            peer for peer in self._group.awaited_members() if len(counted.get(peer, ())) < needed
+        )
         return RoundProgress(
             waiting_for=tuple(sorted(lacking)),
             unannounced=len(self._chosen) < len(chunks),
@@ -324,9 +326,6 @@ class RoundResult:
         """Whether every chunk has an average with the updates of all members."""
         return len(self._chosen) == len(self._layout.chunks) and not self.progress().waiting_for
 
-    def _awaited_members(self) -> list[PeerId]:
-        return self._state.awaited_members()
-
     def _updates_in(self, average: Average, chunk: int) -> tuple[tuple[UpdateId, ...], Depths]:
         return average.sources, average.depths
 
@@ -339,37 +338,27 @@ class RoundResult:
                 counted[update][chunk] = depths.get(update, EXACT)
         return counted
 
-    def contributions(self, dead: Collection[PeerId]) -> tuple[Contribution, ...]:
-        """What each update contributes to the sealed averages, ordered by owner."""
+    def outcome(self) -> RoundOutcome:
+        """Return the averages that are here, and what each update contributes to them."""
         registry = self._state.registry
+        size = len(self._layout.chunks)
         counted = self._counted(self._chosen)
         updates = filter(None, map(registry.get, filter(self._is_listed, counted)))
         manifests = sorted((known.manifest for known in updates), key=lambda each: each.owner)
-        return tuple(
-            named_contribution(each, counted[each.update], len(self._layout.chunks), registry, dead)
-            for each in manifests
+        here = [(k, each, copy) for k, (each, copy) in sorted(self._here.items()) if each.sources]
+        dead = self._state.exchange.dead
+        return RoundOutcome(
+            tuple(
+                named_contribution(m, counted[m.update], size, registry, dead) for m in manifests
+            ),
+            seal=self._signed if self.is_complete else None,
+            averages={k: (registry[copy].manifest.owner, copy, 1.0) for k, _, copy in here},
+            unconfirmed=sum(not average.is_confirmed for _, average, _ in here),
         )
 
     def _is_listed(self, update: UpdateId) -> bool:
         """Whether an update is among the contributions, which all peers must agree on."""
         return update in self._named_updates
-
-    def sources(self) -> dict[int, ChunkSource]:
-        """For each chunk with an average of any updates, where it is stored."""
-        registry = self._state.registry
-        return {
-            chunk: (registry[copy].manifest.owner, copy, 1.0)
-            for chunk, (average, copy) in sorted(self._here.items())
-            if average.sources
-        }
-
-    def has_other_groups(self) -> bool:
-        """Whether any result that is here has the average of another group."""
-        return False
-
-    def num_unconfirmed(self) -> int:
-        """The number of averages that are used although only one member has signed them."""
-        return sum(bool(each.sources) and not each.is_confirmed for each, _ in self._here.values())
 
     def rejections(self) -> list[AverageRejected]:
         """One event for each member that was outvoted, and each reason."""
@@ -389,5 +378,5 @@ class RoundResult:
         state = self._state
         if average.is_confirmed:
             yield from state.outvoted(chunk, average)
-        elif any(state.local in rival.signatures for rival in state.rivals(average, chunk)):
+        elif state.is_refuted(average, chunk):
             yield from ((signer, DISPUTED) for signer in average.signatures)

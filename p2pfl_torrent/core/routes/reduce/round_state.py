@@ -22,12 +22,15 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 
 from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
 from p2pfl_torrent.core.exchange.round_clock import RoundClock
+from p2pfl_torrent.core.model.aggregators import make_aggregator
 from p2pfl_torrent.core.model.depths import EXACT
+from p2pfl_torrent.core.model.importance import importance_factor
 from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.routes.reduce.committees import Signers
 from p2pfl_torrent.core.routes.reduce.tally import Average, Tally
-from p2pfl_torrent.core.transfer.manifest import Manifest
+from p2pfl_torrent.core.terms.genesis import Terms
+from p2pfl_torrent.core.transfer.manifest import Level, Manifest
 
 GRACE_PERIODS_AFTER_COLLECTING = 5  # two remain to spread an average that had to be computed anew
 GIVE_UP_AFTER = 2  # grace periods in which an average could not be checked
@@ -37,13 +40,18 @@ Contributor = PeerId | int
 """The source of one input: a member for an average, the number of a group for a total."""
 
 
+def is_mean(terms: Terms) -> bool:
+    """Whether a swarm's averages are weighted means, not the result of a robust rule."""
+    aggregator = make_aggregator(terms.aggregator, terms.aggregation)
+    return aggregator.is_weighted and aggregator.combine is None and not terms.clip_norm
+
+
 class RoundState:
     """The facts of a round that decisions about its chunks depend on.
 
-    Args:
-        is_robust: whether the swarm's rule limits what one member can change.
-
     Attributes:
+        level: of the averages.
+        is_robust: whether the swarm's rule limits what one member can change.
         live: the live members, each with the round from which it takes part. A member that has
             named another start is left out, since it averages for another chain of seals.
         spread_seconds: the part of the exchange window after collecting.
@@ -55,24 +63,23 @@ class RoundState:
         decisions: the lines for the debug log that the route has yet to take.
     """
 
+    level = Level.GROUP
+
     def __init__(
         self,
         exchange: ExchangeState,
-        *,
-        live: Mapping[PeerId, int],
         committees: Signers,
         spread_seconds: float,
         grace_period: float,
-        is_robust: bool,
     ) -> None:
         self.exchange = exchange
         self.local, self.round = exchange.local, exchange.round
         self.registry, self.downloader = exchange.registry, exchange.downloader
         self.clock = exchange.clock or RoundClock(exchange.round_terms, 0, 0.0)
         self.former_keys = exchange.pace.former_keys
-        self.is_robust = is_robust
+        self.is_robust = not is_mean(exchange.terms)
         self.spread_seconds = spread_seconds
-        self.live = live
+        self.live = self.members()
         self.committees = committees
         self.tally = Tally()
         self.collect_end = self.early_until = math.inf
@@ -83,9 +90,13 @@ class RoundState:
         self._watched_since = math.inf
         self._present: set[PeerId] = set()  # the members that were awaited ever since
 
-    def set_members(self, live: Mapping[PeerId, int], committees: Signers, now: float) -> None:
+    def members(self) -> Mapping[PeerId, int]:
+        """Work out ``live`` from the current roster."""
+        return self.exchange.on_own_chain(self.exchange.group.members)
+
+    def set_committees(self, committees: Signers, now: float) -> None:
         """Go on with other members or committees."""
-        self.live = live
+        self.live = self.members()
         self.committees = committees
         self.tally.recount(committees, now)
         self._present.intersection_update(self.awaited_members())
@@ -149,6 +160,13 @@ class RoundState:
         is_valid = known is not None and known.manifest.header.base_hash == self.exchange.start
         return known.manifest if known is not None and is_valid else None
 
+    def weight(self, source: Manifest, chunk: int) -> float:
+        """Return the weight of an input in the average of a chunk."""
+        weight = float(source.header.num_samples)
+        if self.exchange.terms.aggregation.importance_weighting:
+            weight *= importance_factor(source.ranks[chunk], len(source.ranks))
+        return weight
+
     def without_repeats(self, inputs: Mapping[Contributor, UpdateId], chunk: int) -> list[UpdateId]:
         """Return a lead's inputs, except those whose chunk is here under the site's former key."""
         owners = {c for c in inputs if isinstance(c, str) and self.held_depths(inputs[c], chunk)}
@@ -160,10 +178,6 @@ class RoundState:
         owner = self.registry.owner_of(update)
         manifest = None if owner is None else self.update_of(owner)
         return owner if manifest is not None and manifest.update == update else None
-
-    def offers(self, update: UpdateId, chunk: int, depth: int) -> bool:
-        """Whether a chunk of a known update can be read to a depth."""
-        return depth in self.registry[update].manifest.offered_depths(chunk)
 
     def holds(self, update: UpdateId, chunk: int, depth: int = EXACT) -> bool:
         """Whether a chunk of an update, or of a manifest of averages, is here to a depth."""
@@ -200,6 +214,10 @@ class RoundState:
 
     # --- averages ----------------------------------------------------------------------------
 
+    def add_averages(self, manifest: Manifest, now: float) -> None:
+        """Count the signatures in a manifest of averages."""
+        self.tally.add(manifest, self.committees, now)
+
     def averages(self, chunk: int) -> list[Average]:
         """The averages of a chunk, except those that were lost with their signers."""
         return [
@@ -214,7 +232,8 @@ class RoundState:
         contributors = {self.contributor_of(update, chunk) for update in known}
         if None in contributors or len(contributors) < len(known):
             return False
-        return all(self.offers(each, chunk, average.depths.get(each, EXACT)) for each in known)
+        offered = {each: self.registry[each].manifest.offered_depths(chunk) for each in known}
+        return all(average.depths.get(each, EXACT) in offered[each] for each in known)
 
     def is_settled(self, chunk: int, update: UpdateId | None) -> bool:
         """Whether a chunk has a confirmed average, or a live member's that contains an update."""
@@ -236,9 +255,20 @@ class RoundState:
 
         A member that has lost its files may have signed again, without knowing it.
         """
-        for peer, why in self.tally.outvoted(chunk, confirmed, self._was_due):
-            if not (self.exchange.has_lost(peer) or self.exchange.has_lost(peer, averages=True)):
-                yield peer, why
+        seen = set(confirmed.signatures)
+        for average in self.tally.averages(chunk):
+            left_out = set(confirmed.sources) - set(average.sources)
+            is_part = set(average.sources) < set(confirmed.sources)
+            for peer in () if average is confirmed else average.signatures:
+                if self.exchange.has_lost(peer) or self.exchange.has_lost(peer, averages=True):
+                    continue
+                if peer in seen:
+                    yield peer, "it signed two different averages"
+                elif average.has_inputs_of(confirmed):
+                    yield peer, "two other members got another result from the same updates"
+                elif is_part and any(self._was_due(update, average) for update in left_out):
+                    yield peer, "it left out an update that two other members counted"
+                seen.add(peer)
 
     def _was_due(self, update: UpdateId, average: Average) -> bool:
         """Whether this peer has seen an average signed too early, while an owner was present.
@@ -313,16 +343,8 @@ class RoundState:
     def choose(self, chunk: int, now: float) -> Average | None:
         """The average of a chunk that this peer would name; None while it has none."""
         averages = self.averages(chunk)
-        is_confirmed = any(average.is_confirmed for average in averages)
-        if is_confirmed or (averages and self.may_take_unconfirmed(chunk, now)):
-            return self._best_average(chunk)
-        return None
-
-    def _best_average(self, chunk: int) -> Average | None:
-        """The average that this peer takes if no further signature arrives."""
-        averages = self.averages(chunk)
         eligible = [average for average in averages if average.is_confirmed]
-        if not eligible:
+        if averages and not eligible and self.may_take_unconfirmed(chunk, now):
             eligible = [average for average in averages if self._is_credible(average, chunk)]
         return min(eligible, key=lambda a: (-len(a.sources), a.blocks), default=None)
 
@@ -336,23 +358,16 @@ class RoundState:
 
     def _is_credible(self, average: Average, chunk: int) -> bool:
         """Whether nothing that this peer knows speaks against an average with one signature."""
-        is_refuted = any(self.local in each.signatures for each in self.rivals(average, chunk))
-        if is_refuted or self._has_double_signer(average, chunk):
+        others = (each for each in self.tally.averages(chunk) if each is not average)
+        has_double_signer = any(each.signatures.keys() & average.signatures for each in others)
+        if has_double_signer or self.is_refuted(average, chunk):
             return False
         return self._has_known_sources(average, chunk)
 
-    def rivals(self, average: Average, chunk: int) -> list[Average]:
-        """The other results that members have signed for the same inputs."""
+    def is_refuted(self, average: Average, chunk: int) -> bool:
+        """Whether this peer has signed another result for the same inputs."""
         others = (each for each in self.tally.averages(chunk) if each is not average)
-        return [other for other in others if other.has_inputs_of(average)]
-
-    def _has_double_signer(self, average: Average, chunk: int) -> bool:
-        others = (each for each in self.tally.averages(chunk) if each is not average)
-        return any(other.signatures.keys() & average.signatures.keys() for other in others)
+        return any(self.local in each.signatures and each.has_inputs_of(average) for each in others)
 
     def _has_known_sources(self, average: Average, chunk: int) -> bool:
         return all(self.contributor_of(update, chunk) is not None for update in average.sources)
-
-    def is_final(self, average: Average, chunk: int) -> bool:
-        """Whether there is no reason to wait for another signature."""
-        return average.is_confirmed or not self.next_signers(chunk)

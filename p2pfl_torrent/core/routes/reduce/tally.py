@@ -2,7 +2,6 @@
 
 import math
 from collections import defaultdict
-from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
 from p2pfl_torrent.core.model.update_id import UpdateId
@@ -114,29 +113,6 @@ class Tally:
     def last_signer_at(self, chunk: int) -> float:
         """When the last of a chunk's signers signed for the first time."""
         return max(self._first_at[chunk].values(), default=-math.inf)
-
-    def outvoted(
-        self, chunk: int, confirmed: Average, was_due: Callable[[UpdateId, Average], bool]
-    ) -> Iterator[tuple[PeerId, str]]:
-        """Yield the members that have signed a worse average than the confirmed one, and why.
-
-        Args:
-            was_due: whether the signers of an average should have waited for a source.
-        """
-        seen = set(confirmed.signatures)
-        for average in self._averages[chunk]:
-            if average is confirmed:
-                continue
-            left_out = set(confirmed.sources) - set(average.sources)
-            is_part = set(average.sources) < set(confirmed.sources)
-            for peer in average.signatures:
-                if peer in seen:
-                    yield peer, "it signed two different averages"
-                elif average.has_inputs_of(confirmed):
-                    yield peer, "two other members got another result from the same updates"
-                elif is_part and any(was_due(update, average) for update in left_out):
-                    yield peer, "it left out an update that two other members counted"
-                seen.add(peer)
 
 
 def describe_signatures(averages: Manifest) -> list[str]:

@@ -7,20 +7,19 @@ committee is drawn from the delegates of its section.
 import math
 from collections import defaultdict
 from collections.abc import Mapping, Set
-from typing import Any
 
 from p2pfl_torrent.core.adaptation import lead_rules
-from p2pfl_torrent.core.exchange.exchange_state import ExchangeState
 from p2pfl_torrent.core.membership.groups import Groups
 from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.routes.reduce.committees import choose_committees
 from p2pfl_torrent.core.routes.reduce.round_state import (
+    GRACE_PERIODS_AFTER_COLLECTING,
     Contributor,
     RoundState,
 )
 from p2pfl_torrent.core.routes.reduce.tally import Average
-from p2pfl_torrent.core.transfer.manifest import Manifest
+from p2pfl_torrent.core.transfer.manifest import Level, Manifest
 
 
 class SectionCommittees:
@@ -87,10 +86,6 @@ class SectionCommittees:
             return members
         return lead_rules.order_delegates(members, self._uplinks)
 
-    def has_fast_lead(self, chunk: int) -> bool:
-        """As ``Committees.has_fast_lead``; only updates are collected layer by layer."""
-        return False
-
     def may_sign(self, peer: PeerId, chunk: int) -> bool:
         """As ``Committees.may_sign``."""
         section = self.section_of(chunk)
@@ -101,15 +96,27 @@ class SectionCommittees:
 class TotalState(RoundState):
     """The facts of a round that decisions about totals depend on. Contributors are groups."""
 
+    level = Level.TOTAL
     committees: SectionCommittees
 
-    def __init__(self, exchange: ExchangeState, **arguments: Any) -> None:
-        super().__init__(exchange, **arguments)
+    def __init__(self, group: RoundState, committees: SectionCommittees) -> None:
+        spread_seconds = GRACE_PERIODS_AFTER_COLLECTING * group.grace_period
+        super().__init__(group.exchange, committees, spread_seconds, group.grace_period)
+        self.is_robust = False
         self._copies: defaultdict[int, dict[UpdateId, PeerId]] = defaultdict(dict)  # by chunk
         self._seen_at: dict[UpdateId, float] = {}
 
-    def add_copies(self, manifest: Manifest, now: float) -> None:
-        """Record a delegate's copies of its group's averages."""
+    def members(self) -> Mapping[PeerId, int]:
+        return self.exchange.on_own_chain(self.exchange.live)
+
+    def weight(self, source: Manifest, chunk: int) -> float:
+        return source.weights[chunk]
+
+    def add_averages(self, manifest: Manifest, now: float) -> None:
+        """Count the signatures of totals, or record a delegate's copies of its group's averages."""
+        if manifest.level is Level.TOTAL:
+            super().add_averages(manifest, now)
+            return
         self._seen_at[manifest.update] = now
         for chunk in manifest.sources:
             self._copies[chunk][manifest.update] = manifest.owner
