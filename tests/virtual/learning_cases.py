@@ -10,6 +10,8 @@ from tests.virtual.cases import FAST, KBIT, Case, Link, unattended_case
 ROUNDS = 20
 STEPS = 10  # in a round
 LEAST_SHARE = 0.04  # of every update, which a link must carry in a round for its site to take part
+# From each other site in a round. Four sites on a mesh send 5.5 kB beside their weights in 20 s.
+MESSAGE_BYTES = 4000
 USUAL_SECONDS = 20  # stand for the deadline when the links of a run without one are drawn
 DEVICE_SHARE = 0.2  # of the seeds
 ROUTES = {
@@ -50,10 +52,12 @@ def with_slowdowns(case: Case, factors: Sequence[float]) -> Case:
 
 
 def can_take_part(case: Case, site: int, round: int) -> bool:
-    """Whether a site's link can carry ``LEAST_SHARE`` of every update by the deadline."""
+    """Whether a link can carry ``LEAST_SHARE`` of every update and all messages by the deadline."""
     link = case.links[site]
     updates = max(len(case.links) - 1, link.downlink_factor)
-    return LEAST_SHARE * model_bytes(case.width) * updates <= link.rate_in(round) * case.deadline
+    weights = LEAST_SHARE * model_bytes(case.width) * updates
+    messages = MESSAGE_BYTES * (len(case.links) - 1)
+    return weights + messages <= link.rate_in(round) * case.deadline
 
 
 def model_bytes(width: int) -> int:

@@ -45,8 +45,8 @@ def depths(outcome, round):
 def test_a_ring_learns_the_digits_of_a_site_whose_link_is_cut_in_some_rounds(run):
     outcome = run(case_with(Link(64 * KBIT, (3, 7, 8), 16 * KBIT), rounds=18))
     assert outcome.figures["rounds with one model"] == 18
-    assert outcome.figures["dropping rare"] > 2 * MOST_RARE_LOSS
-    assert rare_loss(outcome.figures) <= MOST_RARE_LOSS
+    assert outcome.figures["undisturbed rare"] > 2 * MOST_RARE_LOSS
+    assert outcome.figures["undisturbed rare"] - outcome.figures["swarm rare"] <= MOST_RARE_LOSS
     assert others_loss(outcome.figures) <= MEAN_OTHERS_LOSS
 
 
