@@ -81,6 +81,7 @@ ON_THE_PAGE_OF_LOGS = {
         "RoundStarted",
         "TrainingProgress",
         "ImportanceSwitched",
+        "TrainingGivenUp",
         "ManifestSeen",
         "ChunkReceived",
         "BlockRefused",

@@ -58,6 +58,7 @@ EXAMPLES: tuple[PeerEvent, ...] = (
     user_events.RoundStarted(1, HASH, 6),
     user_events.TrainingProgress(1, 15, 63, 1.44),
     user_events.ImportanceSwitched(4, "fisher", "the loss fell by less than 2.0% a round"),
+    user_events.TrainingGivenUp((8,), "no round left", 1.0),
     user_events.ManifestSeen(B, 1, B, 203, 55912),
     user_events.ChunkReceived(B, 1, 7, 2752, 6, B),
     user_events.BlockRefused(B, A, 1, 3, 0),

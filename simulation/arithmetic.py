@@ -139,12 +139,15 @@ class Arithmetic:
         """Remember the weights that a program passes to ``exchange``."""
         self._models[peer].trained = flat(self._all(model))
 
-    def shares_what_it_trained(self, peer: PeerId, arrays: Arrays, disk: StoredWeights) -> None:
+    def shares_what_it_trained(
+        self, peer: PeerId, arrays: Arrays, disk: StoredWeights, untrained: Arrays | None
+    ) -> None:
         """An update is the last result plus the training since and the carried change, once."""
         model = self._models[peer]
         assert model.trained is not None
         start = model.given if model.settled is None else model.settled
-        added = flat(self._all(arrays)) - (start + model.trained - model.given)
+        own = start + model.trained - model.given
+        added = flat(self._all(arrays)) - (own if untrained is None else flat(self._all(untrained)))
         carried, trainings = self._carried_on(disk)
         most = flat(carried)
         least = flat(each * (n < MOST_SUMMED) for each, n in zip(carried, trainings, strict=True))

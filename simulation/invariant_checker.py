@@ -183,10 +183,16 @@ class InvariantChecker:
             self.conditions_changed()
         self._invariants.arithmetic.model_trained(process.name, model)
 
-    def update_begun(self, process: SimulatedProcess, arrays: Arrays) -> None:
-        """A peer is about to protect and encode these weights."""
+    def update_begun(
+        self, process: SimulatedProcess, arrays: Arrays, untrained: Arrays | None
+    ) -> None:
+        """A peer is about to protect and encode these weights.
+
+        Args:
+            untrained: the round's start, if the peer hands in a change without training again.
+        """
         with self._values_of(process) as values:
-            values.shares_what_it_trained(process.name, arrays, process.disk.weights)
+            values.shares_what_it_trained(process.name, arrays, process.disk.weights, untrained)
 
     def update_made(
         self, process: SimulatedProcess, manifest: Manifest, arrays: Arrays, weight: int

@@ -88,7 +88,7 @@ class TrainingPeer(ABC):
         """Train and exchange, from the round that has begun to the end of the run."""
         rounds = choose_rounds(self._rounds, start_task, lambda report: None)
         run_task(self.life.activity.run())
-        await self._rounds.resume()
+        await self._rounds.training.resume(self._rounds.round)
         model: Arrays = self._rounds.start_weights()
         self._model_given(model)
         await self._reach(0, Stage.BEFORE)
@@ -177,6 +177,9 @@ class TrainingPeer(ABC):
         others = (member.peer for member in self.life.membership.roster() if member.peer != local)
         return sorted(others, key=lambda peer: (not is_linked(local, peer), peer))
 
+    def log(self, text: str) -> None:  # noqa: B027
+        """See ``Runtime.log``. The simulation has a log of its own."""
+
     def neighbours(self) -> list[PeerId]:
         """See ``Runtime.neighbours``."""
         return [peer for peer in self.others() if self._network.is_linked(self.node.name, peer)]
@@ -189,7 +192,7 @@ class TrainingPeer(ABC):
         claims = {}
         for peer, life in (await self._ask(asked, patience)).items():
             if not life.is_waiting:
-                claims[peer] = life.round, life.base_hash
+                claims[peer] = life.claim
         return claims
 
     async def _ask(self, asked: Sequence[PeerId], patience: float) -> dict[PeerId, Lifecycle]:
@@ -280,10 +283,10 @@ class TrainingPeer(ABC):
         start = self._plan.aggregator.first_state(self._plan.layout.spec, self._start)
         return OwnState(1, self._storage.save(0, start))
 
-    async def store_taken(self, taken: TakenState) -> None:
+    async def store_taken(self, taken: TakenState, seal: bytes) -> None:
         """See ``Runtime.store_taken``."""
         last = taken.round - 1
-        self.disk.weights.last_seal = b""
+        self.disk.weights.last_seal = seal
         self.disk.finished[last] = TAKEN, self._storage.save(last, taken.arrays)
 
     async def record_merged(self) -> None:

@@ -29,6 +29,7 @@ from p2pfl_torrent.core.round.arithmetic_faults import OTHER_RESULT
 from p2pfl_torrent.core.round.context import Context, MeasureChanges
 from p2pfl_torrent.core.round.round_merger import MergedRound
 from p2pfl_torrent.core.round.round_runner import ExchangeResult, RecordRound, RoundRunner
+from p2pfl_torrent.core.round.uncounted_training import Status
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.secure_sums.secure_rounds import SecureRounds
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
@@ -283,7 +284,7 @@ class VirtualPeer(TrainingPeer):
     ) -> Mapping[PeerId, Claim]:
         """See ``Runtime.ask_claims``."""
         claims = await super().ask_claims(members, patience)
-        self._process.has_found_round |= any(round for round, _ in claims.values())
+        self._process.has_found_round |= any(claim.round for claim in claims.values())
         return claims
 
     # --- rounds ------------------------------------------------------------------------------
@@ -349,16 +350,22 @@ class _CheckedRounds(RoundRunner):
             opposite = {name: np.negative(array) for name, array in arrays.items()}
             other = await super().make_update(opposite, num_samples)
             assert other is not None  # no peer equivocates with secure sums
-            self._checker.update_made(process, other, opposite, num_samples)
+            sent = await self._with_carried(opposite)
+            self._checker.update_made(process, other, sent, num_samples)
             self._network.feed(
                 process.name, ev.Restored(other, Bitfield.full(len(other.entries)), {}, None)
             )
             self._network.publish_manifest(process, other.encode())
-        self._checker.update_begun(process, arrays)
+        sent = await self._with_carried(arrays)
+        is_due = self.training.status is Status.DUE
+        self._checker.update_begun(process, sent, self.start_weights() if is_due else None)
         manifest = await super().make_update(arrays, num_samples)
         if manifest is not None:
-            self._checker.update_made(process, manifest, arrays, num_samples)
+            self._checker.update_made(process, manifest, sent, num_samples)
         return manifest
+
+    async def _with_carried(self, arrays: Arrays) -> Arrays:
+        return await self.training.carried.add_to(arrays, self.start_weights)
 
     async def close(self, metrics: Mapping[str, float]) -> ExchangeResult:
         is_skipped = self.is_skipping

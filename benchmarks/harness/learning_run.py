@@ -343,6 +343,6 @@ class _LearningPeer(TrainingPeer):
         await super()._record_round(report, close, merged)
         self._run.round_finished(self.node, report.round, report.completeness, taken_over=False)
 
-    async def store_taken(self, taken: TakenState) -> None:
-        await super().store_taken(taken)
+    async def store_taken(self, taken: TakenState, seal: bytes) -> None:
+        await super().store_taken(taken, seal)
         self._run.round_finished(self.node, taken.round - 1, 0.0, taken_over=True)

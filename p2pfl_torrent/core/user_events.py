@@ -5,6 +5,7 @@ The logs, the metrics and all views of a run are made from events, round reports
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
+from typing import Literal
 
 from p2pfl_torrent.core.peer_statistics import SiteTable
 from p2pfl_torrent.core.peers import PeerId
@@ -555,6 +556,27 @@ class StorageChanged:
     detail: str = ""
 
 
+LossReason = Literal["no round left", "privacy", "outage", "no update", "disk"]
+
+
+@dataclass(frozen=True, slots=True)
+class TrainingGivenUp:
+    """Training of this peer has not counted in the swarm's model, and never will.
+
+    Attributes:
+        rounds: in which it was trained.
+        reason: "no round left" if the run has no further round for this peer's update. "privacy"
+            if noise or secure sums forbid sending it again. "outage" if the swarm has gone on for
+            over two rounds while this peer was stopped or alone. "no update" if this peer has
+            published none that could have it. "disk" if a file was damaged or could not be written.
+        share: of the model's chunks, in which it is lacking.
+    """
+
+    rounds: tuple[int, ...]
+    reason: LossReason
+    share: float = 1.0
+
+
 @dataclass(frozen=True, slots=True)
 class WarningIssued:
     """The result is worse than the user may expect. The program also gets a ``P2PFLWarning``.
@@ -604,6 +626,8 @@ class Participation:
         advice: what would help these members; "" if there are none.
         unknown: the number of further rounds, whose entries the record lacks, as after a power cut.
         never_joined: the number of expected sites that ``counted`` lacks, since they never joined.
+        last_counted: for a member whose later training the final model lacks, the last round in
+            which it has counted.
         names: for each PeerId in this event, its site name, or else its end.
     """
 
@@ -615,6 +639,7 @@ class Participation:
     advice: str = ""
     unknown: int = 0
     never_joined: int = 0
+    last_counted: dict[PeerId, int] = field(default_factory=dict)
     names: Mapping[str, str] = field(default_factory=dict, compare=False)
 
 
@@ -648,6 +673,7 @@ PeerEvent = (
     | RoundStarted
     | TrainingProgress
     | ImportanceSwitched
+    | TrainingGivenUp
     | ManifestSeen
     | ChunkReceived
     | BlockRefused

@@ -42,7 +42,7 @@ from p2pfl_torrent.peer.node.stored_settings import (
     with_stored_admission,
     with_stored_settings,
 )
-from p2pfl_torrent.peer.outputs.departures import describe_lone_end
+from p2pfl_torrent.peer.outputs.departures import describe_end_apart, describe_lone_end
 from p2pfl_torrent.peer.outputs.replaced_model import cancel_watch
 from p2pfl_torrent.peer.peer_runner import PeerRunner
 from p2pfl_torrent.peer.progress_output import ProgressOutput
@@ -285,7 +285,8 @@ class BasePeer(ABC):
         self._model.end(member.final_weights, has_failed=has_failed)
         if member.departure.has_ended_alone and not has_failed:
             is_temporary = not self.config.storage.state_dir
-            message = describe_lone_end(self._runner.local.state_dir, is_temporary=is_temporary)
+            describe = describe_lone_end if member.departure.was_solo else describe_end_apart
+            message = describe(self._runner.local.state_dir, is_temporary=is_temporary)
             raise PeerStoppedError(self._feed.advice.in_text(message))
 
     def _release(self) -> None:

@@ -170,6 +170,9 @@ class Peer(BasePeer):
         except BaseException:  # Ctrl-C during the last uploads
             self._leave_at_once()
             raise
+        if not member.can_settle:  # the others have turned out to be gone
+            self.__exit__(None, None, None)
+            return False
         self._release()
         self._is_settled = True
         add_settled(self._thread, self._runner.local.state_dir)

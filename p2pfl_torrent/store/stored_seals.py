@@ -32,6 +32,11 @@ def encode_finished(close: CloseRound | None) -> bytes:
     return msgspec.json.encode(Finished(close.members, close.seal.wire if close.seal else b""))
 
 
+def encode_taken(seal: bytes) -> bytes:
+    """Return what to keep of a round whose result was downloaded, given its encoded seal."""
+    return msgspec.json.encode(Finished(seal=seal))
+
+
 def decode_finished(data: bytes) -> Finished:
     """Return what was kept of a round; nothing if it is damaged."""
     with suppress(*MALFORMED):

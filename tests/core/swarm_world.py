@@ -152,7 +152,10 @@ class World(simulation.SimulatedNetwork):
         """Begin a round at some peers, or at all that are alive."""
         for name in names if names is not None else list(self.nodes):
             if not self[name].killed:
-                self.feed(name, ev.RoundOpened(round, (), start=base_hash(round), **about))
+                seal = b"" if about.get("caught_up") else None
+                self.feed(
+                    name, ev.RoundOpened(round, (), start=base_hash(round), seal=seal, **about)
+                )
 
     def update(self, name: str, round: int, *, samples: int = 10, salt: str = "") -> Manifest:
         """Create, store and sign a peer's update. The same arguments give the same update."""

@@ -141,7 +141,7 @@ FAULTS: dict[str, tuple[str, MakeData]] = {
         STATE,
         lambda about: counted(b"\x95\x01\xc4\x20" + about.swarm + b"\xc2\xc4\x00" + NESTED[:4000]),
     ),
-    "a claim": (STATE, lambda about: packed(State(1, about.swarm, 10))),
+    "a claim": (STATE, lambda about: packed(State(1, about.swarm, 10, b""))),
 }
 """Messages that break a protocol. Their sender is disconnected."""
 

@@ -178,7 +178,7 @@ def claim_start(member: Member, base_hash: bytes) -> None:
     life = member.swarm_member.life
     life.base_hash = life.machine.state.start = base_hash
     if life.machine.mode.has_common_model:
-        life.machine.sealing.seals.begin_round(life.round, base_hash, is_caught_up=False)
+        life.machine.sealing.seals.begin_round(life.round, base_hash)
     member.swarm_member.member_rounds.runner.context.storage.check_checkpoint = check_nothing
 
 

@@ -24,7 +24,7 @@ VECTORS: dict[str, Any] = json.loads(
     (Path(__file__).parents[1] / "vectors" / "state.json").read_text(encoding="utf-8")
 )
 SWARM, HASH, OTHER = bytes(range(32)), bytes(range(32, 64)), bytes(32)
-KEPT = b"\x01" * 32  # hash of an earlier round's weights
+SEAL = b"\x01" * 32  # the id of a seal
 
 
 class MemoryStream:
@@ -74,10 +74,10 @@ def pair(client: str = "client") -> tuple[MemoryStream, MemoryStream]:
 class Member:
     """A StateSource with a fixed claim."""
 
-    def __init__(self, state: tuple[int, bytes, int] | None) -> None:
+    def __init__(self, state: State | None) -> None:
         self._state = state
 
-    def current_state(self) -> tuple[int, bytes, int] | None:
+    def current_state(self) -> State | None:
         return self._state
 
 
@@ -99,9 +99,9 @@ def described(message: GetState | State | NoState) -> dict[str, Any]:
 
 
 async def test_a_member_sends_its_claim() -> None:
-    assert await claim_of(Member((3, HASH, 1000))) == State(3, HASH, 1000)
+    assert await claim_of(Member(State(3, HASH, 1000, SEAL))) == State(3, HASH, 1000, SEAL)
     assert await claim_of(Member(None)) is None
-    assert await claim_of(Member((3, HASH, 1000)), swarm=OTHER) is None
+    assert await claim_of(Member(State(3, HASH, 1000, SEAL)), swarm=OTHER) is None
 
 
 @pytest.mark.parametrize("vector", VECTORS["messages"][1:], ids=lambda v: v["name"])
@@ -114,7 +114,7 @@ async def test_the_vectors_of_the_specification(vector: dict[str, Any]) -> None:
     assert await other.read_exactly(len(request)) == request
     assert (claim and described(claim)) == (fields if is_state else None)
 
-    member = Member((fields["round"], HASH, fields["size"]) if is_state else None)
+    member = Member(claim)
     await client.write(request)
     await serve_state(other, SWARM, member)
     assert await client.read_exactly(len(frame(vector))) == frame(vector)
@@ -125,7 +125,7 @@ async def test_malformed_messages_are_blamed_on_the_sender(vector: dict[str, Any
     client, other = pair()
     await client.write(frame(vector))
     with pytest.raises(RemoteProtocolError) as refused:
-        await serve_state(other, SWARM, Member((3, HASH, 0)))
+        await serve_state(other, SWARM, Member(State(3, HASH, 0, b"")))
     assert refused.value.peer == "client"
     client, other = pair()
     await other.write(frame(vector))
@@ -138,4 +138,4 @@ async def test_a_client_that_disconnects() -> None:
     client, other = pair()
     await client.reset()
     with pytest.raises(EdgeClosedError):
-        await serve_state(other, SWARM, Member((3, HASH, 0)))
+        await serve_state(other, SWARM, Member(State(3, HASH, 0, b"")))

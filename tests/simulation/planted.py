@@ -34,7 +34,7 @@ from p2pfl_torrent.core.round import overlapped_rounds
 from p2pfl_torrent.core.round.carry_over import CarriedChange
 from p2pfl_torrent.core.round.encoders import Unsent
 from p2pfl_torrent.core.routes.reduce import jobs
-from p2pfl_torrent.core.seals.receipts import Receipt
+from p2pfl_torrent.core.seals.receipts import Receipts
 from p2pfl_torrent.core.transfer.downloader import Downloader
 from p2pfl_torrent.core.transfer.messages import Cancel
 from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry
@@ -219,7 +219,7 @@ BUGS = (
             0 * right(self, start, mean, moments, largest) + start + moments[0],
         {"federate.aggregator": "nesterov"}),
     Bug("carry over: a change that has counted is kept", "calm", 0,
-        (ExchangeMachine, "receipt"), lambda right: lambda *_: Receipt(set()), REDUCE),
+        (Receipts, "of_closed_round"), lambda right: lambda *_: set(), REDUCE),
     Bug("carry over: a change that has not counted is dropped", "slow", 0,
         (CarriedChange, "_sent_changes"), lambda right: lambda *_: {}, REDUCE),
     Bug("carry over: the next update lacks the change", "slow", 0,

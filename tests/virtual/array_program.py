@@ -2,6 +2,7 @@
 
 import trio
 
+from p2pfl_torrent import PeerStoppedError
 from p2pfl_torrent.core.model.drift_correction import next_controls
 from p2pfl_torrent.core.model.tensors import ModelSpec, TensorSpec
 from p2pfl_torrent.peer.call_origins import CallOrigins
@@ -31,6 +32,8 @@ class ArrayProgram:
             async with self._peer.run():
                 await self._loop()
                 self._site.enter("leaving")
+            if self._peer.member.departure.is_apart and self._site.case.split:
+                raise PeerStoppedError("as Peer does, for a site that has ended apart")
             final = self._peer.member.final_weights.weights
             return {name: final[name] for name in self._names}
         return None

@@ -43,6 +43,7 @@ AFTER_KILLS = (
     "which had been away",
     "the average lacks members that were not running",
     "The last round lacks",
+    "this site has lost its training of round",
     "came too late for the average",
     "so it lacks the training of steps",
     "a secure sum needs",

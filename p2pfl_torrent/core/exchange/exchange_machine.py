@@ -20,11 +20,9 @@ from p2pfl_torrent.core.exchange.sampling import draw_members
 from p2pfl_torrent.core.model.chunking import Layout
 from p2pfl_torrent.core.peers import PeerId, Verify
 from p2pfl_torrent.core.round_report import ClosedBy
-from p2pfl_torrent.core.seals.receipts import Receipt
 from p2pfl_torrent.core.terms.genesis import Genesis, RoundTerms, TopologyTerms
 from p2pfl_torrent.core.transfer import messages as m
 from p2pfl_torrent.core.transfer.bitfield import Bitfield
-from p2pfl_torrent.core.transfer.manifest import Manifest
 from p2pfl_torrent.core.transfer.pubsub_announcer import PubsubAnnouncer
 from p2pfl_torrent.core.transfer.update_registry import KnownUpdate
 from p2pfl_torrent.core.transfer.uploader import Upload
@@ -341,18 +339,6 @@ class ExchangeMachine:
         """Whether the members that average for others have stopped waiting for updates."""
         return now >= self.route.progress().collects_until
 
-    def receipt(self, update: Manifest, close: ev.CloseRound | None) -> Receipt:
-        """Return the receipt of this peer's update, and note it for the next round's receipt.
-
-        Args:
-            close: None if this peer has missed the end of the round.
-        """
-        if self.sealing is None:  # a late chunk counts in a later round
-            return Receipt(set(range(self.state.num_chunks)))
-        if close is None:
-            return self.sealing.receipts.of_missed_round(update)
-        return self.sealing.receipts.of_closed_round(update, close.seal)
-
     @property
     def _is_decided(self) -> bool:
         return self.sealing is not None and self.sealing.is_decided
@@ -379,7 +365,7 @@ class ExchangeMachine:
         state = self.state
         state.phase = "missed"
         self.route.on_exchange_ended(now)
-        missed = ev.MissedRound(state.round)
+        missed = ev.MissedRound(state.round, self.sealing and self.sealing.seals.winner)
         if self.sealing is None:
             return [missed]
         self.downloader.set_awaiting_state(True)  # a slow link is needed for the state

@@ -83,9 +83,13 @@ class Sealing:
         """Whether a seal has ended the round, so that this peer waits for no member."""
         return self.seals.stage in (Stage.FOLLOWING, Stage.BEHIND)
 
+    def find_winner(self) -> SignedSeal | None:
+        """As ``SealMachine.find_winner``."""
+        return self.seals.find_winner(self._facts)
+
     def begin_round(self, event: ev.RoundOpened) -> None:
         """Begin a round."""
-        self.seals.begin_round(event.round, event.start, is_caught_up=event.caught_up)
+        self.seals.begin_round(event.round, event.start, event.seal)
         self.followed = None
         self._verdict = None
         self.has_news = True

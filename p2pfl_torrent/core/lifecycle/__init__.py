@@ -9,8 +9,8 @@
     member_waits    waits for members before an exchange, with a gathering if too few are left
     readiness       from which round on the others wait for this peer
     catch_up        downloads the weights of other members; ``model_votes`` says whose
-    hand_in         keeps weights that are too late for a later round
-    hand_in_ahead   publishes them in that round, if its start cannot be downloaded in time
+    hand_in         says whether weights are too late for their round
+    hand_in_ahead   publishes them in a later round, if its start cannot be downloaded in time
     final_handover  keeps a peer running until all have the final model
 
 The coroutines wait only for their ``Runtime``. A real peer implements that with trio, and the

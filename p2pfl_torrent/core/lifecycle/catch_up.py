@@ -1,7 +1,8 @@
 """Gets the weights of the other members, for a peer that joins or has missed a round.
 
-The peer asks the members which round they are in and from which weights. ``model_votes`` ranks
-these claims, and the peer downloads the best weights that anybody provides.
+The peer asks the members which round they are in, from which weights, and of which seal those are
+the result. ``model_votes`` ranks these claims, so that no single member chooses the weights. Among
+the rest, the seal that has won decides.
 """
 
 import math
@@ -16,9 +17,11 @@ from p2pfl_torrent.core.lifecycle.model_votes import (
     MAX_ASKED,
     Claim,
     confirmed_round,
+    holders_of,
     quorum_round,
     rank_neighbours_states,
     rank_states,
+    seal_of,
 )
 from p2pfl_torrent.core.lifecycle.runtime import Runtime, TakenState
 from p2pfl_torrent.core.lifecycle.wait_reports import ModelWaitNotice
@@ -29,6 +32,10 @@ FIRST_PAUSE = 0.2  # seconds between two attempts to find the weights of a later
 MAX_PAUSE = 5.0  # seconds; the pause doubles, because each attempt opens streams to several members
 QUICK_DOWNLOAD = 1.0  # seconds; after a longer one, the others may be in a later round
 CATCH_UP_PATIENCE = 2.0  # seconds for their answers then; a silent member must not widen the gap
+ASKING_SHARE = 0.25  # of the deadline, between two requests while waiting for a round to begin
+
+HasWon = Callable[[Claim], bool]
+"""Whether a claimed state is the result of the winning seal, or of a later seal of its chain."""
 
 
 class CatchUp:
@@ -54,7 +61,11 @@ class CatchUp:
         self._claims: Mapping[PeerId, Claim] = {}  # the answers in the last attempt of ``take``
 
     async def take(
-        self, at_least: int, patience: float, on_failure: Callable[[], object] = lambda: None
+        self,
+        at_least: int,
+        patience: float,
+        on_failure: Callable[[], object] = lambda: None,
+        has_won: HasWon = lambda claim: False,
     ) -> TakenState | None:
         """Download the start weights of round ``at_least`` or later; None if it took too long.
 
@@ -68,7 +79,12 @@ class CatchUp:
         notice = ModelWaitNotice(runtime, until)
         while (left := until - runtime.now()) > 0:
             notice.report_if_due()
-            taken = await self._take_best_claimed(at_least, min(ASK_PATIENCE, left), until)
+            asked = self._members_to_ask()
+            claims = self._claims = await runtime.ask_claims(asked, min(ASK_PATIENCE, left))
+            ranked = self._rank_states(claims, at_least, asked)
+            winning = set(filter(has_won, claims.values()))
+            ranked.sort(key=lambda each: (each[1], each[0] in winning), reverse=True)
+            taken = await self._download_first(ranked, claims, until)
             if taken is not None:
                 seconds = left - (until - runtime.now())
                 if seconds < QUICK_DOWNLOAD:
@@ -80,7 +96,7 @@ class CatchUp:
         return None
 
     async def take_after(
-        self, round: int, base_hash: bytes, on_ahead: Callable[[], None]
+        self, own: Claim, has_won: HasWon, on_ahead: Callable[[], None]
     ) -> TakenState | None:
         """Download the weights with which the others have gone on; None if nobody provides any.
 
@@ -88,29 +104,62 @@ class CatchUp:
         others advance, even if they have yet to reach its round, as after a fork.
 
         Args:
-            round, base_hash: the round that this peer has missed, and its start.
+            own: the round that this peer has missed, and its start.
             on_ahead: called while most members are in earlier rounds.
         """
         timeout = self._terms.exchange_timeout
         if not self._has_common_model:
-            return await self.take(round + 1, timeout)
+            return await self.take(own.round + 1, timeout)
         doubts_at = self._runtime.now() + timeout
 
         def is_in_vain() -> bool:
-            rounds = [claimed for claimed, _ in self._claims.values()]
-            if 2 * sum(0 < claimed < round for claimed in rounds) > len(rounds):
+            rounds = [claim.round for claim in self._claims.values()]
+            if 2 * sum(0 < claimed < own.round for claimed in rounds) > len(rounds):
                 on_ahead()
-            own = sum(claim == (round, base_hash) for claim in self._claims.values())
+            here = len(holders_of(own, self._claims))
             asked = min(len(self._runtime.others()), MAX_ASKED)
-            return self._runtime.now() >= doubts_at and (2 * own > asked or not asked)
+            return self._runtime.now() >= doubts_at and (2 * here > asked or not asked)
 
         reached = 0
         while True:
-            taken = await self.take(round + 1, max(timeout, FINAL_PATIENCE), is_in_vain)
+            taken = await self.take(
+                own.round + 1, max(timeout, FINAL_PATIENCE), is_in_vain, has_won
+            )
             before = reached
             reached = quorum_round(self._claims, self._terms.quorum)
             if taken is not None or reached <= before or is_in_vain():
                 return taken
+
+    async def rejoin(
+        self, own: Claim, has_won: HasWon, on_ahead: Callable[[], None]
+    ) -> TakenState | None:
+        """Download the winning chain's start of a round for which this peer has signed no update.
+
+        Args:
+            own: that round, and its start in this peer's chain.
+            on_ahead: called while the winning chain has yet to reach that round.
+
+        Returns:
+            The start of that round or a later one. None if the download fails, or if fewer than
+            half of the members confirm that they are in the winning chain.
+        """
+        runtime = self._runtime
+        timeout = self._terms.exchange_timeout
+        pauses = doubling_pauses(FIRST_PAUSE, min(MAX_PAUSE, ASKING_SHARE * timeout))
+        winners: set[PeerId] = set()  # a later claim of theirs may overtake its seal
+        while True:
+            asked = self._members_to_ask()
+            claims = await runtime.ask_claims(asked, CATCH_UP_PATIENCE)
+            winners.update(peer for peer, claim in claims.items() if has_won(claim))
+            claims = {
+                peer: each for peer, each in claims.items() if peer in winners and each != own
+            }
+            if not claims or 2 * len(claims) < min(len(asked), MAX_ASKED):
+                return None
+            if ranked := self._rank_states(claims, own.round, asked):
+                return await self._download_first(ranked, claims, runtime.now() + timeout)
+            on_ahead()
+            await runtime.sleep(next(pauses))
 
     def followed_members(self) -> list[PeerId]:
         """Return the members with whose rounds and weights this peer catches up.
@@ -120,27 +169,27 @@ class CatchUp:
         neighbours = [] if self._has_common_model else self._runtime.neighbours()
         return neighbours or self._runtime.others()
 
-    async def _take_best_claimed(
-        self, at_least: int, patience: float, until: float
+    async def _download_first(
+        self, ranked: Sequence[tuple[Claim, bool]], claims: Mapping[PeerId, Claim], until: float
     ) -> TakenState | None:
-        """Ask the members for their weights once, and download the best ones that are provided."""
+        """Download the first of these states that its holders provide."""
         runtime = self._runtime
-        asked = self._members_to_ask()
-        claims = self._claims = await runtime.ask_claims(asked, patience)
-        for round, base_hash, attested in self._rank_states(claims, at_least, asked):
-            holders = [peer for peer, claim in claims.items() if claim == (round, base_hash)]
+        for state, attested in ranked:
+            holders = holders_of(state, claims)
             arrays = None
             runtime.feed(ev.FetchingState(is_fetching=True))
             try:
-                is_final = round > self._total()
+                is_final = state.round > self._total()
                 arrays = await runtime.fetch_state(
-                    holders.copy, base_hash, until, is_final=is_final
+                    holders.copy, state.start, until, is_final=is_final
                 )
             finally:
                 if arrays is None:
                     runtime.feed(ev.FetchingState(is_fetching=False))
             if arrays is not None:
-                return TakenState(round, base_hash, arrays, attested)
+                return TakenState(
+                    state.round, state.start, arrays, attested, seal_of(state, claims)
+                )
         return None
 
     async def _apply_patches(self, taken: TakenState, patience: float) -> TakenState:
@@ -156,11 +205,12 @@ class CatchUp:
             claims = await runtime.ask_claims(asked, CATCH_UP_PATIENCE)
             ranked = self._rank_states(claims, taken.round + 1, asked)
             furthest = confirmed_round(claims, len(asked))  # a quorum can be a single member
-            later = [state for state in ranked if state[0] <= furthest]
+            later = [each for each in ranked if each[0].round <= furthest]
             if not later:
                 break
-            round, base_hash, attested = later[0]
-            holders = [peer for peer, claim in claims.items() if claim == (round, base_hash)]
+            state, attested = later[0]
+            round = state.round
+            holders = holders_of(state, claims)
             arrays = None
             gap = round - taken.round
             if taken.attested and not attested and len(holders) == 1:
@@ -169,13 +219,14 @@ class CatchUp:
                 until = runtime.now() + patience
                 is_final = round > self._total()
                 arrays = await runtime.fetch_state(
-                    holders.copy, base_hash, until, is_final=is_final
+                    holders.copy, state.start, until, is_final=is_final
                 )
             elif gap < last_gap:
-                arrays = await runtime.fetch_by_patches(holders.copy, base_hash, patience)
+                arrays = await runtime.fetch_by_patches(holders.copy, state.start, patience)
             if arrays is None:
                 return replace(taken, behind=gap)
-            taken, last_gap = TakenState(round, base_hash, arrays, attested), gap
+            taken = TakenState(round, state.start, arrays, attested, seal_of(state, claims))
+            last_gap = gap
         return taken
 
     def _members_to_ask(self) -> list[PeerId]:
@@ -186,7 +237,7 @@ class CatchUp:
 
     def _rank_states(
         self, claims: Mapping[PeerId, Claim], at_least: int, asked: Sequence[PeerId]
-    ) -> list[tuple[int, bytes, bool]]:
+    ) -> list[tuple[Claim, bool]]:
         quorum = self._terms.quorum
         if self._has_common_model:
             return rank_states(claims, at_least, asked, quorum)

@@ -311,7 +311,7 @@ class Gatherer:
         nearby = self._runtime.neighbours() or others
         asked = followers(self._membership.local, nearby, NUM_NEARBY)
         claims = await self._runtime.ask_claims(asked, seconds)
-        is_ahead = any(round > gathering.own for round, _ in claims.values())
+        is_ahead = any(claim.round > gathering.own for claim in claims.values())
         return {} if is_ahead or len(claims) < NUM_NEARBY else claims
 
     def _report(self, gathering: Gathering, now: float, seconds_left: float) -> None:

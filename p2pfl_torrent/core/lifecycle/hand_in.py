@@ -1,4 +1,4 @@
-"""Decides when a peer that is too slow for a deadline hands in its weights in a later round.
+"""Says whether a peer has trained too slowly for its round, and should hand in its weights later.
 
 Such a peer publishes nothing for the rounds that it has missed, so its training counts once, and
 spends the privacy budget once. It publishes the same weights in the first round that still collects
@@ -7,7 +7,6 @@ updates. Adding its change to the newer model instead would overshoot; weights c
 
 import math
 
-from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
 from p2pfl_torrent.core.exchange.waiting import TRAININGS
 from p2pfl_torrent.core.lifecycle.catch_up import CATCH_UP_PATIENCE
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
@@ -19,48 +18,43 @@ TIGHT_SHARE = 0.25  # of the deadline; an update that was ready sooner was not l
 LATENESS_MARGIN = 0.9  # an update that is nearly as late as one that was lost would be lost too
 
 
-class HandIn:
-    """The state of one peer's late weights."""
+class Lateness:
+    """Judges whether an update would miss its round. Ask it only before the update is signed."""
 
-    def __init__(self, life: Lifecycle, machine: ExchangeMachine) -> None:
+    def __init__(self, life: Lifecycle) -> None:
         self._life = life
-        self._machine = machine
+        self._machine = life.machine
         self._until = 0.0  # when the weights become too old to wait for another round
         # Seconds after the window opened: when the last update was ready, and one that was lost.
         self._ready_after = 0.0
         self._lost_after = math.inf
 
-    @property
-    def is_pending(self) -> bool:
-        """Whether the weights to publish are from a round that was skipped."""
-        return self._life.activity.has_late_weights
-
-    async def decide_to_skip(self) -> bool:
-        """Decide whether to keep trained weights for a later round, and if so, announce that."""
-        life = self._life
-        now = life.runtime.now()
+    async def is_too_late(self) -> bool:
+        """Whether weights that have just been trained should be held for a later round."""
+        now = self._life.runtime.now()
         self._ready_after = 0.0
-        if not (life.needs_update and life.can_exchange):
-            return False
-        if self.is_pending:
-            is_closed = not life.is_drawn or self._machine.is_too_late(now)
-            return now < self._until and (is_closed or await self._others_round() > life.round)
         if not self._is_merely_slow():
             return False
         clock = self._machine.state.clock
         assert clock is not None
         self._ready_after = now - clock.opened_at
-        would_be_lost = await self._would_be_lost(now)
-        if would_be_lost:
-            self._keep_for_later(now)
-        return would_be_lost
+        return await self._would_be_lost(now)
 
-    def _keep_for_later(self, now: float) -> None:
-        trainings = TRAININGS * self._life.activity.training_seconds
-        self._until = now + trainings + self._life.round_terms.exchange_timeout
-        self._set_pending(True)
+    def begin_holding(self) -> None:
+        """Record that this peer keeps weights for a later round from now on."""
+        life = self._life
+        trainings = TRAININGS * life.activity.training_seconds
+        self._until = life.runtime.now() + trainings + life.round_terms.exchange_timeout
+        self._ready_after = 0.0
 
-    def finish(self, *, was_lost: bool = False) -> None:
+    async def is_still_too_late(self) -> bool:
+        """Whether weights that are held should wait for yet another round."""
+        life = self._life
+        now = life.runtime.now()
+        is_closed = not life.is_drawn or self._machine.is_too_late(now)
+        return now < self._until and (is_closed or await self._others_round() > life.round)
+
+    def note_result(self, *, was_lost: bool) -> None:
         """Record that the round for which the weights were published is over.
 
         Args:
@@ -68,12 +62,6 @@ class HandIn:
         """
         was_tight = self._ready_after > TIGHT_SHARE * self._life.round_terms.exchange_timeout
         self._lost_after = self._ready_after if was_lost and was_tight else math.inf
-        if self.is_pending:
-            self._set_pending(False)
-
-    def _set_pending(self, is_pending: bool) -> None:
-        self._life.activity.has_late_weights = is_pending
-        self._life.activity.announce()
 
     def _is_merely_slow(self) -> bool:
         """Whether old weights may set the model back: not those of a peer that was away or hung.

@@ -199,7 +199,7 @@ class JoinProcedure:
             )
         expected_in = furthest if is_expected else 0
         self._readiness.report(TookOver(taken.round + taken.behind, expected_in, self._was_ready))
-        await self._life.take_over(taken)
+        await self._life.take_over(taken, self._own_round if self._own_round < taken.round else 0)
 
     def _keeps_position(self, furthest: int) -> bool:
         """Whether this peer resumes its round as if it had never been away.

@@ -16,6 +16,7 @@ Rule                     Decides                               A pending vote en
 import math
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from p2pfl_torrent.core.membership.poll import Poll
@@ -29,8 +30,20 @@ ASK_PATIENCE = 10.0  # seconds to wait for a claim
 Models = Mapping[PeerId, bytes]
 """For each member that has voted, the hash of the weights that it claims to have."""
 
-Claim = tuple[int, bytes]
-"""(round, hash of its start weights)."""
+
+@dataclass(frozen=True, slots=True)
+class Claim:
+    """The round that a member claims to be in.
+
+    Attributes:
+        start: the hash of the weights that the round starts from.
+        seal: the id of the seal whose result they are; empty if there is none. Twin seals have one
+            result, so two claims are equal whatever their seals.
+    """
+
+    round: int
+    start: bytes
+    seal: bytes = field(default=b"", compare=False)
 
 
 class Verdict(Enum):
@@ -90,20 +103,20 @@ def vote_on_state(
 
 def quorum_round(claims: Mapping[PeerId, Claim], quorum: float) -> int:
     """The latest round that a quorum of the claims has reached; 0 if no member is in a round."""
-    rounds = sorted((round for round, _ in claims.values() if round), reverse=True)
+    rounds = sorted((each.round for each in claims.values() if each.round), reverse=True)
     return rounds[max(0, math.ceil(quorum * len(rounds)) - 1)] if rounds else 0
 
 
 def confirmed_round(claims: Mapping[PeerId, Claim], num_asked: int) -> int:
     """The latest round that two members have reached, or the only member; 0 if too few answered."""
-    rounds = sorted((round for round, _ in claims.values()), reverse=True)
+    rounds = sorted((each.round for each in claims.values()), reverse=True)
     return max(rounds[1:] if num_asked > 1 else rounds, default=0)
 
 
 def rank_states(
     claims: Mapping[PeerId, Claim], at_least: int, asked: Sequence[PeerId], quorum: float
-) -> list[tuple[int, bytes, bool]]:
-    """Rank the weights to take over, the best first, as (round, hash, is_attested).
+) -> list[tuple[Claim, bool]]:
+    """Rank the weights to take over, the best first, each with whether they are attested.
 
     Weights are attested if a quorum claims to have them. Attested weights come first, then those of
     rounds that a quorum has reached. Of equals, those of later rounds come first, then those with
@@ -115,19 +128,30 @@ def rank_states(
     """
     positions = {peer: position for position, peer in enumerate(asked)}
     furthest = quorum_round(claims, quorum)
-    states = []
-    for (round, base_hash), holders in Poll(claims.items()).voters.items():
-        attested = vote_on_state((round, base_hash), len(asked), claims, quorum) is Verdict.WON
-        if round >= at_least and (attested or round <= furthest):
+    ranks: dict[tuple[Claim, bool], tuple[bool, int, int, int, bytes]] = {}
+    for state in set(claims.values()):
+        holders = holders_of(state, claims)
+        attested = vote_on_state(state, len(asked), claims, quorum) is Verdict.WON
+        if state.round >= at_least and (attested or state.round <= furthest):
             first = min(positions.get(peer, len(asked)) for peer in holders)
-            states.append((attested, round, len(holders), -first, base_hash))
-    states.sort(reverse=True)
-    return [(round, base_hash, attested) for attested, round, _, _, base_hash in states]
+            ranks[state, attested] = attested, state.round, len(holders), -first, state.start
+    return sorted(ranks, key=ranks.__getitem__, reverse=True)
+
+
+def holders_of(state: Claim, claims: Mapping[PeerId, Claim]) -> list[PeerId]:
+    """Return the members that claim a state."""
+    return [peer for peer, claim in claims.items() if claim == state]
+
+
+def seal_of(state: Claim, claims: Mapping[PeerId, Claim]) -> bytes:
+    """Return the id of the seal that most holders of a state name; empty if none names one."""
+    named = [(peer, claim.seal) for peer, claim in claims.items() if claim == state and claim.seal]
+    return Poll(named).winner if named else b""
 
 
 def rank_neighbours_states(
     claims: Mapping[PeerId, Claim], at_least: int, neighbours: Collection[PeerId], quorum: float
-) -> list[tuple[int, bytes, bool]]:
+) -> list[tuple[Claim, bool]]:
     """As ``rank_states``, where each peer has a model of its own, so that none is attested.
 
     Only the neighbours' weights are ranked, the latest first. The other claims keep one neighbour
@@ -135,8 +159,5 @@ def rank_neighbours_states(
     """
     furthest = max(quorum_round(claims, quorum), confirmed_round(claims, len(claims)))
     states = {claim for peer, claim in claims.items() if peer in neighbours}
-    return [
-        (round, base_hash, False)
-        for round, base_hash in sorted(states, reverse=True)
-        if at_least <= round <= furthest
-    ]
+    latest_first = sorted(states, key=lambda each: (each.round, each.start), reverse=True)
+    return [(state, False) for state in latest_first if at_least <= state.round <= furthest]

@@ -38,6 +38,7 @@ class TakenState:
 
     Attributes:
         attested: whether a quorum of the members that were asked has these weights.
+        seal: as in ``Claim``.
         behind: rounds that the others had gone on from there when the download ended.
         seconds: that the download has taken.
     """
@@ -46,6 +47,7 @@ class TakenState:
     base_hash: bytes
     arrays: dict[str, Array]
     attested: bool
+    seal: bytes = b""
     behind: int = 0
     seconds: float = 0.0
 
@@ -74,6 +76,10 @@ class Runtime(Protocol):
 
     def emit(self, event: PeerEvent) -> None:
         """Report an event to the user."""
+        ...
+
+    def log(self, text: str) -> None:
+        """Log a decision and its reason at debug level, for maintainers."""
         ...
 
     # --- other members -----------------------------------------------------------------------
@@ -155,8 +161,12 @@ class Runtime(Protocol):
         """Wait until the exchange is over. Until the next round, returns the same effect again."""
         ...
 
-    async def store_taken(self, taken: TakenState) -> None:
-        """Store start weights from other members as the result of the round before."""
+    async def store_taken(self, taken: TakenState, seal: bytes) -> None:
+        """Store start weights from other members as the result of the round before.
+
+        Args:
+            seal: their seal, encoded; empty if this peer does not have it.
+        """
         ...
 
     async def record_merged(self) -> None:

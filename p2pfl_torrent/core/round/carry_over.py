@@ -6,7 +6,7 @@ to that update too (`Unsent`). The two never hold the same change: the first is 
 update's files contain.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Set
 from functools import partial
 
 import numpy as np
@@ -18,12 +18,9 @@ from p2pfl_torrent.core.model.chunking import ChunkLayout, TensorSlice, slice_of
 from p2pfl_torrent.core.model.tensors import NUMPY_DTYPES, Array, Arrays, ModelSpec, TensorSpec
 from p2pfl_torrent.core.model.tiles import change_spec, float64_change, widened, write_rounded
 from p2pfl_torrent.core.round.context import Context, join_layers
-from p2pfl_torrent.core.seals.receipts import Receipt
 from p2pfl_torrent.core.transfer.manifest import Manifest
-from p2pfl_torrent.core.user_events import WarningIssued
 
 MOST_SUMMED = 3  # trainings in a chunk; more of them would overshoot, since all learn the same
-MOST_IDLE_ROUNDS = 2  # without an update; after more, a change belongs to weights that are too old
 TRAININGS = ":trainings"
 
 Floats = npt.NDArray[np.float64]
@@ -33,6 +30,8 @@ class CarriedChange:
     """This peer's change that has missed its round, until an update has it.
 
     It is stored with the number of the round after which it was left, so it survives a restart.
+    The methods that add to it get the round that follows, and return False if a file fails them.
+    They cannot be cancelled, because the round is over.
     """
 
     def __init__(self, context: Context) -> None:
@@ -56,12 +55,16 @@ class CarriedChange:
         """Whether there is a change for the next update."""
         return self._round is not None
 
-    def resume(self, round: int) -> None:
-        """Take up the change from before a restart in this round, unless an update has it."""
+    def resume(self, round: int) -> int | None:
+        """Take up the change from before a restart in this round, unless an update has it.
+
+        Returns:
+            The round after which it was left; None if there is none.
+        """
         self._round = self._kept.last_before(round)
         if self._round is not None and self.has_update_after(self._round):
             self.clear()
-        self.expire(round)
+        return self._round
 
     def has_update_after(self, round: int) -> bool:
         """Whether this peer has signed an update for a later round."""
@@ -69,10 +72,9 @@ class CarriedChange:
         own = (each for each in manifests if each.owner == self._context.local)
         return any(each.round > round and not each.has_averages for each in own)
 
-    def expire(self, round: int) -> None:
-        """Delete a change that is too old for the training of this round."""
-        if self._round is not None and round - 1 - self._round > MOST_IDLE_ROUNDS:
-            self.clear()
+    def age(self, round: int) -> int:
+        """Return the number of rounds that have passed without an update before this one."""
+        return 0 if self._round is None else round - 1 - self._round
 
     def clear(self) -> None:
         """Delete the change. Call this as soon as an update or a checkpoint with it is stored."""
@@ -80,40 +82,48 @@ class CarriedChange:
             self._kept.clear()
             self._round = None
 
-    async def keep_missed(
-        self, round: int, update: Manifest, receipt: Receipt, start: Arrays, aggregate: Arrays
-    ) -> None:
-        """Store the change of the chunks in which this peer's update has not counted, if any.
-
-        The call cannot be cancelled, because the round is over.
-
-        Args:
-            round: that of ``aggregate``, which may be later than the update's.
-            start: the weights that the update's round started from.
-        """
-        is_missed = np.array([index not in receipt.counted for index in range(self._num_chunks)])
-        if not is_missed.any():
-            return
-        base = aggregate if receipt.keeps_weights else start
+    async def add_missed(
+        self, next_round: int, update: Manifest, missed: Set[int], start: Arrays
+    ) -> bool:
+        """Add the change in some chunks of this peer's update, which was trained from ``start``."""
+        if not self._is_stored(update):
+            return False
+        is_missed = np.array([index in missed for index in range(self._num_chunks)])
 
         def changes(chunk: ChunkLayout) -> dict[TensorSlice, Array]:
-            return self._sent_changes(update, chunk, start, base) if is_missed[chunk.index] else {}
+            return self._sent_changes(update, chunk, start, start) if chunk.index in missed else {}
 
-        await self._store(round, changes, (self._carried_trainings + 1) * is_missed)
+        return await self._add(next_round, changes, (self._carried_trainings + 1) * is_missed)
 
-    async def keep_also(self, round: int, change: Arrays) -> None:
-        """Add a further change of all trained tensors, which was left after this round."""
-        before = self._load()
+    async def add_update(
+        self, next_round: int, update: Manifest, start: Arrays, other: Arrays
+    ) -> bool:
+        """Add all by which this peer's update differs from other weights than its ``start``."""
+        changes = partial(self._sent_changes, update, start=start, base=other)
+        return self._is_stored(update) and await self._add(next_round, changes)
+
+    async def add_difference(self, next_round: int, weights: Arrays, other: Arrays) -> bool:
+        """Add all by which some weights differ from others."""
 
         def changes(chunk: ChunkLayout) -> dict[TensorSlice, Array]:
             return {
-                part: np.add(
-                    slice_of(change[name], part), slice_of(before[name], part) if before else 0
-                )
+                part: float64_change(slice_of(weights[name], part), slice_of(other[name], part))
                 for name, part in self._trained_slices(chunk)
             }
 
-        await self._store(round, changes, np.ones(self._num_chunks, np.int64))
+        return await self._add(next_round, changes)
+
+    async def add_change(self, next_round: int, change: Arrays) -> bool:
+        """Add a change of all trained tensors."""
+
+        def changes(chunk: ChunkLayout) -> dict[TensorSlice, Array]:
+            return {p: slice_of(change[name], p) for name, p in self._trained_slices(chunk)}
+
+        return await self._add(next_round, changes)
+
+    def without_training(self, weights: Arrays, start: Arrays) -> Arrays:
+        """Return a program's weights with the start's values in all tensors that have a change."""
+        return {**weights, **{name: start[name] for name in self._positions}}
 
     async def add_to(self, trained: Arrays, start: Callable[[], Arrays]) -> Arrays:
         """Return trained weights plus the change; ``start`` returns those of the round's start."""
@@ -141,6 +151,9 @@ class CarriedChange:
                 _add_finite(rows, change)
         return weights
 
+    def _is_stored(self, update: Manifest) -> bool:
+        return self._context.registry[update.update].held.complete
+
     def _load(self) -> Arrays | None:
         return None if self._round is None else self._kept.load_before(self._round + 1)
 
@@ -164,35 +177,37 @@ class CarriedChange:
             for _, part in self._trained_slices(chunk)
         }
 
-    async def _store(
+    async def _add(
         self,
-        round: int,
+        next_round: int,
         changes: Callable[[ChunkLayout], dict[TensorSlice, Array]],
-        trainings: Array,
-    ) -> None:
-        """Store the changes of each chunk's slices; a slice without one gets zeros."""
+        trainings: Array | int = 1,
+    ) -> bool:
+        """Add the changes of each chunk's slices to the stored ones."""
 
         def store() -> None:
-            with self._kept.draft(round) as write, np.errstate(over="ignore"):
+            before = self._load()
+            with self._kept.draft(next_round - 1) as write, np.errstate(over="ignore"):
                 for chunk in self._layout.chunks:
                     found = changes(chunk)
                     for name, part in self._trained_slices(chunk):
                         position = self._positions[name]
                         tensor = self._spec.tensors[position]
                         shape = (part.stop - part.start, *tensor.shape[1:]) if tensor.shape else ()
-                        rows = np.full(shape, found.get(part, 0), NUMPY_DTYPES[tensor.dtype])
+                        earlier = slice_of(before[name], part) if before else 0
+                        total = np.add(found.get(part, 0), earlier)
+                        rows = np.full(shape, total, NUMPY_DTYPES[tensor.dtype])
                         write(TensorSlice(position, part.start, part.stop), rows)
-                write(TensorSlice(len(self._positions), 0, self._num_chunks), trainings)
-            self._round = round
+                counts = before[TRAININGS] if before else np.zeros(self._num_chunks, np.int64)
+                place = TensorSlice(len(self._positions), 0, self._num_chunks)
+                write(place, np.maximum(counts, trainings))
+            self._round = next_round - 1
 
         try:
             await self._storage.compute(store, shield=True)
-        except P2PFLError as error:  # waiting for a full disk could not be cancelled either
-            message = (
-                f"The training that has missed round {round} could not be stored for the next "
-                f"update, and is lost: {error} The run goes on. Check the disk."
-            )
-            self._context.emit(WarningIssued("carried change", message))
+        except P2PFLError:  # waiting for a full disk could not be cancelled either
+            return False
+        return True
 
 
 def _not_repeated(carried: Floats, fresh: Floats) -> Floats:

@@ -46,13 +46,6 @@ class KeptTensors:
                 found |= self._statistics.load_before(round) or {}
         return as_own(found)
 
-    def may_have_scaled(self, round: int) -> bool:
-        """Whether this peer's update of a round may be scaled: it has the sizes of gradients."""
-        if not self._context.plan.terms.adam_correction:
-            return False
-        has_sizes = self._stored_steps(round)  # see ``HAS_SIZES``
-        return has_sizes is None or bool(has_sizes.any())
-
     async def save_statistics(self, round: int, update: Arrays) -> None:
         """Store this site's statistics, if they come with the update."""
         own = own_part(update)

@@ -113,8 +113,8 @@ class RoundReporter:
         own = self._machine.registry.find(self._context.local, close.round)
         if own is None:
             return False
-        if self._plan.has_common_model:
-            return not self._machine.receipt(own.manifest, close).counted
+        if (sealing := self._machine.sealing) is not None:
+            return not sealing.receipts.of_closed_round(own.manifest, close.seal)
         return own.arrived_late and own.merged_in is None
 
     def _agreement(self) -> float | None:

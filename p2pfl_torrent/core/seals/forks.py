@@ -20,6 +20,11 @@ def supporters(chain: LastRounds, other: LastRounds) -> set[str]:
     return {member for member, last in chain.items() if last > other.get(member, 0)}
 
 
+def continues(later: Seal, earlier: Seal) -> bool:
+    """Whether all that has counted up to one seal may have counted up to another."""
+    return not supporters(earlier.last_rounds(), later.last_rounds())
+
+
 class Support(NamedTuple):
     """The support of a chain. The greater wins, and each field breaks a tie in the one before.
 

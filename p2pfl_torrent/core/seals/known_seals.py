@@ -31,6 +31,10 @@ class KnownSeals:
         """Return the seals of a round."""
         return [each[round] for each in self._by_decider.values() if round in each]
 
+    def find(self, seal_id: bytes) -> SignedSeal | None:
+        """Return the seal with an id; None if it is not known."""
+        return next((each for each in self if each.id == seal_id), None)
+
     def confirmed_round(self) -> int:
         """Return the latest round that two deciders have reached; 0 if there is none.
 

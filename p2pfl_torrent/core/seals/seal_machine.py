@@ -2,18 +2,17 @@
 
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum
-
-from msgspec.structs import replace
 
 from p2pfl_torrent.core.membership.activity import short_id
 from p2pfl_torrent.core.membership.poll import Poll
 from p2pfl_torrent.core.peers import PeerId
-from p2pfl_torrent.core.seals.forks import OwnChain
+from p2pfl_torrent.core.seals.forks import OwnChain, continues
 from p2pfl_torrent.core.seals.known_seals import NEAR_ROUNDS, KnownSeals
-from p2pfl_torrent.core.seals.seal import NO_SEAL, NamedUpdate, Reason, Seal, SignedSeal, make_seal
+from p2pfl_torrent.core.seals.seal import NamedUpdate, Reason, Seal, SignedSeal, make_seal
 from p2pfl_torrent.core.seals.succession import deciders
+from p2pfl_torrent.core.transfer.manifest import Manifest
 
 ANSWER_SECONDS = 60.0  # for a query, which may wait behind the pieces on a jammed link
 MAX_SEALS = 8  # for a neighbour that connects or asks
@@ -27,7 +26,7 @@ class Stage(Enum):
     ASKING = "asking"  # its neighbours whether they have a seal
     SIGNING = "signing"  # its own seal, which must be stored before it is sent
     FOLLOWING = "following"  # a seal: it needs the named files, and then merges them
-    BEHIND = "behind"  # it needs the state of other members
+    BEHIND = "behind"  # it needs the state to which the chain of ``winner`` has led
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,8 +80,10 @@ class SealMachine:
         grace: the seconds for which a member waits for each one before it in the succession.
 
     Attributes:
-        head: the seal whose result this peer started its round from, as far as it knows.
-        lost_head: the head before this peer has downloaded its start; None if it has not.
+        head_id: of the seal whose result this peer started its round from; empty if there is none.
+        head: that seal; None until it has arrived, if this peer has downloaded its start.
+        winner: in the stage ``BEHIND``, the seal that has won. None if this peer's own seal has
+            failed, and no other has come.
         followed: the seal to merge, in the stage ``FOLLOWING``.
         changes: the lines for the debug log that the caller has yet to take.
     """
@@ -91,12 +92,12 @@ class SealMachine:
         self.known = KnownSeals()
         self.stage = Stage.COLLECTING
         self.head: SignedSeal | None = None
-        self.lost_head: SignedSeal | None = None
+        self.head_id = b""
+        self.winner: SignedSeal | None = None
         self.followed: SignedSeal | None = None
         self.changes: list[str] = []
         self._local = local
         self._grace = grace
-        self._is_head_guessed = False
         self._results: dict[SignedSeal, bytes] = {}  # of the last seals that it has merged
         self._round = 0
         self._start = b""
@@ -111,41 +112,41 @@ class SealMachine:
 
     # --- rounds ------------------------------------------------------------------------------
 
-    def begin_round(self, round: int, start: bytes, *, is_caught_up: bool) -> None:
-        """Begin a round from a state; ``is_caught_up`` if that came from other members."""
-        self.lost_head = self.head if is_caught_up else None
-        if is_caught_up:
-            self.head = self._latest_before(round)
-            self._is_head_guessed = True
-            self._results.clear()
-        elif self.head is not None and not self._is_head_guessed:
+    def begin_round(self, round: int, start: bytes, seal: bytes | None = None) -> None:
+        """Begin a round from a state.
+
+        Args:
+            seal: if the state came from other members, the id of its seal as they name it.
+        """
+        if seal is not None:
+            self.take_head(seal)
+        elif self.head is not None and self.head.round == round - 1:
             self._results = dict([*self._results.items(), (self.head, start)][-NEAR_ROUNDS:])
         self._round = round
         self._start = start
         self.known.begin_round(round)
         self._rejected.intersection_update(each.id for each in self.known)
         self.followed = None
+        self.winner = None
         self._collect_again(f"round {round} begins")
 
     def finish_round(self, merged: SignedSeal) -> None:
         """Record that this peer has merged a seal, before it begins the next round."""
-        self.head = self._first_twin(merged)
-        self._is_head_guessed = False
+        self._set_head(merged)
 
-    def _first_twin(self, signed: SignedSeal) -> SignedSeal:
-        """Return the twin from which all members derive the succession."""
+    def take_head(self, seal: bytes) -> None:
+        """Record that this peer has downloaded the result of the seal with an id."""
+        self.head = None
+        self.head_id = seal
+        self._results.clear()
+        if (named := self.known.find(seal)) is not None:
+            self._set_head(named)
+
+    def _set_head(self, signed: SignedSeal) -> None:
+        """Take the twin of a seal from which all members derive the succession."""
         twins = (each for each in self.known.of_round(signed.round) if _are_twins(each, signed))
-        return min([signed, *twins], key=lambda each: each.id)
-
-    def _latest_before(self, round: int) -> SignedSeal | None:
-        """Guess the seal of a downloaded state. A wrong guess only changes the succession."""
-        earlier = [each for each in self.known if each.round < round]
-        named = {each.seal.previous for each in self.known.of_round(round)}
-        return max(
-            earlier,
-            key=lambda each: (each.round, each.id in named, len(each.seal.updates), each.id),
-            default=None,
-        )
+        self.head = min([signed, *twins], key=lambda each: each.id)
+        self.head_id = self.head.id
 
     # --- seals and answers -------------------------------------------------------------------
 
@@ -155,8 +156,8 @@ class SealMachine:
             self._signed_round = max(self._signed_round, signed.round)
         if not self.known.add(signed):
             return False
-        if self.head is not None and _are_twins(signed, self.head):
-            self.head = self._first_twin(self.head)
+        if signed.id == self.head_id or (self.head is not None and _are_twins(signed, self.head)):
+            self._set_head(self.head or signed)
         # One member alone must not keep all others busy with seals of ever later rounds.
         return signed.round <= max(self._round, self.known.confirmed_round()) + NEAR_ROUNDS
 
@@ -195,10 +196,11 @@ class SealMachine:
         if facts.reason is not None:
             self._collected_at = min(self._collected_at, now)
         self.followed = self._choose(facts, now)
+        self.winner = None if self.followed else self._winning_rival(facts)
         if self.followed is not None:
             self._become(Stage.FOLLOWING, f"it has the seal of {self.followed.decider}")
-        elif (winner := self._winning_rival(facts)) is not None:
-            self._become(Stage.BEHIND, f"the chain with the seal of {winner.decider} has won")
+        elif self.winner is not None:
+            self._become(Stage.BEHIND, f"the chain with the seal of {self.winner.decider} has won")
         elif self._is_signing:
             self._become(Stage.SIGNING, "its seal is not stored yet")
         elif facts.reason is None:
@@ -285,6 +287,50 @@ class SealMachine:
         return now >= begins
 
     # --- forks -------------------------------------------------------------------------------
+
+    def find_winner(self, facts: Callable[[], RoundFacts]) -> SignedSeal | None:
+        """Return the seal of a chain that lacks this peer's past updates, and wins the fork.
+
+        Unlike ``review``, this does not wait for the round's updates to show which chain each
+        member is in now. So the caller must ask the members before it acts.
+        """
+        head = self.head
+        if head is None:
+            return None
+        rivals = [
+            each
+            for each in self.known
+            if each.id not in self._rejected and self.has_lost_to(each)
+            if not continues(head.seal, each.seal)
+        ]
+        if not rivals:
+            return None
+        own_chain = self._own_chain(replace(facts(), reason="settled"), rivals)
+        winners = (each for each in rivals if own_chain.loses_to(each.seal))
+        return max(winners, key=lambda each: each.round, default=None)
+
+    def has_lost_to(self, other: SignedSeal, update: Manifest | None = None) -> bool:
+        """Whether a seal's chain lacks something that this peer has learned before its round.
+
+        Args:
+            update: its update of that round. Without a head, as after an upgrade, only this shows
+                whether its start was the swarm's.
+        """
+        if self.head is not None:
+            return self.last_counted(other) < self.last_counted(self.head)
+        if update is None or self.last_counted(other) >= update.round:
+            return False
+        starts = {each.seal.start for each in self.known.of_round(update.round)}
+        return bool(starts) and update.header.base_hash not in starts
+
+    def last_counted(self, signed: SignedSeal) -> int:
+        """Return the last round in which this peer has counted in a seal's chain; 0 if in none."""
+        return signed.seal.last_rounds().get(short_id(self._local), 0)
+
+    def follows_from(self, seal: bytes, winner: SignedSeal) -> bool:
+        """Whether the seal with an id is known, and is the winner or continues its chain."""
+        later = self.known.find(seal)
+        return later is not None and continues(later.seal, winner.seal)
 
     def _winning_rival(self, facts: RoundFacts) -> SignedSeal | None:
         """Return a seal that this peer cannot merge, and whose chain wins against its own."""
@@ -393,8 +439,7 @@ class SealMachine:
             updates=facts.name_updates(),
             averages=facts.name_averages(),
         )
-        # After a wrong guess, members would take this peer's start for a fault of arithmetic.
-        return Sign(replace(seal, previous=NO_SEAL) if self._is_head_guessed else seal)
+        return Sign(seal)
 
 
 def _short_ids(*groups: Iterable[PeerId]) -> set[str]:

@@ -4,7 +4,7 @@ from typing import Annotated
 
 import msgspec
 
-REVISION = 20
+REVISION = 21
 """Raise it with every change to a message, or to a rule that peers must apply alike."""
 
 Revision = Annotated[int, msgspec.Meta(ge=0, le=0xFFFF)]

@@ -13,6 +13,7 @@ from p2pfl_torrent.core.lifecycle.own_activity import WorkSensor
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.record.keeper import RecordKeeper
 from p2pfl_torrent.core.round.context import Context
+from p2pfl_torrent.core.round.uncounted_training import Status
 from p2pfl_torrent.core.terms.genesis import Genesis
 from p2pfl_torrent.peer.joining.start_weights import (
     warn_of_start_weights,
@@ -136,7 +137,7 @@ def assemble_member(
         network.runtime,
         life,
         parts.status,
-        checkpoints=CheckpointSource(parts.rounds.runner, stored.checkpoints),
+        checkpoints=CheckpointSource(parts.rounds.runner.life, stored.checkpoints),
         pieces=network.sharing.files,
         on_stored_round=None if parts.decisions is None else parts.decisions.follow,
     )
@@ -275,6 +276,7 @@ def _start_rounds(
         on_skipped=reports.skipped,
     )
     nursery.start_soon(rounds.do_jobs, exchange)
+    reports.keeps_training = lambda: rounds.runner.training.status is not Status.COUNTED
     return _RoundParts(rounds, keeper, status, reports, decisions)
 
 

@@ -61,6 +61,7 @@ class Departure:
         adopted: the last round's new report, if this peer took the others' model when it left, or
             joined only after the last round.
         final_weights: the swarm's, from ``settle`` or ``leave`` on; None if nothing is exchanged.
+        is_apart: as in ``FinalHandover``.
     """
 
     def __init__(
@@ -92,6 +93,7 @@ class Departure:
         self._arrival = arrival
         self._farewell = Farewell.ENDED  # why this peer leaves, unless the run is over
         self._is_settled = False
+        self.is_apart = False
         self.adopted: RoundReport | None = None
         self.final_weights: FinalWeights | None = None
 
@@ -137,6 +139,7 @@ class Departure:
         """
         handover = self._life.final_handover(needs_majority=self._plan.needs_majority)
         taken = await handover.run(is_restart=self._arrival.had_final_model)
+        self.is_apart = handover.is_apart
         if taken is not None and self._reports.last is not None:
             unscored = with_scores_after(self._reports.last, {})
             self.adopted = replace(unscored, model_hash=taken.base_hash.hex(), attested=True)
@@ -200,14 +203,19 @@ class Departure:
 
     @property
     def is_left_alone(self) -> bool:
-        """Whether this peer's last exchange had too few members, in a run that needs others."""
+        """Whether this peer has ended its last round without the others, which its run needs."""
         life = self._life
         needs_others = life.is_networked and life.round_terms.client_num > 1
         if not (needs_others and life.has_common_model) or self.adopted is not None:
             return False
+        return self.is_apart or self.was_solo
+
+    @property
+    def was_solo(self) -> bool:
+        """Whether this peer's last exchange had too few members."""
         return self._reports.last is not None and self._reports.last.solo
 
     @property
     def has_ended_alone(self) -> bool:
-        """Whether the exchange that had too few members was the last one of the run."""
+        """Whether the round that it has ended without them was the last one of the run."""
         return self.is_left_alone and self._life.round > self._life.total

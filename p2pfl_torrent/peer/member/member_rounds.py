@@ -92,13 +92,13 @@ class MemberRounds:
 
     async def resume(self) -> dict[str, Array]:
         """Prepare the round in which this peer has joined, and return the weights to train."""
-        await self.runner.resume()
+        await self.runner.training.resume(self._life.round)
         weights = self._resumed = self.runner.start_weights()
         round = self._life.round
         if round <= self._life.total and self._life.signed_update(round) is None:
             remainder = self._stored.take_remainder(round, weights)
             if remainder is not None:
-                await self.runner.carried.keep_also(round - 1, remainder)
+                await self.runner.training.carried.add_change(round, remainder)
         return weights
 
     def start_weights(self) -> dict[str, Array]:

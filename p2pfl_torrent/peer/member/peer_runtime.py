@@ -1,5 +1,6 @@
 """Carries out the decisions of a peer's ``Lifecycle``, with trio, the disk and the network."""
 
+import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence, Set
 from contextlib import suppress
 from functools import partial
@@ -22,6 +23,9 @@ from p2pfl_torrent.peer.member.stored_swarm import StoredSwarm
 from p2pfl_torrent.peer.network.swarm_connection import SwarmConnection
 from p2pfl_torrent.peer.weights.weight_sharing import WeightSharing
 from p2pfl_torrent.store import StoreError
+from p2pfl_torrent.store.stored_seals import encode_taken
+
+log = logging.getLogger(__name__)
 
 
 class PeerRuntime:
@@ -75,6 +79,9 @@ class PeerRuntime:
     def emit(self, event: PeerEvent) -> None:
         self._emit(event)
 
+    def log(self, text: str) -> None:
+        log.debug("%s: %s", self._members.local, text)
+
     # --- other members -----------------------------------------------------------------------
 
     def others(self) -> list[PeerId]:
@@ -108,7 +115,7 @@ class PeerRuntime:
         self, members: Sequence[PeerId], patience: float
     ) -> Mapping[PeerId, Claim]:
         claims = await self._state_fetcher.ask_claims(members, patience)
-        return {peer: (claim.round, claim.base_hash) for peer, claim in claims.items()}
+        return {peer: Claim(each.round, each.base_hash, each.seal) for peer, each in claims.items()}
 
     async def fetch_state(
         self,
@@ -188,7 +195,7 @@ class PeerRuntime:
     def _holders_of_initial(self) -> list[PeerId]:
         return self.others() or list(self._members.joining())
 
-    async def store_taken(self, taken: TakenState) -> None:
+    async def store_taken(self, taken: TakenState, seal: bytes) -> None:
         before = taken.round - 1
 
         def save() -> None:
@@ -196,8 +203,9 @@ class PeerRuntime:
             self._checkpoints.prune(self._num_checkpoints)
 
         await self._disk_writer.run_in_thread(save)
+        finished = encode_taken(seal)
         await self._disk_writer.record(
-            partial(self._store.finish_round, before, TAKEN, taken.base_hash, b"{}", ())
+            partial(self._store.finish_round, before, TAKEN, taken.base_hash, finished, ())
         )
         self._checkpoints.share_result(before, taken.base_hash, is_solo=False)
         self._state_fetcher.delete_downloads()

@@ -38,6 +38,7 @@ class RoundReports:
         last: of the last round that the user has been told about.
         waits_for_scores: whether a report without scores waits for those of a trainer's validation.
         allows_empty: whether it is normal that no site has trained in a round.
+        keeps_training: returns whether this peer has training that can still count.
     """
 
     def __init__(
@@ -64,6 +65,7 @@ class RoundReports:
         self.last: RoundReport | None = None
         self.waits_for_scores = False
         self.allows_empty = False
+        self.keeps_training: Callable[[], bool] = lambda: False
         self._slow_trainings = SlowTrainings(
             machine.state, machine.route, may_advise=could_use_min_work(local.config)
         )
@@ -90,8 +92,6 @@ class RoundReports:
             state = self._exchange
             stuck = life.membership.stuck()
             is_new = self._is_new and self.last is None
-            # An update is deleted after some rounds, so that no outdated change is carried over.
-            has_update = state.registry.find(local.id, report.round) is not None
             for warning in round_warnings(
                 report,
                 state.terms,
@@ -101,7 +101,7 @@ class RoundReports:
                 stuck,
                 is_new=is_new,
                 allows_empty=self.allows_empty,
-                keeps_training=has_update or life.activity.has_late_weights,
+                keeps_training=self.keeps_training(),
             ):
                 self._feed.emit(self._slow_trainings.with_advice(warning, report))
             for warning in self._shallow_updates.warnings(report):

@@ -81,6 +81,16 @@ def describe_lone_end(state_dir: Path, *, is_temporary: bool) -> str:
     )
 
 
+def describe_end_apart(state_dir: Path, *, is_temporary: bool) -> str:
+    """Say that this site has lost the others in the last round, and how it gets their model."""
+    return (
+        "This site has lost the others in the last round, so its model is not known to be the "
+        "swarm's. Start it again together with the other sites: they train no further, and all "
+        "take the model that most of them have. "
+        + how_to_export("this site's model", state_dir, is_temporary=is_temporary)
+    )
+
+
 def how_to_export(model: str, state_dir: Path, *, is_temporary: bool) -> str:
     """Say how the user gets a model out of the state directory of an unfinished run."""
     advice = f'To use {model} instead, run `p2pfl-torrent export "{state_dir}" model.safetensors`.'

@@ -1,12 +1,14 @@
 """Says in how many rounds each member has counted, and how well."""
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Set
 
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
+from p2pfl_torrent.core.membership.activity import short_id
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.program.advice import FOR_ROUNDS
 from p2pfl_torrent.core.record.record import Record
+from p2pfl_torrent.core.round.lost_training import LAST_ROUND
 from p2pfl_torrent.core.round_account import Outcome, RoundAccount, combine
 from p2pfl_torrent.core.terms.genesis import RoundTerms
 from p2pfl_torrent.core.user_events import Participation, WarningIssued
@@ -56,6 +58,7 @@ def participation(
         _advice(terms, are_dead=affected <= lost and not cut_off) if affected else "",
         unknown=max(0, life.round - 1 - known),
         never_joined=max(0, terms.client_num - len({*members, *joined, *membership.revoked()})),
+        last_counted=_last_counted(life, set(members) - silent.keys()),
     )
     if not (last := tally.account(rounds[-1])).is_known:
         return
@@ -71,7 +74,7 @@ def participation(
             f"{FOR_ROUNDS.add_round}, and with time-outs that the slowest site can meet. "
             "A learning rate that falls to zero prevents most of it: see docs/how-to/deadline.md."
         )
-        yield WarningIssued("last round", message)
+        yield WarningIssued(LAST_ROUND, message)
 
 
 class RoundCounts:
@@ -201,6 +204,17 @@ def _silent_rounds(record: Record, member: PeerId) -> int:
             break
         silent += 1
     return silent
+
+
+def _last_counted(life: Lifecycle, members: Set[PeerId]) -> dict[PeerId, int]:
+    """Return the last round of each member that has counted in the run, but not in its end."""
+    sealing = life.machine.sealing
+    head = None if sealing is None else sealing.seals.head
+    if head is None or head.round < life.total or life.round_terms.sample:
+        return {}
+    absent = dict(head.seal.absent)
+    expected = sorted(members - life.membership.left_for_good() - life.membership.revoked())
+    return {member: absent[short_id(member)] for member in expected if short_id(member) in absent}
 
 
 def _advice(terms: RoundTerms, *, are_dead: bool) -> str:

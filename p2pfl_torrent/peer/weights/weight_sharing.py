@@ -7,18 +7,19 @@ from pathlib import Path
 import trio
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
+from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.model.chunking import checkpoint_layout
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round.context import Context
 from p2pfl_torrent.core.round.patches import apply_patch, encode_patch
 from p2pfl_torrent.core.round.plan import Plan
 from p2pfl_torrent.core.round.round_merger import SMALL_BYTES, MergedRound
-from p2pfl_torrent.core.round.round_runner import RoundRunner
 from p2pfl_torrent.peer.network.swarm_connection import SwarmConnection
 from p2pfl_torrent.peer.node.local_peer import LocalPeer
 from p2pfl_torrent.peer.weights.download_progress import MAX_SENDERS
 from p2pfl_torrent.peer.weights.shared_files import SharedFiles
 from p2pfl_torrent.peer.weights.state_fetcher import Patching, StateFetcher
+from p2pfl_torrent.protocols.state_protocol import State
 from p2pfl_torrent.store import Checkpoints, Store
 from p2pfl_torrent.store.patch_files import PatchFiles
 
@@ -129,22 +130,22 @@ class WeightSharing:
 class CheckpointSource:
     """Answers for this peer's round; see ``StateSource``."""
 
-    def __init__(self, rounds: RoundRunner, checkpoints: Checkpoints) -> None:
-        self._rounds = rounds
+    def __init__(self, life: Lifecycle, checkpoints: Checkpoints) -> None:
+        self._life = life
         self._checkpoints = checkpoints
 
-    def current_state(self) -> tuple[int, bytes, int] | None:
-        """Return the current round, the hash of its start weights, and the checkpoint's bytes.
+    def current_state(self) -> State | None:
+        """Return the current round, with its start weights.
 
         None while this peer waits for members, because there is no round that others could join.
         """
-        if self._rounds.life.is_waiting:
+        if self._life.is_waiting:
             return None
-        round = self._rounds.round
-        size = self._checkpoint_size(max(0, round - 1))
-        if size is None and round:
+        claim = self._life.claim
+        size = self._checkpoint_size(max(0, claim.round - 1))
+        if size is None and claim.round:  # a restarted peer may lack the first weights
             return None
-        return round, self._rounds.base_hash, size or 0  # a restarted peer has no first weights
+        return State(claim.round, claim.start, size or 0, claim.seal)
 
     def _checkpoint_size(self, round: int) -> int | None:
         """Return the size of a round's checkpoint in bytes; None if it does not exist."""

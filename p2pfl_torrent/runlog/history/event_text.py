@@ -87,6 +87,9 @@ def describe_event(event: events.PeerEvent, name_of: NameOf) -> str | None:
             return f"round {event.round} begins from model {event.model_hash[:8]} with {members}"
         case events.ImportanceSwitched():
             return f"ranks chunks by {event.method} from round {event.round}: {event.why}"
+        case events.TrainingGivenUp():
+            rounds = some_of([str(round) for round in event.rounds])
+            return f"gives up {event.share:.0%} of its training of round {rounds}: {event.reason}"
         case events.BlockRefused():
             return (
                 f"rejected a block of {name_of(event.owner)}'s chunk {event.chunk} "
@@ -145,6 +148,11 @@ def _describe_participation(event: events.Participation, name_of: NameOf) -> str
         is_all = len(names) == len(event.counted) + event.never_joined > 1
         parts.append(
             f"{'every site' if is_all else some_of(sorted_names(names))} counted in {number}"
+        )
+    for round in sorted(set(event.last_counted.values())):
+        names = [name_of(member) for member, last in event.last_counted.items() if last == round]
+        parts.append(
+            f"the model has no training of {some_of(sorted_names(names))} after round {round}"
         )
     if event.never_joined:
         parts.append(f"{counted(event.never_joined, 'site')} never joined")

@@ -202,7 +202,11 @@ async def test_members_are_asked_ever_more_rarely() -> None:
 
 async def test_weights_that_do_not_come_are_replaced_by_others() -> None:
     runtime = FakeRuntime()
-    runtime.claims = {OTHERS[0]: (3, b"x"), OTHERS[1]: (3, b"x"), OTHERS[2]: (3, b"y")}
+    runtime.claims = {
+        OTHERS[0]: Claim(3, b"x"),
+        OTHERS[1]: Claim(3, b"x"),
+        OTHERS[2]: Claim(3, b"y"),
+    }
     runtime.given = {b"y"}
     taken = await lifecycle(runtime).catch_up.take(1, 60.0)
     assert taken is not None
@@ -231,7 +235,7 @@ async def test_a_peer_that_waits_for_min_members_is_joining() -> None:
         has_too_few_members=True, joined=life.machine.live, draw=None, clock=None
     )
     life.machine.registry = SimpleNamespace(publishers=lambda round: set())
-    runtime.claims = {OTHERS[0]: (2, life.base_hash)}
+    runtime.claims = {OTHERS[0]: Claim(2, life.base_hash)}
     seen = []
     runtime.emit = lambda event: seen.append((event.members, life.phase, life.is_waiting))
     await life.prepare_exchange(has_data=True)
@@ -276,7 +280,7 @@ class MovingSwarm(FakeRuntime):
 
     def _go_on(self) -> dict[str, Array]:
         round, self.time = next(self._rounds), self.time + 30.0
-        self.claims = dict.fromkeys(OTHERS, (round, bytes([round])))
+        self.claims = dict.fromkeys(OTHERS, Claim(round, bytes([round])))
         return WEIGHTS
 
     async def fetch_state(self, *args: Any, **kwargs: Any) -> dict[str, Array]:
@@ -312,7 +316,7 @@ async def test_a_slow_download_follows_the_swarm(
 async def test_one_of_several_members_cannot_postpone_a_newcomer(num_members, claimed, behind):
     async def fetch_slowly(holders, base_hash, until, **_):
         runtime.time += 30.0
-        runtime.claims = {OTHERS[k]: (round, b"later") for k, round in enumerate(claimed)}
+        runtime.claims = {OTHERS[k]: Claim(round, b"later") for k, round in enumerate(claimed)}
         return WEIGHTS if base_hash == bytes([1]) else None
 
     runtime: Any = MovingSwarm([1], has_patches=False)

@@ -43,11 +43,11 @@ class Member:
             self.machine.add(signed)
         if self.head:
             self.machine.finish_round(self.head)
-        self.begin(self.round, self.start, is_caught_up=False)
+        self.begin(self.round, self.start)
 
-    def begin(self, round, start, *, is_caught_up):
+    def begin(self, round, start, seal=None):
         self.round, self.start = round, start
-        self.machine.begin_round(round, start, is_caught_up=is_caught_up)
+        self.machine.begin_round(round, start, seal)
         self.head = self.machine.head
         self.trained_at = self.swarm.now + self.swarm.rng.uniform(1, 3)
         self.behind_since = None
@@ -125,17 +125,19 @@ class Member:
 
     def merge(self, signed):
         self.machine.finish_round(signed)
-        self.begin(self.round + 1, digest(self.start, signed.seal.updates), is_caught_up=False)
+        self.begin(self.round + 1, digest(self.start, signed.seal.updates))
         self.swarm.results[self.round - 1].add(self.start)
 
     def catch_up(self, neighbours):
         self.behind_since = self.behind_since or self.swarm.now
         later = Counter((o.round, o.start) for o in neighbours if o.round > self.round)
         if later:
-            self.begin(*max(later, key=lambda state: (later[state], state)), is_caught_up=True)
+            state = max(later, key=lambda state: (later[state], state))
+            holders = (other for other in neighbours if (other.round, other.start) == state)
+            self.begin(*state, min(other.machine.head_id for other in holders))
         elif self.swarm.now > self.behind_since + PATIENCE:
             self.machine.reject_rivals()
-            self.begin(self.round + 1, self.start, is_caught_up=False)
+            self.begin(self.round + 1, self.start)
 
 
 class ModelSwarm:

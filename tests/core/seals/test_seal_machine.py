@@ -25,7 +25,7 @@ def test_a_decider_that_lacks_an_average_waits_for_most_answers(averages, answer
         name_averages=averages.copy,
     )
     machine = SealMachine(local, grace=1.0)
-    machine.begin_round(1, START, is_caught_up=False)
+    machine.begin_round(1, START)
     query = machine.review(facts, 0.0)
     assert isinstance(query, Ask)
     for neighbour in neighbours[:answers]:

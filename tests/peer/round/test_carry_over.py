@@ -7,7 +7,8 @@ import pytest
 import torch
 from torch import nn
 
-from p2pfl_torrent.core.round.carry_over import MOST_IDLE_ROUNDS, MOST_SUMMED
+from p2pfl_torrent.core.round.carry_over import MOST_SUMMED
+from p2pfl_torrent.core.round.uncounted_training import MOST_IDLE_ROUNDS
 from tests.peer.sites import REDUCE, STOP, Sites, are_equal
 
 ALL = {0, 1, 2}
