@@ -561,7 +561,7 @@ LossReason = Literal["no round left", "privacy", "outage", "no update", "disk"]
 
 @dataclass(frozen=True, slots=True)
 class TrainingGivenUp:
-    """Training of this peer has not counted in the swarm's model, and never will.
+    """Training of this peer has not counted in the swarm's model, and is not sent again.
 
     Attributes:
         rounds: in which it was trained.

@@ -89,6 +89,7 @@ class OverlappedRounds:
             previous = await self._previous_result()
             if previous is not None and self._rounds.round > self._life.total:
                 self._background = None  # all others have finished, and would not merge an update
+                self._rounds.training.end_run(self._training if num_samples else None)
                 return previous
             own = await self._storage.compute(partial(self._add_progress, previous, arrays))
             solo = await self._rounds.publish(own, num_samples, metrics, started_at)
@@ -133,6 +134,7 @@ class OverlappedRounds:
         """Wait for the exchange in the background, if there is one, and report its result."""
         if (previous := await self._previous_result()) is not None:
             self._on_report(previous.report)
+        await self._rounds.drain()
 
     def _start_in_background(self, start: Arrays, metrics: Mapping[str, float]) -> None:
         self._background = _Background(start, metrics)

@@ -3,17 +3,17 @@
 Each training enters with ``begin``. It leaves when a seal of the swarm's chain counts it, or by
 ``_give_up``, which tells the user. It has one of these fates:
 
-=============================================  =====================================================
-If                                             The peer
-=============================================  =====================================================
-the round still collects updates               publishes its weights
-it has trained too slowly for the round        *holds* its weights, skips rounds, and hands them in
-it downloads too slowly to begin any in time   publishes them *ahead*, for the swarm's round
-the round has not counted its whole update     *carries* the missed change over to its next update
-its chain has lost a fork                      hands in the chain's weights, without training again
-it is back from an outage for the last round   hands in the missed change, without training again
-``_why_not_kept`` has a reason                 gives the training up
-=============================================  =====================================================
+=============================================  =========  ==========================================
+If                                             Status     The peer
+=============================================  =========  ==========================================
+the round still collects updates               PUBLISHED  publishes its weights
+it has trained too slowly for the round        HELD       skips rounds, and hands the weights in
+it downloads too slowly to begin any in time   AHEAD      publishes them for the swarm's round
+the round has not counted its whole update     CARRIED    adds the missed change to its next update
+its chain has lost a fork                      DUE        hands in the chain's weights at once
+it is back from an outage for the last round   DUE        hands in the missed change at once
+``_why_not_kept`` has a reason                 SETTLED    gives the training up
+=============================================  =========  ==========================================
 
 ``Lateness`` says whether a round is too late, and ``CarriedChange`` stores changes and adds them.
 """
@@ -43,7 +43,7 @@ REMEMBERED_UPDATES = 1024  # whose trainings a report can name
 class Status(Enum):
     """Where a peer's latest training is."""
 
-    COUNTED = "counted"  # or given up
+    SETTLED = "counted or given up"
     TRAINED = "in the program's weights"
     HELD = "held for a later round"
     PUBLISHED = "published"
@@ -60,7 +60,7 @@ class UncountedTraining:
     """
 
     def __init__(self, context: Context, life: Lifecycle) -> None:
-        self.status = Status.COUNTED
+        self.status = Status.SETTLED
         self.carried = CarriedChange(context)
         self._context = context
         self._plan = context.plan
@@ -92,7 +92,7 @@ class UncountedTraining:
             life.activity.announce()
 
     def _rest(self, why: str) -> None:
-        self._become(Status.CARRIED if self.carried.is_pending else Status.COUNTED, why)
+        self._become(Status.CARRIED if self.carried.is_pending else Status.SETTLED, why)
 
     # --- before an update is published -------------------------------------------------------
 
@@ -117,7 +117,7 @@ class UncountedTraining:
 
     def begin(self) -> None:
         """Record that the program has trained in this round. A repeated call adds nothing."""
-        if self.status in (Status.COUNTED, Status.CARRIED) and self._life.round <= self._life.total:
+        if self.status in (Status.SETTLED, Status.CARRIED) and self._life.round <= self._life.total:
             self._in_weights = [self._life.round]
             self._become(Status.TRAINED, "the program has called")
 
@@ -137,7 +137,9 @@ class UncountedTraining:
         life = self._life
         if not (life.needs_update and life.can_exchange):
             return False
-        if not self._plan.hides_updates and await life.rejoin():
+        # After an interruption, only the round that it finds shows whether the training is stale.
+        may_rejoin = not (self._plan.hides_updates or self._was_interrupted)
+        if may_rejoin and await life.rejoin():
             why = "this peer's chain has lost a fork"
         elif self.is_late:
             return await self._lateness.is_still_too_late()
@@ -222,14 +224,31 @@ class UncountedTraining:
         start = None if self._why_not_kept(taken.round) else await self._open_start(round)
         await store()  # first: after a crash, a change must not be added to the state that has it
         seal = sealing.seals.known.find(taken.seal)
-        is_stale = self._is_stale(round, taken)
-        if seal is not None and sealing.seals.has_lost_to(seal, self._life.signed_update(round)):
-            await self._lose_fork(round, seal, taken, start, is_stale=is_stale)
+        if seal is not None and seal.round != taken.round - 1:  # the holders may have lied
+            seal = None
+        winner = seal or sealing.seals.winner
+        is_stale = self._was_interrupted and taken.round - round > MOST_IDLE_ROUNDS
+        is_stale &= not self.is_late  # ``Lateness`` limits how long weights are held
+        if winner and sealing.seals.has_lost_to(winner, self._life.signed_update(round)):
+            await self._lose_fork(round, winner, taken, start, is_stale=is_stale)
         else:
             for update in self._updates_between(round, taken.round):
                 counted = sealing.receipts.of_missed_round(update, seal)
                 await self._settle(update, counted, start, taken.round, is_stale=is_stale)
         return self._end_round(taken.round, was_lost=True)
+
+    def end_run(self, trained_in: int | None = None) -> None:
+        """Give up all that is left if the run is over, as after an early stop.
+
+        Args:
+            trained_in: the round of a further training, which has found the run over.
+        """
+        life = self._life
+        if life.round <= life.total:
+            return
+        if trained_in is not None and trained_in <= life.total:
+            self._in_weights.append(trained_in)
+        self._end_round(life.round, was_lost=False)
 
     async def _settle(
         self,
@@ -270,7 +289,8 @@ class UncountedTraining:
         """
         assert self._sealing is not None
         counted_in = self._sealing.seals.last_counted(winner)
-        updates = [each for each in self._in_updates if each > counted_in] or [round]
+        updates = [each for each in self._in_updates if each > counted_in]
+        updates = updates or [min(round, self._life.total)]  # a restart has forgotten the others
         rounds = [training for each in updates for training in self._trainings_in(each)]
         reason = self._why_not_kept(taken.round, is_stale=is_stale)
         if reason or not start:
@@ -301,11 +321,10 @@ class UncountedTraining:
         self._give_up(self._in_weights, self._why_not_kept(next_round) or "no update")
         self._in_weights = []
         self._expire(next_round)
-        # The others do not wait for the training of a peer that was away, and no round follows.
-        is_last_chance = (
-            next_round == life.total and life.round_terms.has_deadline and life.was_away
-        )
-        if is_last_chance and self.carried.is_pending and was_lost and self._can_hand_in:
+        # With a deadline, the others would end the last round before this peer has trained again.
+        is_not_awaited = was_lost and life.was_away and life.round_terms.has_deadline
+        is_last_chance = is_not_awaited and next_round == life.total
+        if is_last_chance and self.carried.is_pending and self._can_hand_in:
             self._make_due("only the last round is left")
         else:
             self._rest("the round is over")
@@ -313,7 +332,7 @@ class UncountedTraining:
     @property
     def _can_hand_in(self) -> bool:
         """Whether a call with samples is running. With overlap, the next training is under way."""
-        is_published = self.status is Status.PUBLISHED and self._life.round > 0
+        is_published = self.status is Status.PUBLISHED and not self._is_joining
         return self.is_late or (is_published and not self._plan.terms.overlap)
 
     def _make_due(self, why: str) -> None:
@@ -325,7 +344,8 @@ class UncountedTraining:
     def _why_not_kept(self, next_round: int, *, is_stale: bool = False) -> LossReason | None:
         """Return why a change cannot go into an update of this round or a later one.
 
-        A hidden change would add mostly noise, or go into two secure sums.
+        A hidden change would add mostly noise, or go into two secure sums. A stale one, from before
+        an outage of several rounds, would set the model back.
         """
         if next_round > self._life.total:
             return "no round left"
@@ -333,11 +353,15 @@ class UncountedTraining:
             return "privacy"
         return "outage" if is_stale else None
 
-    def _is_stale(self, round: int, taken: TakenState) -> bool:
-        """Whether the swarm has gone on for so long that old training would set its model back."""
+    @property
+    def _was_interrupted(self) -> bool:
+        """Whether this peer was stopped, frozen, hung or alone in its round."""
         life = self._life
-        was_stopped = not life.round or life.activity.was_interrupted_since(life.opened_at)
-        return was_stopped and taken.round - round > MOST_IDLE_ROUNDS
+        return self._is_joining or life.activity.was_interrupted_since(life.opened_at)
+
+    @property
+    def _is_joining(self) -> bool:
+        return not self._life.round
 
     def _expire(self, next_round: int) -> None:
         """Give up a carried change for which no round is left, or that no update has taken."""

@@ -276,7 +276,9 @@ def _start_rounds(
         on_skipped=reports.skipped,
     )
     nursery.start_soon(rounds.do_jobs, exchange)
-    reports.keeps_training = lambda: rounds.runner.training.status is not Status.COUNTED
+    if decisions is not None:
+        rounds.runner.on_rejoin = decisions.follow
+    reports.keeps_training = lambda: rounds.runner.training.status is not Status.SETTLED
     return _RoundParts(rounds, keeper, status, reports, decisions)
 
 

@@ -137,7 +137,9 @@ class Departure:
         Returns:
             As ``FinalHandover.overdue``.
         """
-        handover = self._life.final_handover(needs_majority=self._plan.needs_majority)
+        life = self._life
+        signers = self._keeper.record.signers(life.round - 1, life.base_hash)
+        handover = life.final_handover(needs_majority=self._plan.needs_majority, signers=signers)
         taken = await handover.run(is_restart=self._arrival.had_final_model)
         self.is_apart = handover.is_apart
         if taken is not None and self._reports.last is not None:
