@@ -27,7 +27,7 @@ async def lost_and_trained(tmp_path, caplog, federate, slow_seconds):
                 await site.peer.exchange(10, {"score": 1.0})
 
     caplog.set_level(logging.INFO, "p2pfl_torrent.peer")
-    settings = {"federate": federate, "bittorrent": {"timeout": 10, "linger": 10}}
+    settings = {"federate": federate, "bittorrent": {"timeout": 10, "linger": 40}}
     *_, slow = await Sites(tmp_path, 3, settings).run(nn.Linear(4, 4), program=program)
     lost = re.findall(r"gives up 100% of its training of round (\d+): no round left", caplog.text)
     return list(map(int, lost)), list(slow.trained)
