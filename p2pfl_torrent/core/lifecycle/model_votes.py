@@ -1,23 +1,22 @@
 """The votes by which a peer decides whose model it takes.
 
 Each rule gets the number of members that may vote, and the claims of those that have. Any claim may
-be a lie. A vote is pending while the claims that are missing could still change its result. No rule
-waits: its caller says when a pending vote ends, and what the peer does then.
+be a lie. A rule holds only if the claims that are missing cannot change its result. No rule waits:
+its caller says when a vote ends, and what the peer does then.
 
-=======================  ====================================  ===================================
-Rule                     Decides                               A pending vote ends
-=======================  ====================================  ===================================
-``vote_on_state``        the weights with which to catch up    when the members have been asked
-``vote_on_majority``     any model, if influence is limited    with ``linger``
-``vote_on_final``        the model with which a peer leaves    after half of ``linger``
-=======================  ====================================  ===================================
+==================  ====================================  ===================================
+Rule                Decides                               The vote ends
+==================  ====================================  ===================================
+``is_attested``     the weights with which to catch up    when the members have been asked
+``has_majority``    any model, if influence is limited    with ``linger``
+``is_leading``      the model with which a peer leaves    after half of ``linger``
+==================  ====================================  ===================================
 """
 
 import math
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from enum import Enum, auto
 
 from p2pfl_torrent.core.membership.poll import Poll
 from p2pfl_torrent.core.peers import PeerId
@@ -46,42 +45,22 @@ class Claim:
     seal: bytes = field(default=b"", compare=False)
 
 
-class Verdict(Enum):
-    """The result of a vote so far."""
-
-    WON = auto()
-    LOST = auto()
-    PENDING = auto()
-
-
-def _verdict(votes: int, needed: int, missing: int) -> Verdict:
-    if votes >= needed:
-        return Verdict.WON
-    return Verdict.PENDING if votes + missing >= needed else Verdict.LOST
-
-
 # --- models --------------------------------------------------------------------------------------
 
 
-def vote_on_majority(model: bytes, members: int, claims: Models) -> Verdict:
-    """Decide whether more than half of the members have a model."""
-    votes = Counter(claims.values())[model]
-    return _verdict(votes, members // 2 + 1, members - len(claims))
+def has_majority(model: bytes, members: int, claims: Models) -> bool:
+    """Whether more than half of the members have a model."""
+    return 2 * Counter(claims.values())[model] > members
 
 
-def vote_on_final(model: bytes, members: int, claims: Models) -> Verdict:
-    """Decide whether a model is the ``leading_model`` of all members.
-
-    A possible tie stays pending until all have voted.
-    """
+def is_leading(model: bytes, members: int, claims: Models) -> bool:
+    """Whether a model is the ``leading_model`` of all members. A tie needs the votes of all."""
     missing = members - len(claims)
     if not missing:
-        return Verdict.WON if model == leading_model(claims) else Verdict.LOST
+        return model == leading_model(claims)
     counts = Counter(claims.values())
     lead = counts.pop(model, 0) - max(counts.values(), default=0)
-    if abs(lead) <= missing:
-        return Verdict.PENDING
-    return Verdict.WON if lead > 0 else Verdict.LOST
+    return lead > missing
 
 
 def leading_model(claims: Models) -> bytes:
@@ -92,13 +71,10 @@ def leading_model(claims: Models) -> bytes:
 # --- rounds, and the weights with which to catch up ----------------------------------------------
 
 
-def vote_on_state(
-    state: Claim, members: int, claims: Mapping[PeerId, Claim], quorum: float
-) -> Verdict:
-    """Decide whether a quorum of the members that were asked attests a round's start weights."""
-    asked = min(members, MAX_ASKED)
-    votes = Counter(claims.values())[state]
-    return _verdict(votes, max(1, math.ceil(quorum * asked)), asked - len(claims))
+def is_attested(state: Claim, members: int, claims: Mapping[PeerId, Claim], quorum: float) -> bool:
+    """Whether a quorum of the members that were asked claims a round's start weights."""
+    needed = max(1, math.ceil(quorum * min(members, MAX_ASKED)))
+    return len(holders_of(state, claims)) >= needed
 
 
 def quorum_round(claims: Mapping[PeerId, Claim], quorum: float) -> int:
@@ -131,7 +107,7 @@ def rank_states(
     ranks: dict[tuple[Claim, bool], tuple[bool, int, int, int, bytes]] = {}
     for state in set(claims.values()):
         holders = holders_of(state, claims)
-        attested = vote_on_state(state, len(asked), claims, quorum) is Verdict.WON
+        attested = is_attested(state, len(asked), claims, quorum)
         if state.round >= at_least and (attested or state.round <= furthest):
             first = min(positions.get(peer, len(asked)) for peer in holders)
             ranks[state, attested] = attested, state.round, len(holders), -first, state.start

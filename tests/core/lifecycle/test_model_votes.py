@@ -8,14 +8,13 @@ import pytest
 
 from p2pfl_torrent.core.lifecycle.model_votes import (
     Claim,
-    Verdict,
+    has_majority,
+    is_attested,
+    is_leading,
     leading_model,
     quorum_round,
     rank_neighbours_states,
     rank_states,
-    vote_on_final,
-    vote_on_majority,
-    vote_on_state,
 )
 from p2pfl_torrent.core.peers import PeerId
 
@@ -75,7 +74,7 @@ HONEST = (b"b", b"d")  # the models of two sides of a split
 LIES = (b"a", b"c", b"e", *HONEST)  # with a hash below, between and above the honest ones
 
 
-def has_majority(model, models):
+def is_of_most(model, models):
     return models.count(model) > len(models) / 2
 
 
@@ -90,9 +89,9 @@ def is_most_common(model, models, winner_of_ties=None):
 
 
 TWINS = {
-    "final": (vote_on_final, is_most_common),
-    "majority": (vote_on_majority, has_majority),
-    "state": (partial(vote_on_state, quorum=0.5), has_quorum),
+    "final": (is_leading, is_most_common),
+    "majority": (has_majority, is_of_most),
+    "state": (partial(is_attested, quorum=0.5), has_quorum),
 }
 
 
@@ -117,20 +116,14 @@ def possible_results(twin, model, arrived, members):
 
 
 @pytest.mark.parametrize("name", TWINS)
-def test_a_vote_is_decided_exactly_when_no_missing_claim_can_change_it(name) -> None:
+def test_a_vote_is_won_exactly_when_no_missing_claim_can_change_it(name) -> None:
     rule, twin = TWINS[name]
     for order, lie in set(arrivals()):
         for model, count in product({*HONEST, lie}, range(1, len(order) + 1)):
             arrived = order[:count]
             results = possible_results(twin, model, tuple(sorted(arrived)), len(order))
-            expected = {(True,): Verdict.WON, (False,): Verdict.LOST}.get(
-                tuple(results), Verdict.PENDING
-            )
-            assert rule(model, len(order), dict(enumerate(arrived))) is expected, (
-                model,
-                order,
-                count,
-            )
+            is_won = rule(model, len(order), dict(enumerate(arrived)))
+            assert is_won == (results == {True}), (model, order, count)
 
 
 @pytest.mark.parametrize("name", TWINS)
@@ -139,4 +132,4 @@ def test_one_liar_never_wins_against_members_that_agree(name) -> None:
     for order, lie in set(arrivals()):
         if Counter(order) == {lie: 1, HONEST[0]: len(order) - 1} and len(order) > 2:
             for count in range(1, len(order) + 1):
-                assert rule(lie, len(order), dict(enumerate(order[:count]))) is not Verdict.WON
+                assert not rule(lie, len(order), dict(enumerate(order[:count])))
