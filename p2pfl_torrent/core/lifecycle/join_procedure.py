@@ -7,7 +7,6 @@ from p2pfl_torrent.core.exchange.waiting import REUNION_SECONDS, Reason
 from p2pfl_torrent.core.lifecycle.gathering import PAUSE, REMINDER, Gatherer, Gathering, Step
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.lifecycle.model_votes import ASK_PATIENCE
-from p2pfl_torrent.core.lifecycle.readiness import Ready, Resumed, TookOver
 from p2pfl_torrent.core.lifecycle.runtime import OwnState
 
 
@@ -69,7 +68,8 @@ class JoinProcedure:
         if self._own is None and self._resumes_own_first_round(gatherer.furthest):
             self._own = await self._runtime.fetch_initial_state(gatherer.until)
         if self._own is not None and self._keeps_position(gatherer.furthest):
-            return self._resume(self._own, Resumed(self._own.round, gatherer.furthest))
+            self._readiness.resume(self._own.round, gatherer.furthest)
+            return self._begin(self._own)
         if step is Step.TAKE_OVER:
             return await self._take_over(gatherer.furthest, is_expected=gatherer.is_restart)
         assert self._own is not None  # only a peer with weights resumes
@@ -124,7 +124,7 @@ class JoinProcedure:
         if has_never_trained and not gatherer.here(self._own_round).is_restart:
             self._own = await self._runtime.fetch_initial_state(gatherer.until)
             if self._own is not None:
-                self._readiness.report(Ready(self._own.round))
+                self._runtime.set_ready(self._own.round)
                 self._was_ready = True
                 return
         await gatherer.pause()
@@ -136,8 +136,11 @@ class JoinProcedure:
         assert own is not None  # without a network, the user provides the weights
         self._resume(own)
 
-    def _resume(self, own: OwnState, occasion: Resumed | None = None) -> None:
-        self._readiness.report(occasion or Ready(own.round))
+    def _resume(self, own: OwnState) -> None:
+        self._runtime.set_ready(own.round)
+        self._begin(own)
+
+    def _begin(self, own: OwnState) -> None:
         self._life.begin(own.round, own.base_hash, caught_up=own.is_taken)
 
     def _announce_catching_up(self, gathering: Gathering) -> None:
@@ -148,7 +151,7 @@ class JoinProcedure:
         ahead = [round for round in gathering.ready if round > max(1, gathering.own)]
         if ahead and not self._has_announced_catching_up:
             self._has_announced_catching_up = True
-            self._readiness.report(Ready(min(ahead)))
+            self._runtime.set_ready(min(ahead))
 
     async def _begin_together(self, gatherer: Gatherer, own_round: int) -> Step:
         """Wait until all peers that are online are ready and connected, and return the next step.
@@ -156,7 +159,7 @@ class JoinProcedure:
         Members that were cut off from this peer may have finished rounds in the meantime.
         """
         had_others = bool(self._runtime.others())
-        self._readiness.report(Ready(own_round))
+        self._runtime.set_ready(own_round)
         self._was_ready = True
         await gatherer.until_known(own_round)
         until = self._runtime.now() + self._life.patience.edges
@@ -179,7 +182,7 @@ class JoinProcedure:
         """
         patience = self._life.round_terms.join_timeout
         if is_expected:
-            self._readiness.report(Ready(furthest))
+            self._runtime.set_ready(furthest)
         began = self._runtime.now()
 
         def announce_if_stuck() -> None:
@@ -187,7 +190,7 @@ class JoinProcedure:
             nonlocal is_expected
             if furthest == 1 and not is_expected and self._runtime.now() > began + REMINDER:
                 is_expected = True
-                self._readiness.report(Ready(furthest))
+                self._runtime.set_ready(furthest)
 
         # Members that are ahead may just have left. This peer must not repeat a finished round.
         at_least = max(1, min(self._own_round, furthest))
@@ -198,7 +201,7 @@ class JoinProcedure:
                 f"{patience:g} s; try again, or enter through another member."
             )
         expected_in = furthest if is_expected else 0
-        self._readiness.report(TookOver(taken.round + taken.behind, expected_in, self._was_ready))
+        self._readiness.join(taken.round + taken.behind, expected_in, was_ready=self._was_ready)
         await self._life.take_over(taken, self._own_round if self._own_round < taken.round else 0)
 
     def _keeps_position(self, furthest: int) -> bool:
@@ -209,7 +212,7 @@ class JoinProcedure:
         """
         lead = 0 if self._life.has_common_model else 1
         is_near = 0 < furthest <= self._own_round + lead
-        return is_near and self._readiness.standing().is_awaited_back(self._own_round)
+        return is_near and self._readiness.is_awaited_back(self._own_round)
 
     def _resumes_own_first_round(self, furthest: int) -> bool:
         """Whether this peer has a model of its own, and has restarted before it had stored any."""
