@@ -15,7 +15,7 @@ from prometheus_client.core import (
 )
 
 from p2pfl_torrent.core.errors import P2PFLError
-from p2pfl_torrent.core.lifecycle.phases import PeerPhase
+from p2pfl_torrent.core.lifecycle.lifecycle import PeerPhase
 from p2pfl_torrent.core.peer_statistics import BytesByPurpose, PeerStatistics, SiteTable
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.run_length import is_unlimited

@@ -2,8 +2,7 @@
 
 ::
 
-    phases          the phases of a peer; start reading here
-    lifecycle       the steps from one phase to the next
+    lifecycle       the phases of a peer, and the steps between them; start reading here
     join_procedure  brings a peer into its first round
     gathering       waits until there are enough members
     member_waits    waits for members before an exchange, with a gathering if too few are left

@@ -12,7 +12,6 @@ from p2pfl_torrent.core.exchange.exchange_machine import ExchangeMachine
 from p2pfl_torrent.core.exchange.waiting import ABSENT, Goal, Reason
 from p2pfl_torrent.core.lifecycle.gathering import END_ROUNDS, PAUSE, Gatherer, Step
 from p2pfl_torrent.core.lifecycle.own_activity import OwnActivity
-from p2pfl_torrent.core.lifecycle.phases import PeerPhase, PhaseEvent
 from p2pfl_torrent.core.lifecycle.runtime import Runtime
 from p2pfl_torrent.core.lifecycle.wait_reports import Pending, WaitReports
 from p2pfl_torrent.core.membership.membership_machine import Membership
@@ -27,10 +26,6 @@ class Progress(Protocol):
 
     round: int
     total: int
-
-    @property
-    def phase(self) -> PeerPhase:
-        """What this peer is doing."""
 
     @property
     def is_alone(self) -> bool:
@@ -54,12 +49,9 @@ class Progress(Protocol):
 class MemberWaits:
     """A peer's waits for other members, between its training and its exchange.
 
-    Args:
-        edge_seconds: how long members that have returned may take to become ready.
-        advance: changes the peer's phase.
-
     Attributes:
-        is_gathering: whether this peer waits for members to return, and so claims no round.
+        lacks_members: whether this peer waits because too few members are left.
+        is_gathering: whether it waits for them to return, and so claims no round.
     """
 
     def __init__(
@@ -71,9 +63,7 @@ class MemberWaits:
         activity: OwnActivity,
         reports: WaitReports,
         *,
-        edge_seconds: float,
         has_secure_sums: bool,
-        advance: Callable[[PhaseEvent], None],
     ) -> None:
         self._progress = progress
         self._runtime = runtime
@@ -83,10 +73,9 @@ class MemberWaits:
         self._membership = membership
         self._activity = activity
         self._reports = reports
-        self._edge_seconds = edge_seconds
         self._has_secure_sums = has_secure_sums
-        self._advance = advance
         self._gathers_until = -math.inf
+        self.lacks_members = False
         self.is_gathering = False
 
     # --- too few members ---------------------------------------------------------------------
@@ -99,7 +88,7 @@ class MemberWaits:
     @property
     def too_few_until(self) -> float:
         """Until when the exchange waits because too few members are left; -inf if it does not."""
-        if not self._pace.has_too_few or self._progress.phase == "aggregating":
+        if not self._pace.has_too_few:
             return -math.inf
         return max(self._gathers_until, self._absent_until())
 
@@ -119,12 +108,12 @@ class MemberWaits:
         now = self._runtime.now
         is_reported = False
         while True:
-            self._advance(PhaseEvent.WAIT_BEGINS)
+            self.lacks_members = True
             self._gathers_until = until
             try:
                 await self._gather_once(until - now())
             finally:
-                self._advance(PhaseEvent.WAIT_ENDS)
+                self.lacks_members = False
             await self.for_partners(has_data=has_data)
             # Returning without members would make this peer train on alone.
             keeps_waiting = self._absent_until() > now() or self._pace.can_strand
@@ -152,7 +141,7 @@ class MemberWaits:
             step = await gatherer.wait(progress.round, self._is_deadline_running)
         finally:
             self.is_gathering = False  # a member without weights needs this peer's to become ready
-        await gatherer.until_ready(self._runtime.now() + self._edge_seconds)
+        await gatherer.until_ready(self._runtime.now() + self._pace.patience.edges)
         if step is not Step.TAKE_OVER or gatherer.furthest <= progress.total:
             await self._for_min_members(gatherer.until)
         elif progress.is_alone:  # the others have finished

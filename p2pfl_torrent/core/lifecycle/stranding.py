@@ -20,7 +20,7 @@ async def until_stranded(life: Lifecycle, *, repeats_rounds: bool) -> Ending:
     waits = life.waits
     while True:
         await runtime.sleep(PAUSE if pace.has_too_few else IDLE_PAUSE)
-        if runtime.now() >= (until := waits.too_few_until):
+        if life.phase == "aggregating" or runtime.now() >= (until := waits.too_few_until):
             continue
         if pace.is_wait_ended:
             return Ending.GIVEN_UP

@@ -20,9 +20,8 @@ from p2pfl_torrent.core.exchange.waiting import Patience
 from p2pfl_torrent.core.lifecycle.catch_up import MAX_PAUSE
 from p2pfl_torrent.core.lifecycle.gathering import Step
 from p2pfl_torrent.core.lifecycle.join_procedure import JoinProcedure
-from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
+from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle, PeerPhase
 from p2pfl_torrent.core.lifecycle.model_votes import Claim
-from p2pfl_torrent.core.lifecycle.phases import TRANSITIONS, PeerPhase, PhaseEvent
 from p2pfl_torrent.core.lifecycle.runtime import OwnState
 from p2pfl_torrent.core.model.tensors import Array
 from p2pfl_torrent.core.peers import PeerId
@@ -267,7 +266,10 @@ async def test_a_round_passes_through_the_phases_and_a_stopped_peer_stays_stoppe
 
 def test_a_peer_can_stop_in_every_phase():
     for phase in set(get_args(PeerPhase)) - {"stopped"}:
-        assert TRANSITIONS[phase, PhaseEvent.PEER_STOPS] == "stopped"
+        life = lifecycle(FakeRuntime())
+        life._phase = phase
+        life.stop()
+        assert life.phase == "stopped"
 
 
 class MovingSwarm(FakeRuntime):
