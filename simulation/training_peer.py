@@ -5,8 +5,7 @@ up are the code of real peers. Subclasses decide what it learns, and how it know
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Mapping, Sequence
 from random import Random
 
 from msgspec.structs import replace
@@ -129,14 +128,6 @@ class TrainingPeer(ABC):
         """See ``Runtime.sleep``."""
         await suspend(lambda wake: self._network.later(self.node, seconds, lambda: wake(None)))
 
-    def start_soon(self, function: Callable[[], Awaitable[None]]) -> None:
-        """See ``Runtime.start_soon``."""
-        start_task(function)
-
-    def shielded(self) -> AbstractContextManager[object]:
-        """See ``Runtime.shielded``. Only the end of a process cancels a simulated wait."""
-        return nullcontext()
-
     def emit(self, event: PeerEvent) -> None:
         """See ``Runtime.emit``."""
         self.node.events.append(event)
@@ -191,7 +182,7 @@ class TrainingPeer(ABC):
         asked = self._rng.sample(members, min(MAX_ASKED, len(members)))
         claims = {}
         for peer, life in (await self._ask(asked, patience)).items():
-            if not life.is_waiting:
+            if not life.waits.is_gathering:
                 claims[peer] = life.claim
         return claims
 
@@ -296,12 +287,12 @@ class TrainingPeer(ABC):
 
     # --- rounds ------------------------------------------------------------------------------
 
-    def begin_round(self, opened: ev.RoundOpened, base_hash: bytes) -> None:
+    def begin_round(self, opened: ev.RoundOpened) -> None:
         """See ``Runtime.begin_round``."""
         node, round = self.node, opened.round
         deleted = node.prune(round, self._plan.terms.rounds)
         self._round_begins(round)
-        node.start, node.start_hash = self._storage.checkpoint(round - 1), base_hash
+        node.start, node.start_hash = self._storage.checkpoint(round - 1), opened.start
         node.outcome = None
         self.feed(replace(opened, removed=deleted))
 

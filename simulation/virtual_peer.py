@@ -298,9 +298,9 @@ class VirtualPeer(TrainingPeer):
         self._checker.waits.record_event(self._process.name, event)
         super().emit(event)
 
-    def begin_round(self, opened: ev.RoundOpened, base_hash: bytes) -> None:
+    def begin_round(self, opened: ev.RoundOpened) -> None:
         """See ``Runtime.begin_round``."""
-        super().begin_round(opened, base_hash)
+        super().begin_round(opened)
         self._process.round_begun()
 
     def _round_begins(self, round: int) -> None:

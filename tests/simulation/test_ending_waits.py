@@ -81,11 +81,10 @@ def test_a_finished_site_reports_why_it_stays_and_leaves_on_request():
     sites.wait(MINUTE)
     sites.bring_back(SMALL)
     sites.wait(5)
-    sites[SMALL].life.wait_reports.go_on_file = "state/go-on"
     sites.go_on(SMALL)  # before any advice, so it is meant for another wait
     sites.wait(MINUTE)
     assert not sites[SMALL].has_finished
-    assert "create the file state/go-on" in last_line(sites[SMALL], events.WaitingToLeave)
+    assert "create the file go-on" in last_line(sites[SMALL], events.WaitingToLeave)
     sites.go_on(SMALL)
     sites.wait(15)
     assert sites[SMALL].has_finished

@@ -3,6 +3,7 @@
 from collections.abc import Callable
 
 from p2pfl_torrent.core.errors import JoinError, P2PFLError
+from p2pfl_torrent.core.exchange.sampling import draw_members
 from p2pfl_torrent.core.exchange.waiting import REUNION_SECONDS, Reason
 from p2pfl_torrent.core.lifecycle.gathering import PAUSE, REMINDER, Gatherer, Gathering, Step
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
@@ -114,7 +115,9 @@ class JoinProcedure:
     def _was_not_needed(self, round: int) -> bool:
         """Whether the others have finished this peer's first round because it is not drawn."""
         is_first = self._was_ready and round == self._own_round
-        return is_first and self._life.is_left_out_of(round)
+        state = self._life.machine.state
+        draw = draw_members(state.terms, round, state.joined) if is_first else None
+        return draw is not None and state.local not in draw.drawn
 
     async def _use_waiting_time(self, gatherer: Gatherer) -> None:
         """Become ready for a round if that is possible now. Otherwise pause."""

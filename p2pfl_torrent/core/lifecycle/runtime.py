@@ -1,7 +1,6 @@
 """The interface between the lifecycle and the program that runs it."""
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence, Set
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Mapping, Sequence, Set
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -64,14 +63,6 @@ class Runtime(Protocol):
 
     async def sleep(self, seconds: float) -> None:
         """Wait for some time."""
-        ...
-
-    def start_soon(self, function: Callable[[], Awaitable[None]]) -> None:
-        """Run a coroutine function in the background, until it returns or this peer stops."""
-        ...
-
-    def shielded(self) -> AbstractContextManager[object]:
-        """Return a context in which waits cannot be cancelled."""
         ...
 
     def emit(self, event: PeerEvent) -> None:
@@ -149,7 +140,7 @@ class Runtime(Protocol):
         """Get the start weights of round 1 from the user or another member; None if not in time."""
         ...
 
-    def begin_round(self, opened: RoundOpened, base_hash: bytes) -> None:
+    def begin_round(self, opened: RoundOpened) -> None:
         """Delete old updates, add them to the event, and begin its round in the whole peer."""
         ...
 

@@ -219,7 +219,6 @@ def _connect(
         connection,
         sharing,
         lambda event: status().emit(event),
-        nursery,
     )
     return _NetworkParts(connection, choice, sharing, runtime)
 

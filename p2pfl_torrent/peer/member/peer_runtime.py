@@ -1,7 +1,7 @@
 """Carries out the decisions of a peer's ``Lifecycle``, with trio, the disk and the network."""
 
 import logging
-from collections.abc import Awaitable, Callable, Mapping, Sequence, Set
+from collections.abc import Callable, Mapping, Sequence, Set
 from contextlib import suppress
 from functools import partial
 
@@ -44,9 +44,7 @@ class PeerRuntime:
         connection: SwarmConnection,
         sharing: WeightSharing,
         emit: Callable[[PeerEvent], None],
-        nursery: trio.Nursery,
     ) -> None:
-        self._nursery = nursery
         self._initial = bytes.fromhex(genesis.initial_hash)
         self._start_weights: StartWeights | None = start
         self._total = config.federate.total_round_num
@@ -69,12 +67,6 @@ class PeerRuntime:
 
     async def sleep(self, seconds: float) -> None:
         await trio.sleep(seconds)
-
-    def start_soon(self, function: Callable[[], Awaitable[None]]) -> None:
-        self._nursery.start_soon(function)
-
-    def shielded(self) -> trio.CancelScope:
-        return trio.CancelScope(shield=True)
 
     def emit(self, event: PeerEvent) -> None:
         self._emit(event)
@@ -219,15 +211,15 @@ class PeerRuntime:
 
     # --- rounds ------------------------------------------------------------------------------
 
-    def begin_round(self, opened: ev.RoundOpened, base_hash: bytes) -> None:
+    def begin_round(self, opened: ev.RoundOpened) -> None:
         self._start_weights = None  # the checkpoint holds the weights from here on
         round = opened.round
         is_solo = self._store.closed_by(round - 1) == SOLO
-        self._checkpoints.share_result(round - 1, base_hash, is_solo=is_solo)
+        self._checkpoints.share_result(round - 1, opened.start, is_solo=is_solo)
         self._exchange.start_round(replace(opened, removed=tuple(self._store.prune(round))))
         if round <= self._total:
             members = len(self._exchange.machine.live)
-            self._emit(RoundStarted(round, base_hash.hex(), members))
+            self._emit(RoundStarted(round, opened.start.hex(), members))
         self._connection.round_changed()
 
     def feed(self, stimulus: ev.ExchangeEvent) -> None:

@@ -139,7 +139,7 @@ class CheckpointSource:
 
         None while this peer waits for members, because there is no round that others could join.
         """
-        if self._life.is_waiting:
+        if self._life.waits.is_gathering:
             return None
         claim = self._life.claim
         size = self._checkpoint_size(max(0, claim.round - 1))

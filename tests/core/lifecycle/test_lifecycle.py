@@ -236,7 +236,7 @@ async def test_a_peer_that_waits_for_min_members_is_joining() -> None:
     life.machine.registry = SimpleNamespace(publishers=lambda round: set())
     runtime.claims = {OTHERS[0]: Claim(2, life.base_hash)}
     seen = []
-    runtime.emit = lambda event: seen.append((event.members, life.phase, life.is_waiting))
+    runtime.emit = lambda event: seen.append((event.members, life.phase, life.waits.is_gathering))
     await life.prepare_exchange(has_data=True)
     assert seen[-1] == (2, "joining", False)  # it still gives its weights to members that return
     assert life.phase == "training"
