@@ -10,7 +10,7 @@ import numpy as np
 from p2pfl_torrent.core.model.tensors import Array, Arrays
 from p2pfl_torrent.core.round.delayed_average import apply_delayed_average
 from p2pfl_torrent.core.round.round_runner import ExchangeResult, RoundRunner
-from p2pfl_torrent.core.round_report import UNDERWAY, RoundReport, report_without_merging
+from p2pfl_torrent.core.round_report import UNDERWAY, RoundReport
 
 StartTask = Callable[[Callable[[], Awaitable[None]]], Callable[[], Awaitable[None]]]
 """Runs a coroutine function in the background, and returns one that waits for its end."""
@@ -99,7 +99,10 @@ class OverlappedRounds:
             if solo is None and self._rounds.round < self._life.total:
                 self._start_in_background(own, metrics)
                 if previous is None:
-                    return ExchangeResult(None, self._report(started_at, metrics))
+                    report = self._rounds.report_unmerged(
+                        UNDERWAY, metrics, started_at, next_round=self._training
+                    )
+                    return ExchangeResult(None, report)
                 return ExchangeResult(own, previous.report, aggregate=previous.weights)
             self._background = None
             if previous is not None:
@@ -126,9 +129,8 @@ class OverlappedRounds:
         """Add the progress of a call that has left its round open to the last aggregate."""
         if self._trained_from is None:
             return trained
-        spec = self._model
         aggregate = self._rounds.start_weights()
-        return apply_delayed_average(spec, aggregate, self._trained_from, trained)
+        return apply_delayed_average(self._model, aggregate, self._trained_from, trained)
 
     async def drain(self) -> None:
         """Wait for the exchange in the background, if there is one, and report its result."""
@@ -165,21 +167,7 @@ class OverlappedRounds:
             return {name: np.array(array) for name, array in arrays.items()}
         assert self._background is not None
         assert previous.weights is not None  # a solo round never runs in the background
-        spec = self._model
-        return apply_delayed_average(spec, previous.weights, self._background.start, arrays)
-
-    def _report(self, started_at: float, metrics: Mapping[str, float]) -> RoundReport:
-        """Return the report of a call before which no exchange was running."""
-        round = self._rounds.round
-        return report_without_merging(
-            round=round,
-            next_round=round + 1,
-            closed_by=UNDERWAY,
-            members=self._rounds.members,
-            seconds=self._rounds.now() - started_at,
-            model_hash=self._rounds.base_hash.hex(),
-            metrics=metrics,
-        )
+        return apply_delayed_average(self._model, previous.weights, self._background.start, arrays)
 
 
 def choose_rounds(

@@ -16,7 +16,7 @@ from p2pfl_torrent.core.round.context import Context
 from p2pfl_torrent.core.round.overlapped_rounds import OverlappedRounds, choose_rounds
 from p2pfl_torrent.core.round.round_merger import MergedRound
 from p2pfl_torrent.core.round.round_runner import ExchangeResult, RoundRunner
-from p2pfl_torrent.core.round_report import RoundReport, with_context
+from p2pfl_torrent.core.round_report import SOLO, RoundReport, with_context
 from p2pfl_torrent.core.user_events import (
     WarningIssued,
 )
@@ -176,7 +176,7 @@ class MemberRounds:
         if not self.stranding.has_schedule:  # a schedule issues this warning itself
             warning = describe_open_round(Ending.GIVEN_UP, self._life.round, self._life.total)
             self._context.emit(WarningIssued(f"{FINAL_MODEL}: stranded", warning))
-        result = await self.runner.abandoned_result(metrics, started_at)
+        result = await self.runner.last_aggregate(SOLO, metrics, started_at)
         return replace(result, report=with_context(result.report, self._life.total, {}))
 
     def with_own_tensors(self, result: ExchangeResult) -> ExchangeResult:
