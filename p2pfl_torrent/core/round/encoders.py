@@ -86,8 +86,28 @@ class Encoder(ABC):
         yield files.make
 
     async def undelivered_changes(self, draft: Draft) -> MeasureChanges:
-        """Return the changes since the others last had this peer's values, to rank chunks by."""
-        return draft.changes
+        """Return the changes since the others last had this peer's values, to rank chunks by.
+
+        These are its update of the round before, if that is here with a single file of each chunk.
+        """
+        layout = self._layout
+        storage = self._storage
+        known = self._context.registry.find(self._context.local, draft.round - 1)
+        if known is None or not known.held.complete:
+            return draft.changes
+        if layout.num_layers or known.manifest.header.is_change:
+            return draft.changes
+        update = known.manifest.update
+        base = None
+        if layout.compression.needs_base:
+            base = await storage.base(known.manifest)
+            if base is None:
+                return draft.changes
+
+        def delivered(chunk: int) -> list[Array]:
+            return decode_chunk_file(layout, chunk, storage.read(update, chunk), base)
+
+        return partial(squared_changes, layout, draft.arrays, delivered, storage.map_chunks)
 
 
 class SliceEncoder(Encoder):
@@ -95,7 +115,7 @@ class SliceEncoder(Encoder):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._unsent = Unsent(context, "unsent") if self._layout.compression.keeps_unsent else None
+        self._unsent = Unsent(context) if self._layout.compression.keeps_unsent else None
         self._left_out: Arrays | None = None  # by the updates before the current one
 
     async def encode(self, draft: Draft) -> Files:
@@ -114,25 +134,6 @@ class SliceEncoder(Encoder):
     def _make_file(self, draft: Draft, keep: UnsentWriter | None, index: int) -> FileParts:
         arguments = draft.arrays, draft.start, self._left_out, keep
         return list(encode_chunk_file(self._layout, index, *arguments))
-
-    async def undelivered_changes(self, draft: Draft) -> MeasureChanges:
-        """Return the changes since this peer's update of the round before, if that is here."""
-        layout = self._layout
-        storage = self._storage
-        known = self._context.registry.find(self._context.local, draft.round - 1)
-        if known is None or not known.held.complete or known.manifest.header.is_change:
-            return draft.changes
-        update = known.manifest.update
-        base = None
-        if layout.compression.needs_base:
-            base = await storage.base(known.manifest)
-            if base is None:
-                return draft.changes
-
-        def delivered(chunk: int) -> list[Array]:
-            return decode_chunk_file(layout, chunk, storage.read(update, chunk), base)
-
-        return partial(squared_changes, layout, draft.arrays, delivered, storage.map_chunks)
 
 
 class MaskEncoder(Encoder):
@@ -154,14 +155,13 @@ class MaskEncoder(Encoder):
 
 
 class Unsent:
-    """A change for each parameter, by round, which is kept under a name."""
+    """The change of each parameter that the codec has left out, by round."""
 
-    def __init__(self, context: Context, name: str) -> None:
+    def __init__(self, context: Context) -> None:
         spec = context.plan.layout.spec
         trained = [k for k, tensor in enumerate(spec.tensors) if spec.is_trained(tensor)]
         self._positions = {index: position for position, index in enumerate(trained)}
-        self._kept = context.storage.kept(name, change_spec(spec))
-        self.last_before = self._kept.last_before
+        self._kept = context.storage.kept("unsent", change_spec(spec))
 
     def load_before(self, round: int) -> Arrays | None:
         """Return what the updates before ``round`` have left out; None if nothing.
@@ -217,12 +217,6 @@ class LayerEncoder(Encoder):
             return [] if part is None else list(layers[chunk][part])
 
         return Files(make_file, offer.needs)
-
-    async def undelivered_changes(self, draft: Draft) -> MeasureChanges:
-        """Return the changes since this peer's last update, where that was a single file."""
-        if self._layout.num_layers:
-            return draft.changes
-        return await SliceEncoder(self._context).undelivered_changes(draft)
 
     def _record_change(self, draft: Draft) -> float:
         """Store the norm of a change. Returns its ratio to this peer's recent ones, or else 0.
