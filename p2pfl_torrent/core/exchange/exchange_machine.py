@@ -365,9 +365,9 @@ class ExchangeMachine:
         state = self.state
         state.phase = "missed"
         self.route.on_exchange_ended(now)
-        missed = ev.MissedRound(state.round, self.sealing and self.sealing.seals.winner)
         if self.sealing is None:
-            return [missed]
+            return [ev.MissedRound(state.round)]
+        missed = ev.MissedRound(state.round, self.sealing.seals.winner)
         self.downloader.set_awaiting_state(True)  # a slow link is needed for the state
         return [*state.request_all(now), missed]
 
