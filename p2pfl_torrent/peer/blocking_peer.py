@@ -170,7 +170,7 @@ class Peer(BasePeer):
         except BaseException:  # Ctrl-C during the last uploads
             self._leave_at_once()
             raise
-        if not member.can_settle:  # the others have turned out to be gone
+        if member.departure.is_apart:  # there is nobody to stay for
             self.__exit__(None, None, None)
             return False
         self._release()
