@@ -6,7 +6,7 @@ import os
 import sys
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from pathlib import Path
@@ -165,7 +165,7 @@ class ExchangeSchedule(ABC):
         """Return the plan for ``_training``; ConfigError if that does not fit the rounds."""
 
     @abstractmethod
-    def _known_stops(self) -> Iterable[int]:
+    def _known_stops(self) -> Sequence[int]:
         """Return the steps after which the program is known to validate or save."""
 
     def _place_ends(self) -> None:
@@ -180,23 +180,28 @@ class ExchangeSchedule(ABC):
     def _stated_plan(self) -> StepPlan:
         """Return the plan that follows from what the program has stated, with no end moved."""
         plan = replace(self._plan, ends=(), pauses=(), has_spare=False)
-        stops = list(self._known_stops())
+        stops = self._known_stops()
         is_uneven = bool(stops) or plan.total < plan.rounds
         return plan.with_stops(stops) if is_uneven and plan.steps_per_round is None else plan
 
-    def end_round_at(self, step: int, *, adds_spare: bool = True) -> bool:
+    def _follow(self, plan: StepPlan) -> None:
+        """Take a plan whose rounds end elsewhere, and keep it for a restart."""
+        if plan is not self._plan:
+            self._plan = plan
+            self._restart.save_plans(self._history)
+
+    def _end_round_at(self, step: int, stops: Collection[int], *, adds_spare: bool) -> bool:
         """Let the current round end with this step, unless no round would be left for the rest.
 
         Args:
             step: the last one that was counted, or the next. All ranks must pass the same.
+            stops: the steps that must go on ending a round.
             adds_spare: whether to keep a round in reserve for such a step near the end.
         """
         if self._plan.round_of(step) == self._round and not self._plan.ends_round(step):
-            stops = set(self._known_stops())
             if (plan := self._plan.with_end(step, stops)) is None:
                 return False
-            self._plan = plan.with_spare_round(self._round, stops) if adds_spare else plan
-            self._restart.save_plans(self._history)
+            self._follow(plan.with_spare_round(self._round, stops) if adds_spare else plan)
         elif self._round == self._plan.rounds and step < self._round_end:
             return False
         self._round_end = step
@@ -211,9 +216,8 @@ class ExchangeSchedule(ABC):
 
     def _move_ends(self, further_stops: Iterable[int]) -> None:
         """Let this round and later ones end at further steps too, if ``_is_at_planned_start``."""
-        self._plan = self._plan.with_stops([*self._known_stops(), *further_stops], self._round)
+        self._follow(self._plan.with_stops([*self._known_stops(), *further_stops], self._round))
         self._round_end = self._plan.end_of(self._round)
-        self._restart.save_plans(self._history)
 
     @abstractmethod
     def _advice(self) -> Advice:

@@ -154,7 +154,7 @@ class HuggingFaceCallback(TrainerCallback):
         self._awaits_loss = False
         self._flow = PlannedFlow(epoch)
         self._sigterm.start()
-        validation_steps, saving_steps = self._flow.intervals(args, state)
+        validation_steps, _ = self._flow.intervals(args, state)
         training = Training(
             kwargs["model"],
             partial(count_samples, loader),
@@ -168,7 +168,7 @@ class HuggingFaceCallback(TrainerCallback):
             counts_epochs=args.max_steps <= 0,
             validates=args.eval_strategy != "no",
             validation_steps=validation_steps,
-            intervals=(validation_steps, saving_steps),
+            interval_at=partial(self._flow.interval_at, args, state),
             adds_validations=_shares_validations(self._schedule),
             how_to_share=HOW_TO_SHARE,
             is_stopping=partial(self._is_stopping, args),
@@ -210,7 +210,7 @@ class HuggingFaceCallback(TrainerCallback):
     ) -> None:
         """Count a step. A round's last one counts when the trainer has logged its loss."""
         self._losses.count_step()
-        if skipped := self._schedule.end_round_if_due(partial(self._flow.interval_at, args, state)):
+        if skipped := self._schedule.end_round_if_due():
             _skip(state, kwargs["lr_scheduler"], self._losses, skipped)
         self._flow.count_step(args, state, control, skipped)
         if self._schedule.is_last_step:

@@ -49,8 +49,10 @@ class PlannedFlow:
             flow.on_epoch_end(args, state, control)
         return control
 
-    def interval_at(self, args: TrainingArguments, state: TrainerState, ahead: int) -> float:
-        """Implement ``IntervalAt``."""
+    def interval_at(
+        self, args: TrainingArguments, state: TrainerState, done: int, ahead: int
+    ) -> float:
+        """Implement ``Training.interval_at``."""
         control = self.scheduled(args, state, ahead)
         validations, checkpoints = self.intervals(args, state)
         return max(

@@ -147,7 +147,7 @@ class LightningCallback(Callback):
             converts_steps=True,
             validates=trainer.enable_validation,
             validation_steps=_validation_steps(trainer),
-            intervals=self._flow.intervals(),
+            interval_at=self._flow.interval_at,
             accumulation=trainer.accumulate_grad_batches,
             how_to_share=HOW_TO_SHARE,
             is_stopping=partial(self._is_stopping, trainer),

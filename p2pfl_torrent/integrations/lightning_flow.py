@@ -1,7 +1,6 @@
 """Asks Lightning's trainer whether it is about to validate or save."""
 
 import math
-from functools import partial
 from typing import Any
 
 from lightning.pytorch import Trainer
@@ -26,20 +25,6 @@ class LightningFlow:
         self._batch_start = self._round_start = trainer.global_step  # their global steps
         self._skips_optimizer = False  # whether the module itself has left out a batch's step
 
-    def intervals(self) -> list[float]:
-        """Return ``Training.intervals``."""
-        trainer = self._trainer
-        if self._schedule.hides_updates and not trainer.lightning_module.automatic_optimization:
-            return []  # a round in reserve has one batch, in which the module may not train
-        intervals = [self._validation_interval(trainer.num_training_batches)]
-        for saver in self._savers:
-            if steps := saver._every_n_train_steps:
-                intervals.append(batches_in(trainer, steps) / max(1, len(trainer.optimizers)))
-            epochs = saver._every_n_epochs  # if 1, it may save after each validation instead
-            if epochs > 1 or (epochs and saver._should_save_on_train_epoch_end(trainer)):
-                intervals.append(epochs * trainer.num_training_batches)
-        return intervals
-
     @property
     def is_trained(self) -> bool:
         """Whether an optimizer has taken a step in this round."""
@@ -56,11 +41,10 @@ class LightningFlow:
         trainer = self._trainer
         is_accumulating = trainer.fit_loop.epoch_loop._should_accumulate()
         self._skips_optimizer |= trainer.global_step == self._batch_start and not is_accumulating
-        interval_at = partial(self._interval_at, self._schedule.step_count + 1)
-        return self._schedule.end_round_if_due(interval_at, may_skip=not is_accumulating)
+        return self._schedule.end_round_if_due(may_skip=not is_accumulating)
 
-    def _interval_at(self, done: int, ahead: int) -> float:
-        """Implement ``IntervalAt`` after so many batches."""
+    def interval_at(self, done: int, ahead: int) -> float:
+        """Implement ``Training.interval_at``."""
         if self._schedule.hides_updates and (self._skips_optimizer or not self.is_trained):
             return 0  # this round, or a short one after it, could be without training
         trainer = self._trainer

@@ -97,7 +97,8 @@ class SyncSchedule(LoopSchedule):
         """Let the round end here. Late in the run, that may cost some steps, but no error."""
         plan = self._plan
         is_too_fast = self._syncs.exceed(plan, self._round)
-        if not is_too_fast and self.end_round_at(self.step_count):
+        stops = self._known_stops()
+        if not is_too_fast and self._end_round_at(self.step_count, stops, adds_spare=True):
             return
         remedy = how_to_set_rounds(self._syncs.advised_rounds(plan))
         if is_too_fast or plan.total - self.step_count > MOST_UNDONE * plan.total:
@@ -128,9 +129,8 @@ class SyncSchedule(LoopSchedule):
         if plan is None or further < 0 or (further and hides_updates(self.config)):
             return 0
         self._is_told = True
-        self._plan = plan if plan is stated else plan.with_spare_round(last, stops)
+        self._follow(plan if plan is stated else plan.with_spare_round(last, stops))
         self._round_end = max(self._plan.end_of(self._round), step + 1)
-        self._restart.save_plans(self._history)
         return last
 
     def _end_rounds(self, last: int, loss: Loss) -> None:

@@ -3,7 +3,7 @@
 import copy
 import math
 import signal
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from multiprocessing.context import get_spawning_popen
@@ -49,13 +49,7 @@ SAVES_WITHIN_ROUNDS = (
 )
 
 MOST_LEAD = 2  # intervals of a validation or checkpoint, by which rounds may get ahead for its sake
-
-IntervalAt = Callable[[int], float]
-"""Gets a number of steps after the one that the trainer has just taken; usually 0.
-
-If the trainer's schedule has a validation or a checkpoint then, it returns the steps between two
-such, of the rarest kind; otherwise 0. All ranks must answer alike.
-"""
+LAST_ROUNDS = 8  # of an epoch, for whose validations and checkpoints the trainer is asked ahead
 
 
 class TrainerSchedule(ExchangeSchedule):
@@ -201,25 +195,9 @@ class TrainerSchedule(ExchangeSchedule):
         rounds = rounds_for_epochs(total // self._training.accumulation, epochs)
         return plan.with_rounds(rounds, is_proposal=True)
 
-    def _known_stops(self) -> Iterable[int]:
-        """Return the ends of epochs, unless they would leave no round for rarer checkpoints."""
+    def _known_stops(self) -> Sequence[int]:
         plan = self._plan
-        if not plan.epoch or (not plan.can_follow(plan.epoch) and self._rare_intervals()):
-            return ()
-        return range(plan.epoch, plan.total, plan.epoch)
-
-    def _rare_intervals(self) -> list[int]:
-        """Return those of the trainer's intervals for which there are enough rounds."""
-        intervals = (int(each) for each in self._training.intervals if each < self._plan.total)
-        return list(filter(self._plan.can_follow, intervals))
-
-    def _stated_plan(self) -> StepPlan:
-        """Keep a round in reserve, since the first checkpoint may fall into the last one."""
-        plan = super()._stated_plan()
-        steps = (step for each in self._rare_intervals() for step in range(each, plan.total, each))
-        if all(map(plan.ends_round, steps)):
-            return plan
-        return plan.with_spare_round(0, set(self._known_stops()))
+        return range(plan.epoch, plan.total, plan.epoch) if plan.epoch else ()
 
     def _may_stop_trainer(self) -> bool:
         """Whether the rounds may end before a trainer that has a limit, instead of covering it."""
@@ -259,11 +237,46 @@ class TrainerSchedule(ExchangeSchedule):
 
     # --- rounds ------------------------------------------------------------------------------
 
-    def end_round_if_due(self, interval_at: IntervalAt, *, may_skip: bool = True) -> int:
+    @property
+    def _epoch_ends(self) -> Sequence[int]:
+        """The steps that end the same round at all sites, if each epoch has a round."""
+        return self._known_stops() if self._plan.can_follow(self._plan.epoch or 0) else ()
+
+    def _next_drawn_round(self) -> int | None:
+        if (round := super()._next_drawn_round()) is not None:
+            self._keep_rounds(round, self.step_count)  # before the site skips any steps
+        return round
+
+    def _keep_rounds(self, round: int, done: int) -> None:
+        """Postpone an epoch's last ends, so that its validations and checkpoints each find one.
+
+        Its last round is not free for them, since that must end with the epoch at all sites.
+        """
+        plan = self._plan
+        epoch = self._epoch_ends[0] if self._epoch_ends else plan.total
+        start = (plan.end_of(round) - 1) // epoch * epoch
+        last = plan.round_of(min(start + epoch, plan.total))
+        # With masks or noise, only the round that ends an epoch is sure to step the optimizer.
+        most = 1 if self.hides_updates and self._training.accumulation > 1 else LAST_ROUNDS
+        first = max(last - most, plan.round_of(max(start, done) + 1), self._round)
+        if first > min(round, last - 1) or plan.steps_per_round:
+            return
+        later = range(max(done, plan.end_of(first - 1)) + 1, plan.end_of(last))
+        if steps := self._rare_steps(done, later):
+            self._follow(plan.with_room_for(steps, range(first, last)))
+
+    def _rare_steps(self, done: int, steps: range) -> list[int]:
+        """Return those later steps that have a validation or checkpoint of a rare kind."""
+        return [n for n in steps if self._is_rare(self._training.interval_at(done, n - done))]
+
+    def _is_rare(self, interval: float) -> bool:
+        """Whether there are enough rounds to end one at this interval."""
+        return self._plan.can_follow(round(min(interval, self._plan.total)))
+
+    def end_round_if_due(self, *, may_skip: bool = True) -> int:
         """Let the next ``step`` end the round, if the trainer then validates or saves, or is slow.
 
         Args:
-            interval_at: is also asked about the steps that a short round would skip.
             may_skip: whether a short round may end with this step.
 
         Returns:
@@ -271,34 +284,43 @@ class TrainerSchedule(ExchangeSchedule):
         """
         if self.is_over or self.is_interrupted:
             return 0
-        step = self.step_count + 1
-        self._end_round_for(step, interval_at(0))
+        done = self.step_count + 1
+        if done == self._round_end == self._plan.end_of(self._round):
+            self._keep_rounds(self._round, done)  # a module may step its optimizers irregularly
+            self._round_end = self._plan.end_of(self._round)
+        self._end_round_for(done, 0)
         skipped = self.shorten_if_due() if may_skip else 0
         for ahead in range(1, skipped):  # the other sites may end the round at a skipped step
-            if self._end_round_for(step + ahead, interval_at(ahead)):
+            if self._end_round_for(done, ahead):
                 self.step_count -= skipped - ahead
                 return ahead
         return skipped
 
-    def _end_round_for(self, step: int, interval: float) -> bool:
+    def _end_round_for(self, done: int, ahead: int) -> bool:
         """Let the round end at a validation or checkpoint if it can. Returns whether it does.
 
         The answer depends on no earlier call, so it is the same after a restart.
         """
         plan = self._plan
-        if not interval or plan.steps_per_round:
+        step = done + ahead
+        end = self._round_end
+        if plan.steps_per_round or step >= end or plan.round_of(step) != self._round:
             return False
-        if step >= self._round_end or plan.round_of(step) != self._round:
+        if not (interval := self._training.interval_at(done, ahead)):
             return False
-        if plan.can_follow(round(interval)):  # but several kinds together may need more rounds
+        if self._is_rare(interval):
+            # An epoch's end comes here only if missed rounds have shifted the site's loader.
+            is_free = end not in self._epoch_ends or not interval % self._training.epoch
             lead = self._round * plan.total / plan.rounds - step
-            return lead < MOST_LEAD * interval and self.end_round_at(step)
-        # Of those that are more frequent than rounds, a round's last one moves its end, unless a
-        # rarer one may need that end.
-        if self._round_end - step >= interval or plan.has_spare or self._rare_intervals():
+            is_due = lead < MOST_LEAD * interval  # several kinds together may need more rounds
+        else:  # a round's last one moves its end, unless a rarer one may need that end
+            is_free = not plan.has_spare and end not in self._known_stops()
+            is_due = end - step < interval and not self._rare_steps(done, range(step + 1, end + 1))
+        if not (is_free and is_due):
             return False
-        is_free = self._round_end not in self._known_stops()
-        return is_free and self.end_round_at(step, adds_spare=False)
+        # The trainer cannot tell ahead where a loader without a length ends.
+        adds_spare = self._training.epoch == math.inf and self._is_rare(interval)
+        return self._end_round_at(step, self._epoch_ends, adds_spare=adds_spare)
 
     @property
     def hides_updates(self) -> bool:

@@ -1,7 +1,7 @@
 """What a loop or a trainer tells its schedule, and whether a peer can serve such a training."""
 
 import math
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -39,8 +39,9 @@ class Training:
         classes: the ``class_to_idx`` of the training set, if it has one.
         obstacle: returns why the site must take all steps of a plan, and what to do; or else "".
         unfreezes: whether the trainer plans to train parameters that are frozen now.
-        intervals: roughly the steps between two validations or checkpoints, for each of the
-            trainer's schedules. They only decide whether rounds are kept in reserve.
+        interval_at: gets the trainer's steps so far, and a number of further ones. If its schedule
+            has a validation or a checkpoint after those, it returns roughly the steps between two
+            such, of the rarest kind; otherwise 0. All ranks must answer alike.
         accumulation: the steps in one step of the optimizer.
     """
 
@@ -63,7 +64,7 @@ class Training:
     classes: Mapping[Any, Any] | None = None
     obstacle: Callable[[StepPlan], str] = lambda plan: ""
     unfreezes: bool = False
-    intervals: Collection[float] = ()
+    interval_at: Callable[[int, int], float] = lambda done, ahead: 0
     accumulation: int = 1
     epochs_done: int | None = None
 

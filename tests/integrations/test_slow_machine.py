@@ -584,7 +584,5 @@ def test_hugging_face_steps_a_scheduler_with_a_metric_as_often_as_planned(
     beside_a_fast_site(program)
 
     assert scheduler.last_epoch == TOTAL // eval_steps
-    # A round that a validation ends after a few steps is whole, as is the round in reserve.
-    kinds = {True, False} if eval_steps > EPOCH else {is_short}
-    assert {bool(each.steps_done) for each in reports} == kinds
+    assert {bool(each.steps_done) for each in reports} == {is_short}
     assert sum("follows a metric" in str(each.message) for each in recwarn) == (not is_short)

@@ -10,7 +10,7 @@ from itertools import pairwise
 import pytest
 
 from p2pfl_torrent import Peer
-from p2pfl_torrent.integrations.trainer_schedule import SAVES_WITHIN_ROUNDS
+from p2pfl_torrent.integrations.trainer_schedule import SAVES_WITHIN_ROUNDS, TrainerSchedule
 from p2pfl_torrent.peer.output_link import OutputLink
 from tests.integrations import test_slow_machine
 from tests.integrations.entry_points import at_two_sites
@@ -83,15 +83,66 @@ def test_an_epoch_whose_last_step_has_fewer_batches_shifts_no_checkpoint(tmp_pat
     assert first == second
 
 
+def by_epochs(kind, batches, saves):
+    """Return the settings of a trainer that validates after each of two epochs."""
+    if kind == "HuggingFace":
+        arguments = {"num_train_epochs": 2, "eval_strategy": "epoch", "save_steps": saves}
+        return drawn.HuggingFace(batches, arguments)
+    return drawn.Lightning(batches, {"max_epochs": 2}, [{"every_n_train_steps": saves}])
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_checkpoint_in_an_epochs_last_round_does_not_move_its_end(kind, tmp_path, printed):
+    def program(number, options):
+        return by_epochs(kind, [20, 28][number], 18).run(number, tmp_path / str(number), options)
+
+    first, second = at_two_sites(program, rounds=8)
+    assert len(first.validated) == 2
+    assert first.validated == second.validated
+    assert SAVES_WITHIN_ROUNDS not in printed
+
+
+@pytest.mark.parametrize(
+    ("savers", "module", "rounds", "followed"),
+    [
+        pytest.param([17, 19], {}, 8, {17, 19, 34, 38}, id="two in a last round"),
+        pytest.param([9], {"optimizers": 1, "stride": 2}, 6, {18, 36}, id="manual"),
+        pytest.param([23], {}, 2, set(), id="no round to spare"),
+        pytest.param([15, 16, 17], {}, 6, {15, 16, 30, 32}, id="too many"),
+    ],
+)
+def test_each_epoch_keeps_its_rounds(savers, module, rounds, followed, tmp_path, monkeypatch):
+    steps = []
+    end_round = TrainerSchedule._end_round
+
+    def record(schedule, loss):
+        steps.append(schedule.step_count)
+        end_round(schedule, loss)
+
+    monkeypatch.setattr(TrainerSchedule, "_end_round", record)
+    savers = [{"every_n_train_steps": each} for each in savers]
+    settings = drawn.Lightning(20, {"max_epochs": 2}, savers, module)
+    settings.run(0, tmp_path, ALONE | {"rounds": rounds})
+    assert (steps[rounds // 2 - 1], steps[rounds - 1 :]) == (20, [40])
+    assert followed <= set(steps)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_site_that_is_not_drawn_skips_to_the_checkpoint(kind, tmp_path, monkeypatch, exchanged):
+    monkeypatch.setattr(Peer, "is_drawn", property(lambda peer: len(exchanged) != 2))
+    by_epochs(kind, 20, 18).run(0, tmp_path, ALONE | {"rounds": 8})
+    assert exchanged[:4] == [5, 10, 10, 12]
+
+
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize(
     ("saves", "validates", "ends"),
     [
         pytest.param(20, None, [10, 20, 30, 40], id="checkpoints at planned ends"),
-        pytest.param(37, None, [13, 26, 37, 40], id="the first checkpoint in the last round"),
+        pytest.param(37, None, [10, 20, 37, 40], id="the first checkpoint in the last round"),
         pytest.param(1, 1, [10, 20, 30, 40], id="after each step"),
         pytest.param(40, 3, [9, 18, 30, 40], id="frequent validations"),
-        pytest.param(19, 3, [13, 19, 38, 40], id="frequent validations and rare checkpoints"),
+        pytest.param(19, 3, [9, 19, 38, 40], id="frequent validations and rare checkpoints"),
     ],
 )
 def test_where_the_rounds_end(kind, saves, validates, ends, tmp_path, exchanged):

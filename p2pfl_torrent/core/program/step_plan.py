@@ -3,7 +3,7 @@
 import math
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 
@@ -99,6 +99,7 @@ class StepPlan:
 
         The step takes the place of the next end that is no stop. All later ends stay, so a site
         that has missed such a step, or has made none, still ends the same rounds as the others.
+        Any stops before that end come one round later.
         """
         if self.ends_round(step):
             return self
@@ -114,6 +115,16 @@ class StepPlan:
             return plan
         kept = {*stops, self.total - self.has_spare, self.total}
         return plan.shared(round + 1, step, next(end for end in ends[round:] if end in kept))
+
+    def with_room_for(self, steps: Sequence[int], rounds: range) -> StepPlan:
+        """Return the plan in which ``with_end`` finds one of these rounds for each of the steps.
+
+        The n-th last round ends no earlier than the n-th last step.
+        """
+        ends = self._all_ends()
+        for round, step in zip(reversed(rounds), reversed(steps), strict=False):
+            ends[round - 1] = max(ends[round - 1], step)
+        return self if ends == self._all_ends() else replace(self, ends=tuple(ends))
 
     def shared(self, first_round: int, step: int, stop: int) -> StepPlan:
         """Return the plan in which the rounds from this one on share the steps up to a stop.
