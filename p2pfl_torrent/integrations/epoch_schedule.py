@@ -10,13 +10,10 @@ from p2pfl_torrent.core.value_sums.origins import Origin
 from p2pfl_torrent.integrations.exchange_schedule import Loss
 from p2pfl_torrent.integrations.round_counts import how_to_set_rounds
 from p2pfl_torrent.integrations.sync_schedule import SyncSchedule
-from p2pfl_torrent.integrations.training import Training
 
 ONCE = "With sync=True, call site.sync() once after each epoch, before you validate or save."
-TOO_OFTEN = (
-    f"site.sync() was called once too often for epochs={{}}. {ONCE} Another validation or save "
-    "right after that needs no second call."
-)
+NO_OTHER_CALL = "A validation or save right after that, or before the first epoch, needs no call."
+TOO_OFTEN = f"site.sync() was called once too often for epochs={{}}. {ONCE} {NO_OTHER_CALL}"
 LONGEST_EPOCH = 10  # times the estimate; the loop has then forgotten the call
 
 
@@ -33,10 +30,9 @@ class EpochSchedule(SyncSchedule):
     _counts: tuple[int, ...] = ()  # as in `PlanHistory`
     _is_replay = False  # whether the loop repeats the epoch that the swarm has just ended
     _has_paused_at_end = False  # whether it has validated or saved where this epoch should end
-    _is_older = False  # as in `EpochPlan.epochs_done`
-    _lacks_call = False  # whether the checkpoint is from between an epoch's last step and its call
     _last_caller: Origin | None = None
-    how_to_count = f"{ONCE} The first epoch needs a step."
+    _was_empty = False  # whether the last call has ended an epoch without a step
+    how_to_count = ONCE
     how_to_save = "Save it after the epoch's site.sync()."
 
     @property
@@ -46,6 +42,14 @@ class EpochSchedule(SyncSchedule):
     @property
     def steps_done(self) -> int:
         return self.step_count + self._surplus
+
+    @property
+    def _knows_steps(self) -> bool:
+        return self._plan.total > self._num_epochs  # otherwise total_steps was left out
+
+    @property
+    def _position(self) -> str:
+        return f"step {self.steps_done}, in epoch {self._epoch} of {self._num_epochs}"
 
     @property
     def _can_move_ends(self) -> bool:
@@ -61,16 +65,6 @@ class EpochSchedule(SyncSchedule):
 
     # --- the beginning -----------------------------------------------------------------------
 
-    def begin(self, training: Training) -> None:
-        """Also make a call that a restart has cut short, since the loop may not repeat it."""
-        super().begin(training)
-        if self._lacks_call:
-            self._calls_left -= 1
-            if not self.is_over:
-                with self._between_steps():
-                    self._end_rounds_for_sync(lambda: None)
-            self._raise_if_stranded()
-
     def _make_plan(self) -> StepPlan:
         return self._stated_plan()
 
@@ -84,41 +78,16 @@ class EpochSchedule(SyncSchedule):
             )
         return replace(self._plan, ends=epochs.ends())
 
-    @property
-    def _keeps_own_count(self) -> bool:
-        """Whether the checkpoint's step is the loop's own count, whose epochs can be found."""
-        is_known = self._stored is not None or self._training.epochs_done is not None
-        return is_known and not self._history.is_resized
-
-    def _epochs_done(self, round: int) -> int:
-        if self._training.epochs_done is not None:
-            return self._training.epochs_done
-        if not self._keeps_own_count:
-            return self._epochs.after_step(super()._checkpoint_step(round)) - 1
-        step = self._training.step
-        return self._epochs.epochs_done(step, self._stored_counts, round, is_older=self._is_older)
-
-    @property
-    def _stored_counts(self) -> tuple[int, ...]:
-        return () if self._stored is None else self._stored.epoch_counts
-
     def _checkpoint_step(self, round: int) -> int:
-        if not self._keeps_own_count:
-            return super()._checkpoint_step(round)
-        done = self._epochs_done(round)
-        return self._epochs.place(self._training.step, self._stored_counts, round, done)
+        counts = () if self._stored is None else self._stored.epoch_counts
+        return self._epochs.place(self._training.step, counts, round, self._training.epochs_done)
 
     def _step_to_resume(self, round: int) -> int:
-        epochs = self._epochs
-        if self._joins and round == epochs.last_round(epochs.of_round(round) - 1) + 1:
-            self._is_older = not self._restart.follows_checkpoint(round)
         step = self._checkpoint_step(round)
-        self._epoch = self._epochs_done(round) + 1
-        self._calls_left = self._num_epochs - self._epoch + 1
-        if self._keeps_own_count:
-            self._counts = self._stored_counts
-            if self._training.epochs_done is None:
-                self._lacks_call = self._epochs.awaits_call(self.step_count, self._counts, round)
+        self._epoch = self._training.epochs_done + 1
+        self._calls_left = self._num_epochs - self._training.epochs_done
+        self._counts = () if self._stored is None else self._stored.epoch_counts
+        if not self._history.is_resized:  # or else the loop's count is converted
             self._surplus = self.step_count - step
             self.step_count = step
         return step
@@ -186,8 +155,7 @@ class EpochSchedule(SyncSchedule):
         planned = self._epochs.last_step(self._epoch) - first
         steps = self.step_count - first
         most = planned * (2 if self._has_paused_at_end else LONGEST_EPOCH)
-        is_estimated = self._plan.total > self._num_epochs  # otherwise total_steps was left out
-        if is_estimated and steps > most:
+        if self._knows_steps and steps > most:
             raise ConfigError(
                 f"Epoch {self._epoch} should have about {planned} steps, but has had {steps} "
                 f"without a call of site.sync(). {ONCE} If the epochs are so long, raise "
@@ -204,20 +172,24 @@ class EpochSchedule(SyncSchedule):
 
     @property
     def _is_empty(self) -> bool:
-        """Whether a site with data has not trained since the loop's last call."""
+        """Whether the loop has not trained since its last call."""
         has_steps = self._calls > self._synced_at or self.is_trained
         is_within = not self.is_over and self.step_count > self._epochs.last_step(self._epoch - 1)
-        return not (has_steps or is_within) and self._num_samples != 0
+        return not (has_steps or is_within)
 
     def _count_call(self) -> bool:
+        """Each call in the run ends an epoch. The program's lines only show a call too many."""
         caller = self._link.caller()
-        # A loop that comes to the same line again has had an epoch without a batch.
-        is_extra = self._is_empty and caller != self._last_caller
-        if is_extra and (self._last_caller is None or self.is_over):
-            return False  # before the first epoch, or after the last
+        is_empty = self._is_empty
+        is_elsewhere = caller != self._last_caller
+        if is_empty and is_elsewhere and self.is_over:
+            return False
+        # An epoch without a step ends at the same line as the epochs before and after it.
+        is_extra = is_elsewhere and self._last_caller is not None and (is_empty or self._was_empty)
         if is_extra or self._calls_left < 1:
             raise ConfigError(TOO_OFTEN.format(self._num_epochs))
         self._last_caller = caller
+        self._was_empty = is_empty
         self._calls_left -= 1
         return True
 
@@ -244,11 +216,11 @@ class EpochSchedule(SyncSchedule):
             self._place_round()
 
     def _end_epoch(self, loss: Loss) -> None:
-        is_empty = self._is_empty and bool(self._calls)
         first = len(self.reports)
         self._end_rounds(self._epochs.last_round(self._epoch), loss)
         reports = self.reports[first:]
-        if is_empty and reports and all(report.is_idle for report in reports):
+        is_idle = bool(reports) and all(report.is_idle for report in reports)
+        if is_idle and self._was_empty and self._num_samples:
             raise ConfigError(TOO_OFTEN.format(self._num_epochs))  # no site has had a batch
 
     def _record_count(self) -> None:
@@ -258,6 +230,8 @@ class EpochSchedule(SyncSchedule):
         self._restart.save_plans(self._history)
 
     def _how_to_avoid_empty_rounds(self) -> str:
+        if self._was_empty:
+            return f"Each epoch needs a step. {ONCE} {NO_OTHER_CALL}"
         return (
             f"Lower total_steps to what the loop does at least, or "
             f"{how_to_set_rounds(self._num_epochs)}, so that each epoch is one round."

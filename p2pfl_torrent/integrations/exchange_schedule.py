@@ -35,6 +35,7 @@ from p2pfl_torrent.peer.outputs.replaced_model import ReplacementWatch
 from p2pfl_torrent.peer.outputs.user_warnings import warn_user
 from p2pfl_torrent.peer.restart_link import RestartLink
 from p2pfl_torrent.peer.schedule_link import ScheduleLink
+from p2pfl_torrent.wording import counted
 
 SAVE_AGAIN = (
     "the last round has ended without a further step, so the checkpoint lacks its average: save "
@@ -336,8 +337,22 @@ class ExchangeSchedule(ABC):
             self._output.print(message)  # many programs hide warnings
             self._result_warnings.append(message)
 
+    @property
+    def _knows_steps(self) -> bool:
+        """False if the plan counts each epoch as one step, for lack of an estimate."""
+        return True
+
+    @property
+    def _position(self) -> str:
+        """How far the program has come, for a message."""
+        return f"step {self.step_count} of {self.planned_steps}"
+
     def _print_plan(self) -> None:
-        lines = describe_plan(self._plan, self.config, may_shorten=self.may_shorten)
+        plan = self._plan
+        if self._knows_steps:
+            lines = describe_plan(plan, self.config, may_shorten=self.may_shorten)
+        else:
+            lines = [f"plan: {counted(plan.total, 'epoch')} in {counted(plan.rounds, 'round')}"]
         lines += [f"  {line}" for line in self._output.describe_corrections()]
         lines += describe_resumption(
             self._round,
@@ -345,6 +360,7 @@ class ExchangeSchedule(ABC):
             saved_step=self._training.step,
             first_step=self._first_step,
             is_restart=self._stored is not None,
+            knows_steps=self._knows_steps,
         )
         for line in lines:
             self._output.print(line)
@@ -361,9 +377,9 @@ class ExchangeSchedule(ABC):
             return None
         round = self.reports[-1].round
         message = (
-            f"This site has stopped after step {self.step_count} of {self.planned_steps}, because "
-            f"other sites have stayed away in round {round} of {self._plan.rounds}. To resume, "
-            "start all sites again, with their checkpoints if they have any."
+            f"This site has stopped after {self._position}, because other sites have stayed away "
+            f"in round {round} of {self._plan.rounds}. To resume, start all sites again, with "
+            "their checkpoints if they have any."
         )
         if round == 1:
             return PeerStoppedError(f"{message} No round has an average yet.")

@@ -529,7 +529,7 @@ class LoopSchedule(ExchangeSchedule):
         elif self.reports and self.reports[-1].solo and self.config.bittorrent.enable:
             advice = "Too few sites were left to average with: start all sites again."
         self._warn_of_result(
-            f"The loop has ended after step {self.step_count} of {self.planned_steps}, in round "
-            f"{self._round} of {self.config.federate.total_round_num}, so its model and "
-            f"checkpoints are not the swarm's final model. {advice}"
+            f"The loop has ended after {self._position}, in round {self._round} of "
+            f"{self._plan.rounds}, so its model and checkpoints are not the swarm's final model. "
+            + advice
         )

@@ -29,7 +29,13 @@ def describe_plan(plan: StepPlan, config: PeerConfig, *, may_shorten: bool) -> l
 
 
 def describe_resumption(
-    round: int, steps: range, *, saved_step: int, first_step: int, is_restart: bool
+    round: int,
+    steps: range,
+    *,
+    saved_step: int,
+    first_step: int,
+    is_restart: bool,
+    knows_steps: bool,
 ) -> list[str]:
     """Return the lines on where a training continues; none if it begins with its first step.
 
@@ -38,12 +44,15 @@ def describe_resumption(
         saved_step: the checkpoint's step.
         first_step: the same step in the current plan.
         is_restart: whether the state directory has the plan of an earlier start.
+        knows_steps: whether the plan has the program's steps. If not, no line names them.
     """
     done = steps.start - 1
     lines = []
-    if first_step != saved_step:
+    if knows_steps and first_step != saved_step:
         lines.append(f"  in this plan, the checkpoint's step {saved_step} counts as {first_step}")
-    if done:
+    if done and not knows_steps:
+        lines.append(f"  continues in round {round}")
+    elif done:
         skipped = done - first_step
         skips = f", and skips {counted(skipped, 'step')}" if skipped else ""
         lines.append(

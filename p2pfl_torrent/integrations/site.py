@@ -96,8 +96,9 @@ def attach(
             ``total_steps``, each step is a round.
         steps_done: the steps that the loaded checkpoint has done. A loop that can resume passes it
             at every start, also as 0: see ``Site.step``.
-        epochs_done: with ``sync=True``, the calls of ``Site.sync`` before that checkpoint. It can
-            replace ``steps_done``. Pass both if you save within epochs whose lengths vary.
+        epochs_done: with ``sync=True``, the calls of ``Site.sync`` before that checkpoint. A loop
+            that can resume passes it at every start. It replaces ``steps_done``, unless the
+            checkpoint is from within an epoch.
         scheduler: a learning rate scheduler, or a list of them. It is advanced past the steps that
             this site skips, as often as the loop would have stepped it.
         peers, rounds, topology, importance, deadline, state_dir, site, listen, config: as `join`.
@@ -140,6 +141,11 @@ def attach(
         if not has_checkpoints:
             steps_done = math.ceil(epochs_done * total_steps / epochs)
         has_checkpoints = True
+    elif sync and has_checkpoints:
+        raise ConfigError(
+            "With sync=True, steps_done does not show the checkpoint's epoch, since epochs may "
+            "differ in length: pass epochs_done=, the calls of site.sync() before the checkpoint."
+        )
     peer: Peer | DistributedPeer | PeerPlan
     if isinstance(model, (Peer, DistributedPeer)):
         if address or options:
@@ -170,7 +176,7 @@ def attach(
         total=schedule.planned_steps,
         processes=processes,
         step=steps_done,
-        epochs_done=epochs_done,
+        epochs_done=epochs_done or 0,
         skip=schedule.advance_schedulers,
     )
     schedule.begin(training)

@@ -24,7 +24,7 @@ class Training:
         total: steps after which the trainer stops; infinite if it has no limit.
         processes: number of processes that the trainer uses.
         step: steps that the trainer has done, according to the checkpoint that it has loaded.
-        epochs_done: the epochs that this checkpoint has ended, if a loop has stated them.
+        epochs_done: the epochs that this checkpoint has ended, in a loop with ``sync=True``.
         skip: advances the trainer's step and its schedule by so many steps.
         counts_epochs: whether ``total`` is a number of epochs times ``epoch``.
         converts_steps: whether ``step`` is right even if the epochs have changed their length.
@@ -66,7 +66,7 @@ class Training:
     unfreezes: bool = False
     interval_at: Callable[[int, int], float] = lambda done, ahead: 0
     accumulation: int = 1
-    epochs_done: int | None = None
+    epochs_done: int = 0
 
 
 def check_training(training: Training, peer: Peer | DistributedPeer | None) -> None:

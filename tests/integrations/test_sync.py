@@ -53,9 +53,70 @@ def test_no_step_of_a_longer_epoch_is_lost():
     assert first[0] == [(1, 9), (2, 18)]
 
 
+def test_a_first_epoch_without_a_step_is_an_epoch():
+    first, second = together(over_epochs([(4, 4), (0, 4)]), rounds=4)
+    assert first[0] == second[0]
+    assert (first[2], second[2]) == (True, True)
+
+
+@pytest.mark.thorough
+def test_a_site_without_data_follows_the_epochs():
+    def program(number, model, options):
+        site = attach(model, num_samples=1 - number, epochs=2, sync=True, **options)
+        seen = []
+        for _ in range(2):
+            steps(site, model, 1 - number)
+            site.sync()
+            seen.append(model.value)
+        site.sync()  # as before the final save
+        return seen
+
+    assert together(program) == [[1, 2]] * 2
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("samples", [1, 0], ids=["with data", "without"])
+def test_a_call_before_the_first_epoch_at_one_site_is_refused_at_the_next(samples):
+    def program(number, model, options):
+        site = attach(model, num_samples=[1, samples][number], epochs=3, sync=True, **options)
+        steps(site, model, 1 - number)
+        site.sync()
+        if number:
+            steps(site, model, samples)
+            with pytest.raises(ConfigError, match=r"once too often.* before the first epoch"):
+                site.sync()
+        site.close()
+
+    with recorded_warnings():
+        together(program)
+
+
+@pytest.mark.filterwarnings("ignore::p2pfl_torrent.P2PFLWarning")
+def test_with_noise_a_call_before_the_first_epoch_is_refused_at_once():
+    with (
+        pytest.raises(ConfigError, match="before the first epoch"),
+        alone(epochs=3, sync=True, **NOISE) as site,
+    ):
+        site.sync()
+
+
+def test_without_an_estimate_no_line_counts_the_planned_steps(tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr("p2pfl_torrent.peer.progress_output.repeat_at_exit", lambda lines: None)
+    plan = {"epochs": 3, "sync": True, "show_progress": True, "state_dir": tmp_path}
+    site = alone(model := Counter(), **plan)
+    steps(site, model, 7)
+    site.sync()
+    steps(site, model, 5)
+    with pytest.warns(P2PFLWarning, match="after step 12, in epoch 2 of 3, in round 2 of 3"):
+        site.close()
+    assert "plan: 3 epochs in 3 rounds\n" in capsys.readouterr().err
+    with pytest.raises(KeyboardInterrupt), alone(model, epochs_done=1, **plan):
+        raise KeyboardInterrupt
+    assert "plan: 3 epochs in 3 rounds\n  continues in round 2\n" in capsys.readouterr().err
+
+
 def test_only_the_call_ends_an_epoch_and_the_run():
     site = alone(model := Counter(), total_steps=4, epochs=2, rounds=4, sync=True)
-    site.sync()  # as before a first validation
     for epoch in (1, 2):
         steps(site, model, 5)
         assert (len(site.reports), site.is_finished) == (2 * epoch - 1, False)
@@ -96,11 +157,12 @@ def test_a_second_call_after_an_epoch_is_refused_at_once():
 
 
 @pytest.mark.thorough
-def test_a_second_call_from_the_same_line_is_refused_if_no_site_has_trained():
+@pytest.mark.parametrize("lengths", [(1, 0), (0,)], ids=["second call", "before the first epoch"])
+def test_a_call_is_refused_if_no_site_has_trained(lengths):
     def program(number, model, options):
         with attach(model, num_samples=1, epochs=3, sync=True, **options) as site:
             with pytest.raises(ConfigError, match="once too often"):
-                for length in (1, 0):
+                for length in lengths:
                     steps(site, model, length)
                     site.sync()
             site.close()
@@ -144,6 +206,7 @@ def test_a_forgotten_call_is_noticed_by_what_the_loop_does_instead(pause, notice
     ("options", "error"),
     [
         ({"epochs": 2, "epochs_done": 3}, "epochs_done=3 needs sync=True, and as many epochs="),
+        ({"epochs": 2, "steps_done": 0}, "pass epochs_done="),
         ({"total_steps": 9}, "sync=True needs epochs="),
         ({"epochs": 5, "rounds": 4}, "each of the 5 epochs needs a round.* pass rounds=5"),
         ({"epochs": 20, "total_steps": 400, **NOISE}, "only 10: pass rounds=20"),
@@ -168,12 +231,18 @@ def test_with_noise_no_round_ends_without_training():
 
 @pytest.mark.thorough
 @pytest.mark.parametrize(
-    ("steps_done", "begins_after", "last_rounds"),
-    [(8, 8, [6, 8]), (11, 11, [6, 8]), (13, 13, [6, 8]), (4, 4, [4, 6, 8]), (0, 8, [6, 8, 8, 8])],
+    ("epochs_done", "steps_done", "begins_after", "last_rounds"),
+    [
+        (2, 8, 8, [6, 8]),
+        (2, 11, 11, [6, 8]),
+        (2, 13, 13, [6, 8]),
+        (1, 4, 4, [4, 6, 8]),
+        (0, 0, 8, [6, 8, 8, 8]),
+    ],
     ids=["by epochs", "own count", "within the epoch", "an epoch behind", "no checkpoint"],
 )
 def test_a_restarted_loop_continues_with_the_swarms_epoch(
-    steps_done, begins_after, last_rounds, tmp_path
+    epochs_done, steps_done, begins_after, last_rounds, tmp_path
 ):
     plan = {"total_steps": 16, "epochs": 4, "rounds": 8, "sync": True, "state_dir": tmp_path}
     with pytest.raises(KeyboardInterrupt), alone(model := Counter(), **plan) as site:
@@ -181,7 +250,7 @@ def test_a_restarted_loop_continues_with_the_swarms_epoch(
             steps(site, model, length)
             site.sync()
         raise KeyboardInterrupt
-    site = alone(model, steps_done=steps_done, **plan)
+    site = alone(model, epochs_done=epochs_done, steps_done=steps_done, **plan)
     assert site.steps_done == begins_after
     seen = []
     for _ in last_rounds:
@@ -200,7 +269,7 @@ def test_a_checkpoint_from_just_before_the_call_ends_its_epoch(repeats_call, tmp
         site.sync()
         steps(site, model, 4)
         raise KeyboardInterrupt
-    site = alone(model, steps_done=8, **plan)
+    site = alone(model, epochs_done=2 - repeats_call, steps_done=8, **plan)
     if repeats_call:
         site.sync()
     assert ([report.round for report in site.reports], model.value) == ([4], 8)

@@ -62,7 +62,7 @@ class Loop:
         estimate: the steps that it states for an epoch.
         lengths: the steps that each epoch has.
         resumes: what it passes as ``steps_done``: its "epochs" times the estimate, its own "count"
-            after an epoch, that count and its epochs after any "step", or "nothing".
+            after an epoch, that count after any "step", or "nothing".
         kills: for each, the epoch after whose beginning it comes, and after how many seconds.
     """
 
@@ -166,7 +166,7 @@ def train(site, options, on_epoch):
         epochs=run.epochs,
         sync=True,
         steps_done=first_epoch * loop.estimate if loop.resumes == "epochs" else count,
-        epochs_done=first_epoch if loop.resumes == "step" else None,
+        epochs_done=first_epoch,
         evaluate=lambda model: {"digest": digest(model)},
         **options,
     )

@@ -28,10 +28,6 @@ class EpochPlan:
         """Return the epoch that has this round."""
         return -(-round * self.epochs // self.rounds)
 
-    def after_step(self, step: int) -> int:
-        """Return the epoch of the step that follows this one."""
-        return step * self.epochs // self.total + 1
-
     def round_length(self, round: int, epoch: int, step: int) -> int:
         """Return a round's share of the steps that an epoch has left after this one; 1 or more."""
         rounds = self.last_round(epoch) - round + 1
@@ -54,36 +50,10 @@ class EpochPlan:
         surplus = own[-1] - self.last_step(len(own) - 1)
         return own + [self.last_step(epoch) + surplus for epoch in range(len(own), epochs + 1)]
 
-    def awaits_call(self, step: int, counts: Sequence[int], round: int) -> bool:
-        """Whether a checkpoint has all steps of the open epoch; the arguments are as in ``place``.
-
-        That is known if the loop had begun its call, or if its epochs have had the planned steps.
-        """
-        epoch = self.of_round(round)
-        if epoch > self.epochs or not counts:
-            return False
-        *earlier, last = self.own_counts(counts, epoch)
-        planned = list(map(self.last_step, range(epoch)))
-        is_known = len(counts) >= epoch or earlier == planned
-        return is_known and step == last and step not in (*earlier, *planned)
-
-    def epochs_done(self, step: int, counts: Sequence[int], round: int, *, is_older: bool) -> int:
-        """Return the epochs that a checkpoint has ended; the other arguments are as in ``place``.
-
-        A program may have counted its steps, or may compute them from its epoch. Both are found.
-
-        Args:
-            is_older: whether its weights are not those of the last epoch that the swarm has ended.
-        """
-        ended = min(self.of_round(round) - 1, self.epochs)
-        own = self.own_counts(counts, ended)
-        exact = [each for each in range(ended + 1) if step in (own[each], self.last_step(each))]
-        if is_older and len(exact) > 1 and exact[-1] == ended:
-            exact.pop()
-        return max(exact or [each for each in range(ended + 1) if own[each] <= step])
-
     def place(self, step: int, counts: Sequence[int], round: int, epochs_done: int) -> int:
         """Return a checkpoint's step in this plan, if the swarm is in this round.
+
+        A program may have counted its steps, or may compute them from its epoch.
 
         Args:
             counts: the loop's count at the ends of its first epochs.
