@@ -5,6 +5,7 @@ from dataclasses import replace
 from p2pfl_torrent.core.errors import ConfigError
 from p2pfl_torrent.core.lifecycle.ending import Ending
 from p2pfl_torrent.core.program.epoch_plan import EpochPlan
+from p2pfl_torrent.core.program.pauses import Pause
 from p2pfl_torrent.core.program.step_plan import PlanHistory, StepPlan
 from p2pfl_torrent.core.value_sums.origins import Origin
 from p2pfl_torrent.integrations.exchange_schedule import Loss
@@ -147,7 +148,7 @@ class EpochSchedule(SyncSchedule):
             self._saved_steps += self._round_end - done
             self._round_end = done
 
-    def _note_pause(self) -> None:
+    def _note_pause(self, pause: Pause) -> None:
         self._has_paused_at_end |= self.step_count == self._epochs.last_step(self._epoch)
 
     def _check_epoch_length(self) -> None:

@@ -6,7 +6,7 @@ import os
 import sys
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from pathlib import Path
@@ -207,18 +207,6 @@ class ExchangeSchedule(ABC):
             return False
         self._round_end = step
         return True
-
-    @property
-    def _is_at_planned_start(self) -> bool:
-        """Whether the next step is the first of a round that begins and ends as planned."""
-        plan = self._plan
-        is_at_start = not self.is_over and self.step_count == plan.end_of(self._round - 1)
-        return is_at_start and self._round_end == plan.end_of(self._round)
-
-    def _move_ends(self, further_stops: Iterable[int]) -> None:
-        """Let this round and later ones end at further steps too, if ``_is_at_planned_start``."""
-        self._follow(self._plan.with_stops([*self._known_stops(), *further_stops], self._round))
-        self._round_end = self._plan.end_of(self._round)
 
     @abstractmethod
     def _advice(self) -> Advice:

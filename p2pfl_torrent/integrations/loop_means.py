@@ -1,6 +1,7 @@
 """``site.mean``: one score of the swarm's model for all sites, or no score."""
 
 import math
+from functools import cache
 
 from p2pfl_torrent.core.errors import SumError
 from p2pfl_torrent.core.value_sums.exact import unpack
@@ -43,7 +44,7 @@ class LoopMeans:
     def __init__(self, schedule: SyncSchedule) -> None:
         self._schedule = schedule
         self._has_met = False
-        self._warnings: set[str] = set()
+        self._warn_once = cache(warn_user)
         self._final: list[tuple[Origin, float]] = []  # the calls after the last round
         self._next_final = 0
 
@@ -142,8 +143,3 @@ class LoopMeans:
     def _no_mean(self, warning: str) -> float:
         self._warn_once(warning)
         return math.nan
-
-    def _warn_once(self, warning: str) -> None:
-        if warning not in self._warnings:
-            self._warnings.add(warning)
-            warn_user(warning)

@@ -2,24 +2,32 @@
 
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 from p2pfl_torrent.config.open_keys import proposes_rounds
 from p2pfl_torrent.core.errors import ConfigError, P2PFLError
 from p2pfl_torrent.core.lifecycle.ending import Ending
 from p2pfl_torrent.core.program.advice import Advice
-from p2pfl_torrent.core.program.pauses import Forecast, epoch_ends, epoch_in, steps_of
+from p2pfl_torrent.core.program.pauses import (
+    Forecast,
+    Pause,
+    epoch_ends,
+    epoch_in,
+    guess_epoch,
+    steps_of,
+)
 from p2pfl_torrent.core.program.step_plan import StepPlan, Stops
 from p2pfl_torrent.core.program.sync_calls import SPARE_STEPS
 from p2pfl_torrent.core.value_sums.origins import TrainerPhase
 from p2pfl_torrent.integrations.caller_advice import advice_for_loop
 from p2pfl_torrent.integrations.exchange_schedule import ExchangeSchedule, Loss
-from p2pfl_torrent.integrations.loop_checks import ShortRoundCheck, ValidationCheck
-from p2pfl_torrent.integrations.loop_pauses import SAVED_WITHIN_ROUND, LoopPauses
+from p2pfl_torrent.integrations.loop_checks import ValidationCheck
 from p2pfl_torrent.integrations.loop_schedulers import LoopScheduler
 from p2pfl_torrent.integrations.round_counts import check_plan
 from p2pfl_torrent.integrations.training import Training
+from p2pfl_torrent.learning.pause_watch import PauseWatch
+from p2pfl_torrent.learning.ranks.rank_group import count_ranks
 from p2pfl_torrent.peer import DistributedPeer, Peer
 from p2pfl_torrent.peer.entry_point import PeerPlan
 from p2pfl_torrent.peer.outputs.departures import STOP_TOGETHER, LoopEnded
@@ -42,6 +50,15 @@ STEPS_LOST = (
     "run. It is the number of calls: the batches of all epochs, if a call follows each batch. If "
     "the run has the length that you want, leave the loop when site.is_finished. To tune the model "
     "at this site, call site.close() first."
+)
+SAVED_WITHIN_ROUND = (
+    "The program has saved the model near step {}, within a round, so that file has this site's "
+    "own training, and is not the swarm's model."
+)
+OVERLOOKED = (
+    "This site has ended a round early, so its loop now validates within a round, and scores this "
+    "site's own training. Pass epochs= and sync=True to attach, and call site.sync() after each "
+    "epoch: see docs/how-to/deadline.md."
 )
 MISCOUNTED = 0.05  # of the steps; a loop that lacks no more has probably skipped some batches
 STOPPED = (
@@ -107,15 +124,16 @@ class LoopSchedule(ExchangeSchedule):
         self._given_schedulers = schedulers
         self._schedulers = [LoopScheduler(each, self._plan) for each in schedulers]
         self._has_shortened = False
-        self._has_warned_of_lag = False
-        self.short_round_check = ShortRoundCheck()
+        self._warn_once = cache(warn_user)
         self._is_unaware = not knows_rounds and total > rounds
         self._validation: ValidationCheck | None = None
         self._has_warned_of_validation = False
         self._num_epochs = epochs or 1
         self._has_epochs = epochs is not None
         self._has_set_rounds = not proposes_rounds(peer.config)
-        self._pauses: LoopPauses | None = None
+        self._watch: PauseWatch | None = None  # only at rank 0
+        self._forecast: Forecast  # from `begin` on
+        self._is_trusted = False  # whether the loop asks where its rounds end
         self._stops: Stops = ()  # those that the plan follows
         self._synced_at = 0  # the calls of `step` before the last one of `sync`
         self._is_told = False  # whether `sync` has ended a round, so that nothing is guessed
@@ -131,8 +149,8 @@ class LoopSchedule(ExchangeSchedule):
     def trust_validation(self) -> None:
         """Record that the program knows where its rounds end."""
         self._validation = None
-        if self._pauses is not None:
-            self._pauses.trust()
+        self._is_trusted = True
+        self._forecast.trust()
 
     @property
     def steps_done(self) -> int:
@@ -264,6 +282,8 @@ class LoopSchedule(ExchangeSchedule):
         if not self.is_over:
             self._check_changed_total()
         self._is_told = self._plan.has_spare
+        is_even = self._has_set_rounds and self._plan.total % self._plan.rounds == 0
+        self._forecast = Forecast(self.step_count, keeps_even_ends=is_even)
         unfinished_loops.add(self._token)
         if self.config.bittorrent.enable and not self.is_over:
             self._validation = ValidationCheck(
@@ -274,17 +294,12 @@ class LoopSchedule(ExchangeSchedule):
 
     def _watch_pauses(self) -> None:
         link = self._link
-        plan = self._plan
-        if not link.is_first_rank or self.config.federate.overlap:
-            return
-        is_even = self._has_set_rounds and plan.total % plan.rounds == 0
-        self._pauses = LoopPauses(
-            self._training.model,
-            lambda: not self.is_between_rounds or link.has_trained(),
-            Forecast(self.step_count, keeps_even_ends=is_even),
-            sees_passes=self._can_move_ends or self._has_epochs,
-            guesses_epoch=self._can_move_ends and not (self._has_epochs or plan.ends),
-        )
+        if link.is_first_rank and not self.config.federate.overlap:
+            self._watch = PauseWatch(
+                self._training.model,
+                lambda: not self.is_between_rounds or link.has_trained(),
+                sees_passes=self._can_move_ends or self._has_epochs or self.may_shorten,
+            )
 
     @property
     def _can_move_ends(self) -> bool:
@@ -300,29 +315,45 @@ class LoopSchedule(ExchangeSchedule):
 
         Ends move only at a round's first step, where the ranks agree on rank 0's forecast.
         """
+        plan = self._plan
+        if self._watch is not None and self._calls == 1:
+            is_unknown = self._can_move_ends and not (self._has_epochs or plan.ends)
+            lengths = self._watch.epoch_lengths(plan.samples if is_unknown else None, count_ranks())
+            self._forecast.epoch = guess_epoch(lengths, plan)
         self._take_pauses()
-        if not (self._can_move_ends and self._is_at_planned_start):
+        planned = plan.end_of(self._round - 1), plan.end_of(self._round)
+        if not self._can_move_ends or (self.step_count, self._round_end) != planned:
             return
-        pauses = self._pauses
-        forecast = partial(pauses.stops, self.step_count, self._plan) if pauses else tuple
-        stops: Stops = self._link.at_first_rank(forecast, Stops)
-        if stops != self._stops:
+        forecast = partial(self._forecast.stops, self.step_count, plan)
+        if (stops := self._link.at_first_rank(forecast, Stops)) != self._stops:
             self._stops = stops
-            self._plan = replace(self._plan, pauses=stops)
-            self._move_ends(steps_of(stops, self._plan.total))
+            steps = [*self._known_stops(), *steps_of(stops, plan.total)]
+            self._follow(replace(plan, pauses=stops).with_stops(steps, self._round))
+            self._round_end = self._plan.end_of(self._round)
 
     def _take_pauses(self) -> None:
-        if self._pauses is None:
+        """Record what the loop has done since its last call, and stop watching it."""
+        pauses = () if self._watch is None else self._watch.take()
+        if self._watch is None or self._is_trusted:
             return
-        if self._pauses.begin_step(self.step_count, self._plan):
-            self._note_pause()
-        if self._pauses.has_saved_own:
+        for pause in pauses:
+            self._note_pause(pause)
+        if self._watch.has_saved_own:
             warning = f"{SAVED_WITHIN_ROUND.format(self.steps_done)} {self.how_to_save}"
             # A loop that can resume may well mean to save its checkpoints within rounds.
             self._warn_of_validation(warning, is_meant=self._has_checkpoints)
 
-    def _note_pause(self) -> None:
+    def _note_pause(self, pause: Pause) -> None:
         """Record that the loop has validated or saved after its last step."""
+        self._forecast.record(pause, self.step_count, self._plan)
+        if pause is Pause.VALIDATION and self._has_shortened and not self.is_between_rounds:
+            self._warn_of_result(OVERLOOKED)
+
+    def _return_to_loop(self) -> None:
+        """Watch the loop until its next call, or leave if the rounds are over."""
+        if self._watch is not None and not self._is_trusted:
+            self._watch.resume()
+        self._leave_if_over()
 
     def _warn_of_validation(self, warning: str, *, is_meant: bool = False) -> None:
         if self._has_warned_of_validation:
@@ -351,9 +382,7 @@ class LoopSchedule(ExchangeSchedule):
             self._validation = None
             self._warn_of_validation(warning)
         super().step(loss)
-        if self._pauses is not None:
-            self._pauses.end_step()
-        self._leave_if_over()
+        self._return_to_loop()
         # A loop with checkpoints saves this step first, and gets the error in its next call.
         if not self._has_checkpoints or self.step_count >= self.planned_steps:
             self._raise_if_stranded()
@@ -389,16 +418,13 @@ class LoopSchedule(ExchangeSchedule):
                 if self._has_shortened:
                     reason += ". After the short rounds so far, its learning rate may lag"
                 self._keep_whole_rounds(reason)
-            if scheduler.lags and not self._has_warned_of_lag:
-                self._has_warned_of_lag = True
-                warn_user(SCHEDULER_LAGS)
+            if scheduler.lags:
+                self._warn_once(SCHEDULER_LAGS)
 
     def _may_skip(self, steps: int) -> bool:
         return all(each.may_skip(self.step_count + 1, steps) for each in self._schedulers)
 
     def _shorten(self) -> None:
-        if warning := self.short_round_check.check_step(has_shortened=self._has_shortened):
-            self._warn_of_result(warning)
         if skipped := self.shorten_if_due():
             self._has_shortened = True
             for scheduler in self._schedulers:
@@ -411,9 +437,9 @@ class LoopSchedule(ExchangeSchedule):
                 scheduler.finish()
         self._schedulers = []
         self._given_schedulers = []
-        if self._pauses is not None:
-            self._pauses.close()
-            self._pauses = None
+        if self._watch is not None:
+            self._watch.close()
+            self._watch = None
 
     def _leave_if_over(self) -> None:
         if not self.is_over or self._is_settled or self._has_left:

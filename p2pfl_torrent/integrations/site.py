@@ -232,13 +232,11 @@ class Site:
     @property
     def steps_done(self) -> int:
         """The steps so far, with those of the rounds that this site has skipped."""
-        self._schedule.short_round_check.record_position_read()
         return self._steps_done
 
     @property
     def is_finished(self) -> bool:
         """Whether the loop can end: the last round is over, or the other sites have left."""
-        self._schedule.short_round_check.record_end_read()
         return self._schedule.is_over and not self._schedule.awaits_restart
 
     @property
@@ -249,7 +247,6 @@ class Site:
         few members, nor with ``federate.overlap`` between the first step and the last.
         """
         self._schedule.trust_validation()
-        self._schedule.short_round_check.record_position_read()
         return self._schedule.has_aggregate
 
     @property
@@ -316,7 +313,6 @@ class Site:
         """
         if not self._is_closed:
             self._check_attached()
-            self._schedule.short_round_check.record_position_read()
             self._schedule.sync(self._loss.take_own_mean)
             self._follow_count()
 

@@ -82,9 +82,7 @@ class SyncSchedule(LoopSchedule):
         if self._calls:
             self._take_pauses()
         yield
-        if self._pauses is not None:
-            self._pauses.end_step()
-        self._leave_if_over()
+        self._return_to_loop()
 
     def _end_rounds_for_sync(self, loss: Loss) -> None:
         last = self._forget_guesses()

@@ -118,43 +118,53 @@ def test_a_loop_of_fixed_length_does_not_overrun_one_cycle(make):
             scheduler.step()
             site.step()
 
-    with pytest.warns(P2PFLWarning, match="has not read site.is_between_rounds"):
-        assert beside_a_fast_site(program) == model.value
+    assert beside_a_fast_site(program) == model.value
+
+
+class Scored(Counter):
+    def forward(self):
+        return self.weight.sum()
 
 
 @pytest.mark.parametrize("question", ["is_between_rounds", "is_finished", "reports"])
+@pytest.mark.filterwarnings("ignore:The swarm's last round is over")
 def test_a_loop_over_epochs_is_warned_unless_it_ends_them_with_the_rounds(question, recwarn):
     validated = []
 
     def program(options):
-        site = attach(Counter(), num_samples=10, steps_per_round=EPOCH, **options)
+        site = attach(model := Scored(), num_samples=10, steps_per_round=EPOCH + 1, **options)
         for _ in range(ROUNDS):
-            for _ in range(EPOCH):
+            for _ in range(EPOCH + 1):
+                model.train()()
                 done = site.step()
                 if getattr(site, question) is True:
                     break
+            model.eval()()
             validated.append(done)
 
     beside_a_fast_site(program)
 
     is_right = question == "is_between_rounds"
-    assert (validated == list(range(EPOCH, TOTAL + 1, EPOCH))) == is_right
-    assert sum("site.is_between_rounds" in str(each.message) for each in recwarn) == (not is_right)
+    assert (validated == [round * (EPOCH + 1) for round in range(1, ROUNDS + 1)]) == is_right
+    assert sum("validates within a round" in str(each.message) for each in recwarn) == (
+        not is_right
+    )
 
 
-def test_the_warning_is_true_of_a_loop_that_goes_by_the_result_of_step():
+def test_a_loop_that_goes_by_the_result_of_step_is_not_warned():
     validated = []
 
     def program(options):
-        site = attach(Counter(), num_samples=10, steps_per_round=EPOCH, **options)
+        site = attach(model := Scored(), num_samples=10, steps_per_round=EPOCH, **options)
         done = 0
         while done < TOTAL:
+            model.train()()
             done = site.step()
             if done % EPOCH == 0:
+                model.eval()()
                 validated.append(done)
 
-    with pytest.warns(P2PFLWarning, match=r"goes by the result of site\.step\(\), it is right"):
-        beside_a_fast_site(program)
+    beside_a_fast_site(program)
     assert validated == list(range(EPOCH, TOTAL + 1, EPOCH))
 
 
