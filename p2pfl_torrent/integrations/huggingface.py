@@ -150,7 +150,7 @@ class HuggingFaceCallback(TrainerCallback):
             epoch: float = math.ceil(len(loader) / args.gradient_accumulation_steps)
         except TypeError:  # a stream
             epoch = math.inf
-        self._losses = LoggedLosses(state)
+        self._losses = LoggedLosses(state, calling_trainer())
         self._awaits_loss = False
         self._flow = PlannedFlow(epoch)
         self._sigterm.start()

@@ -34,7 +34,7 @@ class PlannedFlow:
     def scheduled(
         self, args: TrainingArguments, state: TrainerState, ahead: int = 0
     ) -> TrainerControl:
-        """Return what the trainer's schedule requests after the last step, or a later one.
+        """Return what the trainer's schedule requests after the last step, or another one.
 
         The trainer's own flags will not do, since other callbacks set them by time or at one rank.
         """
@@ -45,7 +45,8 @@ class PlannedFlow:
         flow = DefaultFlowCallback()
         control = TrainerControl()
         flow.on_step_end(args, state, control)
-        if state.epoch and float(state.epoch).is_integer():
+        is_last = self._is_shifted and state.global_step >= state.max_steps
+        if is_last or (state.epoch and float(state.epoch).is_integer()):
             flow.on_epoch_end(args, state, control)
         return control
 
@@ -64,24 +65,16 @@ class PlannedFlow:
     ) -> None:
         """Request what is planned for the last step, and for the ``skipped`` steps after it."""
         step = state.global_step
-
-        def has_passed(interval: float) -> bool:
-            return step >= state.max_steps or (interval > 0 and step % interval <= skipped)
-
-        if skipped and args.eval_strategy == "steps" and step >= args.eval_delay:
-            control.should_evaluate |= has_passed(state.eval_steps)
-        if skipped and args.save_strategy == "steps":
-            control.should_save |= has_passed(state.save_steps)
         self._is_shifted |= skipped > 0 and self._epoch < math.inf
         if self._is_shifted:
             state.epoch = step / self._epoch
-            self._has_ended_epoch = has_passed(self._epoch)
-        if self._has_ended_epoch:
-            control.should_log |= args.logging_strategy == "epoch"
-            control.should_evaluate |= (
-                args.eval_strategy == "epoch" and state.epoch >= args.eval_delay
-            )
-            control.should_save |= args.save_strategy == "epoch"
+            self._has_ended_epoch = step >= state.max_steps or step % self._epoch <= skipped
+        if self._is_shifted or skipped:
+            for ahead in range(-skipped, 1):
+                planned = self.scheduled(args, state, ahead)
+                control.should_log |= planned.should_log
+                control.should_evaluate |= planned.should_evaluate
+                control.should_save |= planned.should_save
 
     def end_pass(self, args: TrainingArguments, control: TrainerControl) -> None:
         """Cancel what the trainer would do at its loader's end, unless it stops within an epoch."""

@@ -4,7 +4,7 @@ import math
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 from lightning.pytorch import Trainer
@@ -54,7 +54,7 @@ class LightningProgress:
         self._taken_over: dict[int, int] = {}  # each scheduler's frequency, by its id
         self._open_epoch: dict[str, Any] | None = None  # the counters of epochs at a stop
         self._cut_at: int | None = None  # the global step at which the round was ended early
-        self._warnings: set[str] = set()
+        self._warn_once = cache(warn_user)
         self._take_over_schedulers()
 
     def obstacle(self, plan: StepPlan) -> str:
@@ -156,11 +156,6 @@ class LightningProgress:
                 if saver.monitor is None or saver.monitor in metrics:
                     saver._save_topk_checkpoint(trainer, metrics)
                 saver._save_last_checkpoint(trainer, metrics)
-
-    def _warn_once(self, message: str) -> None:
-        if message not in self._warnings:
-            self._warnings.add(message)
-            warn_user(message)
 
     def skip(self, done: int, batches: int) -> None:
         """Skip so many batches after ``done`` others."""

@@ -1,6 +1,5 @@
 """Reads the losses that Hugging Face's trainer logs, and keeps skipped steps out of them."""
 
-import inspect
 from typing import Any
 
 
@@ -11,11 +10,13 @@ class LoggedLosses:
     Its loggers run before this library's callback, so its own counters are corrected.
 
     Args:
-        state: the ``TrainerState`` of the trainer that is calling.
+        state: the ``TrainerState`` of the trainer.
+        trainer: None if it is not known.
     """
 
-    def __init__(self, state: Any) -> None:
-        self._trainer = _calling_trainer(state)
+    def __init__(self, state: Any, trainer: Any = None) -> None:
+        counters = ("_globalstep_last_logged", "_total_loss_scalar")
+        self._trainer = trainer if all(hasattr(trainer, name) for name in counters) else None
         self._logged_at = state.global_step
         self._unlogged = self._round_steps = self._all_steps = self._skipped = 0
         self._round_sum = self._all_sum = self._padding = 0.0
@@ -55,16 +56,3 @@ class LoggedLosses:
             padding = self._skipped * self._all_sum / self._all_steps
             self._trainer._total_loss_scalar += padding - self._padding
             self._padding = padding
-
-
-def _calling_trainer(state: object) -> Any:
-    """Return the trainer with this state, which no callback is given; None if it is not found."""
-    frame = inspect.currentframe()
-    while frame is not None:
-        caller = frame.f_locals.get("self")
-        known = getattr(caller, "__dict__", {})
-        has_counters = "_globalstep_last_logged" in known and "_total_loss_scalar" in known
-        if has_counters and known.get("state") is state:
-            return caller
-        frame = frame.f_back
-    return None
