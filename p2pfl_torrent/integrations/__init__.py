@@ -3,6 +3,8 @@
 exchange_schedule  counts steps into rounds, and keeps the trainer in step with the swarm
 training           what a loop or a trainer tells that schedule
 loop_schedule      adds what a loop needs, which cannot be stopped
+sync_schedule      adds `site.sync` after any step
+epoch_schedule     leaves the end of each epoch to that call
 trainer_schedule   adds what a trainer reports: its length, its scores and why it ends
 round_counts       chooses and checks the number of rounds
 callback_arguments plans a callback's peer
