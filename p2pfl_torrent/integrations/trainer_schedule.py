@@ -49,7 +49,7 @@ SAVES_WITHIN_ROUNDS = (
 )
 
 MOST_LEAD = 2  # intervals of a validation or checkpoint, by which rounds may get ahead for its sake
-LAST_ROUNDS = 8  # of an epoch, for whose validations and checkpoints the trainer is asked ahead
+LAST_ROUNDS = 3  # of an epoch, before whose ends the trainer is asked about its steps once more
 
 
 class TrainerSchedule(ExchangeSchedule):
@@ -248,21 +248,29 @@ class TrainerSchedule(ExchangeSchedule):
         return round
 
     def _keep_rounds(self, round: int, done: int) -> None:
-        """Postpone an epoch's last ends, so that its validations and checkpoints each find one.
+        """Postpone ends in this round's epoch, so that its validations and checkpoints find one.
 
         Its last round is not free for them, since that must end with the epoch at all sites.
+
+        Args:
+            done: the trainer's steps, of which the last may be yet to be counted.
         """
         plan = self._plan
         epoch = self._epoch_ends[0] if self._epoch_ends else plan.total
         start = (plan.end_of(round) - 1) // epoch * epoch
         last = plan.round_of(min(start + epoch, plan.total))
-        # With masks or noise, only the round that ends an epoch is sure to step the optimizer.
-        most = 1 if self.hides_updates and self._training.accumulation > 1 else LAST_ROUNDS
-        first = max(last - most, plan.round_of(max(start, done) + 1), self._round)
-        if first > min(round, last - 1) or plan.steps_per_round:
+        first = plan.round_of(max(start, self.step_count) + 1)
+        is_new = self._round < plan.round_of(start + 1)
+        if plan.steps_per_round or first > min(round, last - 1):
             return
-        later = range(max(done, plan.end_of(first - 1)) + 1, plan.end_of(last))
-        if steps := self._rare_steps(done, later):
+        if not (is_new or last - round <= LAST_ROUNDS):
+            return
+        steps = self._rare_steps(done, range(max(start, done) + 1, plan.end_of(last)))
+        if self.hides_updates and self._training.accumulation > 1:
+            first = last - 1  # only the round that ends an epoch is sure to step the optimizer
+        elif len(steps) > last - first:  # they cannot all have a round
+            first = max(first, last - LAST_ROUNDS)
+        if steps:
             self._follow(plan.with_room_for(steps, range(first, last)))
 
     def _rare_steps(self, done: int, steps: range) -> list[int]:

@@ -122,3 +122,43 @@ def test_a_site_trains_only_in_the_rounds_for_which_it_is_drawn(drawn, peer, mon
         schedule.step(lambda: None)
     assert samples == [7 * (round in drawn) for round in range(1, 5)]
     assert trained == [step for round in drawn for step in (2 * round - 1, 2 * round)]
+
+
+def ends_for(peer, monkeypatch, *, epoch, epochs, rounds, periods):
+    """Return the last step of each round, if a trainer saves at these periods."""
+    schedule = TrainerSchedule(peer, None, 1)
+    schedule.config = peer.config.with_values(federate__total_round_num=rounds)
+    ends = []
+    monkeypatch.setattr(peer, "rounds", lambda: iter(range(1, rounds + 1)))
+    monkeypatch.setattr(peer, "exchange", lambda *_: ends.append(schedule.step_count))
+
+    def interval_at(done, ahead):
+        return max((each for each in periods if (done + ahead) % each == 0), default=0)
+
+    total = epochs * epoch
+    schedule.begin(
+        Training(peer.model, seven, epoch, total, counts_epochs=True, interval_at=interval_at)
+    )
+    while not schedule.is_over:
+        schedule.end_round_if_due()
+        schedule.step(lambda: None)
+    return ends
+
+
+@pytest.mark.parametrize(
+    ("epoch", "in_epoch", "periods"),
+    [(20, 4, [18]), (20, 4, [17, 19]), (20, 2, [17, 19]), (20, 1, [23]), (44, 12, [4, 22])],
+    ids=["in the last round", "two there", "too many", "no round to spare", "in every round"],
+)
+def test_checkpoints_get_rounds_and_move_no_end_of_an_epoch(
+    epoch, in_epoch, periods, peer, monkeypatch
+):
+    ends = ends_for(peer, monkeypatch, epoch=epoch, epochs=2, rounds=2 * in_epoch, periods=periods)
+    assert ends[in_epoch - 1 :: in_epoch] == [epoch, 2 * epoch]
+    saves = {step for each in periods for step in range(each, 2 * epoch, each)} - {epoch}
+    assert len(saves & set(ends)) == min(len(saves), 2 * (in_epoch - 1))
+
+
+def test_with_more_epochs_than_rounds_a_rare_checkpoint_takes_an_epochs_round(peer, monkeypatch):
+    ends = ends_for(peer, monkeypatch, epoch=5, epochs=12, rounds=4, periods=[5, 28])
+    assert ends == [15, 28, 56, 60]

@@ -10,7 +10,7 @@ from itertools import pairwise
 import pytest
 
 from p2pfl_torrent import Peer
-from p2pfl_torrent.integrations.trainer_schedule import SAVES_WITHIN_ROUNDS, TrainerSchedule
+from p2pfl_torrent.integrations.trainer_schedule import SAVES_WITHIN_ROUNDS
 from p2pfl_torrent.peer.output_link import OutputLink
 from tests.integrations import test_slow_machine
 from tests.integrations.entry_points import at_two_sites
@@ -102,29 +102,11 @@ def test_a_checkpoint_in_an_epochs_last_round_does_not_move_its_end(kind, tmp_pa
     assert SAVES_WITHIN_ROUNDS not in printed
 
 
-@pytest.mark.parametrize(
-    ("savers", "module", "rounds", "followed"),
-    [
-        pytest.param([17, 19], {}, 8, {17, 19, 34, 38}, id="two in a last round"),
-        pytest.param([9], {"optimizers": 1, "stride": 2}, 6, {18, 36}, id="manual"),
-        pytest.param([23], {}, 2, set(), id="no round to spare"),
-        pytest.param([15, 16, 17], {}, 6, {15, 16, 30, 32}, id="too many"),
-    ],
-)
-def test_each_epoch_keeps_its_rounds(savers, module, rounds, followed, tmp_path, monkeypatch):
-    steps = []
-    end_round = TrainerSchedule._end_round
-
-    def record(schedule, loss):
-        steps.append(schedule.step_count)
-        end_round(schedule, loss)
-
-    monkeypatch.setattr(TrainerSchedule, "_end_round", record)
-    savers = [{"every_n_train_steps": each} for each in savers]
-    settings = drawn.Lightning(20, {"max_epochs": 2}, savers, module)
-    settings.run(0, tmp_path, ALONE | {"rounds": rounds})
-    assert (steps[rounds // 2 - 1], steps[rounds - 1 :]) == (20, [40])
-    assert followed <= set(steps)
+def test_a_module_that_steps_in_some_batches_has_a_round_for_its_checkpoint(tmp_path, exchanged):
+    module = {"optimizers": 1, "stride": 3}
+    settings = drawn.Lightning(20, {"max_epochs": 2}, [{"every_n_train_steps": 6}], module)
+    settings.run(0, tmp_path, ALONE | {"rounds": 6})
+    assert exchanged[1:3] + exchanged[4:] == [18, 18, 36, 36]  # an epoch trains 18 batches
 
 
 @pytest.mark.parametrize("kind", KINDS)
