@@ -16,7 +16,7 @@ class LoggedLosses:
 
     def __init__(self, state: Any, trainer: Any = None) -> None:
         counters = ("_globalstep_last_logged", "_total_loss_scalar")
-        self._trainer = trainer if all(hasattr(trainer, name) for name in counters) else None
+        self._trainer: Any = trainer if all(hasattr(trainer, name) for name in counters) else None
         self._logged_at = state.global_step
         self._unlogged = self._round_steps = self._all_steps = self._skipped = 0
         self._round_sum = self._all_sum = self._padding = 0.0
