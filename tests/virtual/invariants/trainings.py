@@ -8,6 +8,8 @@ import numpy as np
 from p2pfl_torrent.core import user_events as events
 from tests.virtual.exchanges import Exchange, Training
 from tests.virtual.invariants.run import Run
+from tests.virtual.ledger import Ledger
+from tests.virtual.scene_task import MarkedDigits
 from tests.virtual.sites import Site
 from tests.virtual.tally import Tally
 
@@ -25,8 +27,8 @@ def lost_trainings_are_reported(run: Run) -> Iterator[str]:
 
 
 def trainings_count_while_a_round_is_open(run: Run) -> Iterator[str]:
-    """Only privacy, a long outage or the end of the run may cost a training."""
-    if run.case.is_secure or run.case.has_noise:
+    """After a split, only a long outage or the end of the run may cost a training."""
+    if not run.partition:  # only then is it known when a site could reach the others
         return
     for site in run.remaining:
         chances = {
@@ -64,15 +66,45 @@ def no_training_counts_twice(run: Run) -> Iterator[str]:
 
 
 def _lost_trainings(run: Run, site: Site) -> list[Training]:
-    """Return the trainings of a site that its final model lacks."""
-    if not isinstance(run.task, Tally):
+    """Return the trainings of a site that its final model lacks, as far as the marks show it."""
+    if not _shows_trainings(run, site):
         return []
-    least = LEAST_KEPT * _due(run, site)
-    return [
-        training
-        for number, training in enumerate(site.trainings)
-        if run.task.marks(site.final.weights, site.number, number).mean() < least
-    ]
+    return [each for each in site.trainings if _kept(run, site, each) < LEAST_KEPT]
+
+
+def _shows_trainings(run: Run, site: Site) -> bool:
+    """Whether only a loss can keep a site's marks out of the final model, and it can know that."""
+    case = run.case
+    if isinstance(run.task, Tally):
+        return True
+    if not isinstance(run.task, Ledger | MarkedDigits) or case.has_own_models or case.has_noise:
+        return False
+    is_mean = "federate.aggregator" not in case.settings or case.momentum
+    has_short_rounds = "federate.min_work" in case.settings
+    has_restarted = len(site.events(events.Joined)) > 1  # which may end a process at any moment
+    return is_mean and not (has_short_rounds or has_restarted) and _is_exact(run)
+
+
+def _is_exact(run: Run) -> bool:
+    """Whether no codec has rounded values, which can turn a small share into 0."""
+    if run.case.settings.get("chunk.compression", "none") not in ("none", "progressive"):
+        return False
+    return all(call.report.is_exact is not False for site in run.sites for call in site.exchanges)
+
+
+def _kept(run: Run, site: Site, training: Training) -> float:
+    """Return how much of a training a site's final model has; 1 is as much as with FedAvg."""
+    task = run.task
+    final = site.final.weights
+    if isinstance(task, MarkedDigits):
+        return task.kept(final, site.number, training.round)
+    if isinstance(task, Tally):
+        share = task.marks(final, site.number, site.trainings.index(training)).mean()
+    elif site.number in task.trainers.get(training.round, ()):
+        share = task.shares(final, training.round)[site.number].mean()
+    else:
+        return 1.0  # the site was not drawn, so it had nothing to lose
+    return share / _due(run, site)
 
 
 def _describe(site: Site, lost: list[Training]) -> str:
@@ -87,16 +119,14 @@ def _due(run: Run, site: Site) -> float:
 
 def _given_up_at(site: Site, training: Training) -> float:
     """Return when a site has reported the loss of a training; infinite if it has not."""
-    reports = ((when, e) for when, e in site.history if type(e).__name__ == "TrainingGivenUp")
+    reports = site.events(events.TrainingGivenUp)
     times = (when for when, each in reports if training.round in each.rounds)
     return min((when for when in times if when >= training.ended_at), default=math.inf)
 
 
 def _first_chance(run: Run, site: Site, training: Training) -> float:
     """Return when a site has first been in ``exchange`` with a training, and with all others."""
-    since = training.ended_at
-    if run.partition:
-        since = max(since, _met_again_at(run, site))
+    since = max(training.ended_at, _met_again_at(run, site))
     return min(
         (max(since, c.began_at) for c in site.exchanges if c.ended_at > since), default=math.inf
     )
@@ -113,7 +143,7 @@ def _met_again_at(run: Run, site: Site) -> float:
 
 def _was_long_away(run: Run, site: Site, training: Training) -> bool:
     """Whether a site was cut off alone with a training until the others were far ahead."""
-    if not run.partition or len(run.partition.across_from(site)) < len(run.sites) - 1:
+    if len(run.partition.across_from(site)) < len(run.sites) - 1:
         return False
     call = next((each for each in site.shared_exchanges if each.ended_at > training.ended_at), None)
     if call is None or call.ended_at < run.partition.healed_at:
