@@ -15,31 +15,32 @@ pytestmark = pytest.mark.slow
 
 
 class Limits(NamedTuple):
-    """``points_lost`` are below the undisturbed score. They are many if the rare digits suffer."""
+    """Each is just beyond the worst of three seeds, and the time is 5 % above it.
+
+    ``points_lost`` are below the undisturbed score. They are many if the rare digits suffer.
+    """
 
     seconds: float
-    kept: float = 0.97
-    kept_of_others: float = 0.97
-    points_lost: float = 3
-    split_rounds: int = 0
+    kept: float = 0.98
+    kept_of_others: float = 0.98
+    points_lost: float = 1
 
 
 LIMITS = {
-    "two": Limits(115),
-    "two, a link drops": Limits(200, kept=0.95),
-    "two, a slow lead": Limits(245),
-    "two, a laptop sleeps": Limits(180),
-    "three, a late lead": Limits(130),
-    "three, a link drops": Limits(145, kept_of_others=0.8, points_lost=15),
+    "two": Limits(112),
+    "two, a link drops": Limits(183, kept=0.96, points_lost=3),
+    "two, a slow lead": Limits(243),
+    "two, a laptop sleeps": Limits(176),
+    "three, a late lead": Limits(116),
+    "three, a link drops": Limits(140, kept=0.97, kept_of_others=0.85, points_lost=12),
     # The jammed uplinks need a minute for a manifest, and all sites wait for the common model.
-    "three, most links drop": Limits(500, kept=0.7, kept_of_others=0.7, points_lost=15),
-    "three, a slow machine": Limits(175, points_lost=30),
-    "five, a lead hangs": Limits(130),
-    "five, a kill": Limits(130, kept_of_others=0.8, points_lost=25),
-    "ring, a slow link": Limits(230, kept=0.9, kept_of_others=0.45, points_lost=15, split_rounds=2),
-    # Requests hardly reach that site, so little of its own training arrives.
-    "ring, a slow downlink": Limits(230, kept_of_others=0.1, points_lost=15, split_rounds=1),
-    "ring, a slow machine": Limits(225, kept=0.9, kept_of_others=0.45, points_lost=15),
+    "three, most links drop": Limits(422, kept=0.85, kept_of_others=0.7, points_lost=10),
+    "three, a slow machine": Limits(170, points_lost=26),
+    "five, a lead hangs": Limits(126),
+    "five, a kill": Limits(128, kept_of_others=0.85, points_lost=21),
+    "ring, a slow link": Limits(222, kept_of_others=0.62, points_lost=10),
+    "ring, a slow downlink": Limits(196, kept_of_others=0.72, points_lost=11),
+    "ring, a slow machine": Limits(173, points_lost=10),
 }
 FIRST_LEVEL = (
     "two, a link drops",
@@ -63,7 +64,7 @@ def test_a_scene_keeps_its_limits(name, run):
     assert figures["kept of others"] >= limits.kept_of_others
     assert figures["score"] >= figures["undisturbed score"] - limits.points_lost
     assert figures["seconds"] <= limits.seconds
-    assert figures["split rounds"] <= limits.split_rounds
+    assert figures["split rounds"] == 0
 
 
 @pytest.mark.first_level
