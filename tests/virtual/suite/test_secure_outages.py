@@ -28,7 +28,7 @@ def log_of(run):
 @pytest.mark.parametrize(
     ("phase", "delay", "seconds"),
     [
-        pytest.param("training", 1, 40, id="before dealing"),
+        pytest.param("training", 1, 40, id="before dealing", marks=pytest.mark.first_level),
         pytest.param("training", 2.5, 4, id="too short to be noticed"),
         # The steps from dealing to opening take a round trip each, which is 0.08 s.
         *(pytest.param("transfer", step / 10, 40, id=f"step {step}") for step in range(1, 8)),
