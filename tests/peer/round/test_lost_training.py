@@ -1,13 +1,16 @@
-"""A site reports the training that the end of a run leaves without a round."""
+"""Near the end of a run, a late site hands its training in, or reports its loss."""
 
 import logging
 import re
 from contextlib import aclosing
 
 import pytest
+import torch
 import trio
 from torch import nn
 
+from p2pfl_torrent import GradientStats
+from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from tests.peer.sites import Sites, nudge
 
 pytestmark = pytest.mark.thorough
@@ -46,3 +49,29 @@ async def test_weights_that_are_held_when_the_run_stops_early(tmp_path, caplog):
     federate = {**SCORES, "patience": 2, "total_round_num": 20}
     lost, trained = await lost_and_trained(tmp_path, caplog, federate, lambda round: 22)
     assert lost == trained[-1:]
+
+
+async def test_a_site_that_is_back_for_the_last_round_hands_in_without_gradients(
+    tmp_path, monkeypatch
+):
+    def options(site):
+        optimizers[site.number] = torch.optim.SGD(site.model.parameters(), 0.1)
+        return {"gradients": GradientStats(site.model, optimizers[site.number])}
+
+    async def train(site, round):
+        await trio.sleep(20 if (site.number, round) == (2, 2) else 5)
+        site.model(torch.ones(4)).sum().backward()
+        optimizers[site.number].step()
+        optimizers[site.number].zero_grad()
+
+    optimizers = {}
+    monkeypatch.setattr(Lifecycle, "was_away", True)
+    settings = {
+        "federate": {"total_round_num": 3},
+        "bittorrent": {"timeout": 10},
+        "chunk": {"importance_method": "snip"},
+    }
+    sites = await Sites(tmp_path, 3, settings).run(nn.Linear(4, 4), train, options=options)
+
+    assert list(sites[2].trained) == [1, 2]
+    assert len(sites[0].reports[3].counted) == 3
