@@ -24,7 +24,8 @@ VECTORS: dict[str, Any] = json.loads(
     (Path(__file__).parents[1] / "vectors" / "state.json").read_text(encoding="utf-8")
 )
 SWARM, HASH, OTHER = bytes(range(32)), bytes(range(32, 64)), bytes(32)
-SEAL = b"\x01" * 32  # the id of a seal
+KEPT = b"\x01" * 32  # hash of an earlier round's weights
+SEAL = b"\x02" * 32
 
 
 class MemoryStream:

@@ -309,7 +309,8 @@ class UncountedTraining:
             self._rest("it could not be stored")
             return
         self._in_carried += rounds
-        if self._can_hand_in:
+        # Without a head, only this peer's start was another, and the round waits for its training.
+        if self._can_hand_in and (self.is_late or self._sealing.seals.head is not None):
             self._make_due("this peer's chain has lost a fork")
 
     def _end_round(self, next_round: int, *, was_lost: bool) -> None:

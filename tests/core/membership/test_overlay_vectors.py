@@ -28,4 +28,4 @@ def test_a_receiver_draws_these_chunks() -> None:
     full = TopologyTerms(type="full", connections=3, arity=2, custom_graph=(), members=())
     terms = ("fragment", case["fragment_share"], SEED, full, case["num_chunks"])
     mode = make_route(*terms, PeerId(case["receiver"]), ROSTER)
-    assert list(mode.chunks_to_fetch(PeerId(case["owner"]), ROUND)) == case["chunks"]
+    assert list(mode.chunks_fetched_by(mode.local, PeerId(case["owner"]), ROUND)) == case["chunks"]

@@ -50,6 +50,7 @@ def test_the_log_levels_of_events(caplog: pytest.LogCaptureFixture) -> None:
         ("INFO", "ReachabilityChanged"),
         ("INFO", "StateProgress"),
         ("INFO", "ImportanceSwitched"),
+        ("INFO", "TrainingGivenUp"),
         ("WARNING", "BlockRefused"),
         ("WARNING", "UpdateRefused"),
         ("WARNING", "AverageRejected"),

@@ -30,6 +30,7 @@ def count(rounds, dead=(), expected=3, *, has_groups=False, last_members="abc", 
         base_hash=final.encode().ljust(32),
         last_members=last_members,
         has_common_model=True,
+        machine=SimpleNamespace(sealing=None),
         membership=SimpleNamespace(
             member_table=[SimpleNamespace(peer=each, joined_round=1) for each in "abc"],
             dead=lambda: frozenset(dead),
