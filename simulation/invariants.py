@@ -137,6 +137,10 @@ class Invariants:
         if process.thawed_at == self.network.now:
             return  # its own timers are among the events that have waited
         limit = self.exchange_limits.get(process.name)
+        state = process.machine.state
+        if limit is not None and state.clock is not None and state.terms.secure_sums is not None:
+            # The deadline stands still while too few members remain for a secure sum.
+            limit = state.clock.after(state.clock.began_at, limit - state.clock.began_at)
         if limit is None or process.now <= limit:
             return
         idle = min(process.now - limit, self.network.now - process.receives_until)
