@@ -118,7 +118,7 @@ class DataGaps:
         lacking: Set[PeerId],
         publishers: Set[PeerId],
         *,
-        decider: str,
+        unawaited: Set[PeerId],
         awaits_absent: bool,
     ) -> set[PeerId]:
         """Return the members that had no data for a round.
@@ -126,11 +126,12 @@ class DataGaps:
         Args:
             lacking: the members whose updates the round lacks.
             publishers: the members that have published an update for it.
-            decider: the signer of the round's seal, which may arrive before that announcement.
+            unawaited: the members that the round's seal shows not to have been awaited. The seal
+                may arrive before their announcements.
             awaits_absent: whether a member that is interrupted can still count in its round.
         """
         steady = self._keeping_up if awaits_absent else self._keeping_up - self._interrupted
-        resting = {peer for peer, first in self._live.items() if first > round or peer == decider}
+        resting = {peer for peer, first in self._live.items() if first > round or peer in unawaited}
         excused = (steady & resting & lacking) - publishers
         self._keeping_up = excused | {
             peer

@@ -576,14 +576,11 @@ class ExchangeMachine:
         claimants = former_keys.successors(present, state.round) - listed
         publishers = set(self.registry.publishers(state.round))
         repeated = claimants.intersection(publishers)
-        signed = None if self.sealing is None else self.sealing.followed
-        if self.round_terms.has_deadline:  # a decider then also seals while it still trains
-            signed = None
         excused = self._data_gaps.close_round(
             state.round,
             {*found.absent, *missing},
             publishers,
-            decider="" if signed is None else signed.seal.decider,
+            unawaited=self._unawaited_by_decider(),
             awaits_absent=state.pace.patience_seconds > 0 and state.terms.secure_sums is None,
         )
         return dataclasses.replace(
@@ -592,6 +589,17 @@ class ExchangeMachine:
             repeated=tuple(sorted(repeated)),
             excused=tuple(sorted(excused)),
         )
+
+    def _unawaited_by_decider(self) -> set[PeerId]:
+        """Return the members that had no update to give, if the round's seal lacks them."""
+        signed = None if self.sealing is None else self.sealing.followed
+        # With a deadline, a decider waits for nobody that seems dead, and seals while it trains.
+        if signed is None or self.round_terms.has_deadline:
+            return set()
+        unawaited = {PeerId(signed.seal.decider)}
+        if signed.seal.reason == "complete":
+            unawaited |= self.state.live.keys() - self.state.pace.owing()
+        return unawaited
 
     def _close_missed_round(self, event: ev.CloseMissedRound, now: float) -> list[ExchangeEffect]:
         state = self.state

@@ -5,9 +5,9 @@ import pytest
 from p2pfl_torrent.core.exchange.attendance import DataGaps
 
 
-def excused(gaps, round, lacking="b", publishers="a", decider="a", awaits_absent=False):
+def excused(gaps, round, lacking="b", publishers="a", unawaited="a", awaits_absent=False):
     return gaps.close_round(
-        round, set(lacking), set(publishers), decider=decider, awaits_absent=awaits_absent
+        round, set(lacking), set(publishers), unawaited=set(unawaited), awaits_absent=awaits_absent
     )
 
 
@@ -30,8 +30,8 @@ def test_a_member_whose_update_came_too_late_had_data(gaps):
     assert not excused(gaps, 2, publishers="ab")
 
 
-def test_a_seal_shows_that_its_signer_had_no_data(gaps):
-    assert excused(gaps, 2, decider="b") == {"b"}
+def test_a_seal_shows_a_lack_of_data_before_the_announcement_arrives(gaps):
+    assert excused(gaps, 2, unawaited="b") == {"b"}
 
 
 @pytest.mark.parametrize("awaits_absent", [False, True])
