@@ -11,7 +11,7 @@ it has trained too slowly for the round        HELD       skips rounds, and hand
 it downloads too slowly to begin any in time   AHEAD      publishes them for the swarm's round
 the round has not counted its whole update     CARRIED    adds the missed change to its next update
 its chain has lost a fork                      DUE        hands in the chain's weights at once
-it is back from an outage for the last round   DUE        hands in the missed change at once
+after an outage, only the last round is left   DUE        hands in the missed change at once
 ``_why_not_kept`` has a reason                 SETTLED    gives the training up
 =============================================  =========  ==========================================
 
@@ -323,9 +323,9 @@ class UncountedTraining:
         self._in_weights = []
         self._expire(next_round)
         # With a deadline, the others would end the last round before this peer has trained again.
-        is_not_awaited = was_lost and life.was_away and life.round_terms.has_deadline
-        is_last_chance = is_not_awaited and next_round == life.total
-        if is_last_chance and self.carried.is_pending and self._can_hand_in:
+        is_returning = life.was_away or life.live.get(life.machine.local, 0) > life.round
+        is_behind = was_lost and is_returning and life.round_terms.has_deadline
+        if is_behind and next_round == life.total and self.carried.is_pending and self._can_hand_in:
             self._make_due("only the last round is left")
         else:
             self._rest("the round is over")

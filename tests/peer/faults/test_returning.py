@@ -18,7 +18,10 @@ def waited_from(member: Member, other: PeerId) -> int:
 
 
 async def run_rounds(*, declared_dead: bool, expected: int) -> None:
-    """The first of three members misses round 1 and catches up in round 2."""
+    """The first of three members misses round 1 and catches up in round 2.
+
+    A third round follows: for the last one, a member that returns would not train again.
+    """
     others_are_ahead, seen = trio.Event(), trio.Event()
     ahead = 0
 
@@ -37,13 +40,12 @@ async def run_rounds(*, declared_dead: bool, expected: int) -> None:
             await trio.sleep(TORRENT["timeout"])  # its own deadline may have begun later
             if declared_dead:  # as after refuting its death
                 first.swarm_member.life.membership.away_at = trio.current_time()
-        else:
-            assert round == MISSED + 1
+        elif round == MISSED + 1:
             await until(lambda: all(waited_from(other, first.id) == expected for other in members))
             seen.set()
 
     async with swarm(
-        3, before_exchange=before_exchange, federate={"total_round_num": 2}, bittorrent=TORRENT
+        3, before_exchange=before_exchange, federate={"total_round_num": 3}, bittorrent=TORRENT
     ) as members:
         await all_done(members)
     assert members[0].reports[0].late
