@@ -60,6 +60,20 @@ def test_a_site_that_is_cut_off_in_the_last_exchange_ends_with_an_error(run):
     assert "a site that has ended apart" in log
 
 
+def test_parts_that_meet_just_after_the_last_round_end_with_one_model(run):
+    split = Split((0, 3), first=1, begins_after=1, last=2, heals_after=9, longest=200)
+    log = log_of(run(split_case((5, 5, 5, 5), 2, split, DEADLINE)))
+    losers = set(re.findall(r"(s\d) TrainingGivenUp\(rounds=\(1, 2\)", log))
+    assert losers in ({"s0", "s3"}, {"s1", "s2"})
+
+
+def test_a_site_that_returns_in_the_second_last_round_counts(run):
+    split = Split((0,), first=1, begins_after=4, last=2, heals_after=5.5, longest=200)
+    log = log_of(run(split_case((5, 4.5, 4.5), 4, split, {"bittorrent.timeout": 6})))
+    assert re.search(r"s0 ROUND 3: .*s0:absent", log)
+    assert "TrainingGivenUp" not in log
+
+
 def test_all_sites_name_the_site_whose_training_comes_too_late(run):
     log = log_of(run(split_case((30, 5, 5), 4, None, DEADLINE)))
     assert re.search(r"s0 TrainingGivenUp\(.*no round left", log)
