@@ -9,7 +9,7 @@ from p2pfl_torrent.store.mapped import write_all
 from p2pfl_torrent.store.store_errors import storage_error
 from p2pfl_torrent.system.files import (
     open_file,
-    remove,
+    remove_without_waiting,
     replace,
     sync_directory,
     sync_file,
@@ -53,7 +53,7 @@ def atomic_file(path: Path, *, is_durable: bool = True) -> Iterator[FileIO]:
             if is_durable:
                 sync_directory(path.parent)
         except BaseException:
-            remove(temporary)
+            remove_without_waiting(temporary)
             raise
     except OSError as error:
         raise storage_error(path, error) from error

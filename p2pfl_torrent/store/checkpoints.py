@@ -14,6 +14,7 @@ from io import FileIO
 from pathlib import Path
 
 import numpy as np
+import numpy.typing as npt
 
 from p2pfl_torrent.core.errors import DiskFullError, LocalProtocolError, RemoteProtocolError
 from p2pfl_torrent.core.model.chunking import (
@@ -77,6 +78,7 @@ class CheckpointWriter:
             offset += layout.spec.tensors[part.tensor].nbytes
         self._missing = layout.spec.nbytes  # bytes that were not written yet
         self._hasher = ModelHasher(layout.spec)
+        self._unhashed: dict[tuple[int, int], int] = {}  # sizes of slices, by tensor and first byte
         self._advance(0, 0)
 
     def write_slice(self, part: TensorSlice, rows: Array) -> None:
@@ -96,32 +98,54 @@ class CheckpointWriter:
         write_all(self._file.fileno(), array_bytes(rows), self._offsets[part.tensor] + begin)
         self._missing -= rows.nbytes
         self._unsynced += rows.nbytes
-        if self._will_sync and self._unsynced >= SYNCED_AT_A_TIME:
-            self._unsynced = 0
-            begin_sync(self._file.fileno())
+        if self._unsynced >= SYNCED_AT_A_TIME:
+            self._begin_sync()
         if (part.tensor, begin) == self._hashed:  # the next to hash: it is still in the CPU cache
-            self._hasher.add(rows)
-            self._advance(part.tensor, begin + rows.nbytes)
+            self._hash(np.frombuffer(array_bytes(rows), np.uint8))
+        elif rows.nbytes:
+            self._unhashed[part.tensor, begin] = rows.nbytes
 
-    def model_hash(self) -> bytes:
-        """Return the hash of the model that was written.
+    def catch_up(self) -> None:
+        """Let the disk begin to store all slices so far, and hash them up to the first gap.
 
         Slices that were written in the order of the tensors are hashed already. The others are read
         back from the file.
+        """
+        self._begin_sync()
+        while size := self._unhashed.pop(self._hashed, 0):
+            index, done = self._hashed
+            while size:
+                offset = self._offsets[index] + done
+                read = read_at(self._file.fileno(), min(READ_AT_A_TIME, size), offset)
+                if not read:
+                    raise OSError(f"{self._file.name} ends early")
+                self._hash(np.frombuffer(read, np.uint8))
+                done += len(read)
+                size -= len(read)
+
+    def model_hash(self) -> bytes:
+        """Return the hash of the model that was written.
 
         Raises:
             LocalProtocolError: a row is missing.
         """
         self.check_complete()
-        while self._hashed[0] < len(self._spec.tensors):
-            index, done = self._hashed
-            count = min(READ_AT_A_TIME, self._spec.tensors[index].nbytes - done)
-            read = read_at(self._file.fileno(), count, self._offsets[index] + done)
-            if not read:
-                raise OSError(f"{self._file.name} ends early")
-            self._hasher.add(np.frombuffer(read, np.uint8))
-            self._advance(index, done + len(read))
+        if self._unhashed:
+            self.catch_up()
+        if self._hashed[0] < len(self._spec.tensors):
+            raise LocalProtocolError("rows of the checkpoint were written twice, and others never")
         return self._hasher.digest()
+
+    def _begin_sync(self) -> None:
+        if self._will_sync and self._unsynced:
+            begin_sync(self._file.fileno())
+        self._unsynced = 0
+
+    def _hash(self, data: npt.NDArray[np.uint8]) -> None:
+        """Hash the next bytes of the model."""
+        index, done = self._hashed
+        self._hasher.add(data)
+        self._advance(index, done + len(data))
 
     def _advance(self, index: int, done: int) -> None:
         """Record that the first ``done`` bytes of a tensor and all tensors before it are hashed."""

@@ -143,6 +143,10 @@ class Route(ABC):
     def progress(self) -> RoundProgress:
         """Measure the current round."""
 
+    def arrived_averages(self) -> Mapping[int, ChunkSource]:
+        """Return the averages that are here and chosen so far. The seal may still name others."""
+        return {}
+
     @abstractmethod
     def has_delivered(self, member: PeerId) -> bool:
         """Whether the round's result no longer depends on a member."""

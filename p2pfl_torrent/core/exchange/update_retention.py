@@ -70,14 +70,19 @@ def superseded(
     return [manifest.update for manifest in stored if is_useless(manifest)]
 
 
-def passed_averages(
-    registry: UpdateRegistry, round: int, members: Iterable[PeerId]
-) -> list[UpdateId]:
-    """The averages of earlier rounds, once every member has published an update of this one.
+def have_all_reached(registry: UpdateRegistry, round: int, members: Iterable[PeerId]) -> bool:
+    """Whether every member has published an update of a round, and so needs no earlier round.
 
     That includes those that have died since the round before, because they may wake up in it.
     """
-    if not registry.publishers(round).issuperset([*members, *registry.publishers(round - 1)]):
+    return registry.publishers(round).issuperset([*members, *registry.publishers(round - 1)])
+
+
+def passed_averages(
+    registry: UpdateRegistry, round: int, members: Iterable[PeerId]
+) -> list[UpdateId]:
+    """The averages of earlier rounds, once every member has reached this one."""
+    if not have_all_reached(registry, round, members):
         return []
     stored = (known.manifest for known in registry if known.has_files)
     return [each.update for each in stored if each.has_averages and each.round < round]

@@ -102,6 +102,7 @@ class AggregationPlan:
         presence: with the correction for Adam, for each chunk that lacks a site of the round
             before, the share of the sites that are present. See ``adam_correction``.
         changes: the updates whose headers have ``is_change``.
+        chunks: the indices of the chunks to merge; None for all.
     """
 
     layout: Layout
@@ -114,6 +115,7 @@ class AggregationPlan:
     round: int = 0
     presence: Mapping[int, float] = field(default_factory=dict)
     changes: Collection[UpdateId] = ()
+    chunks: Sequence[int] | None = None
 
     def merge(
         self,
@@ -123,7 +125,7 @@ class AggregationPlan:
         bases: BaseLookup = lambda _: None,
         map_chunks: MapChunks | None = None,
     ) -> AggregateResult:
-        """Merge all chunks, and pass the merged model to ``write_slice``.
+        """Merge the chunks, and pass the merged model to ``write_slice``.
 
         Memory holds the merged values of one chunk and a few tiles. Compressed updates also need
         one owner's decoded values and float64 sums of the chunk. With ``clip_norm``, or a rule
@@ -132,7 +134,7 @@ class AggregationPlan:
         Args:
             read: returns a chunk's file.
             start: the weights at the start of the round.
-            write_slice: called once for each slice of the model, in exchange order. It also gets
+            write_slice: called once for each of their slices, in exchange order. It also gets
                 the slices of moments and rounding errors (``server_optimizers.state_spec``), which
                 ``start`` must hold too; chunks that are not merged keep theirs.
             bases: returns the model that an update was trained from. That of a compressed update
@@ -151,13 +153,14 @@ class AggregationPlan:
         if self.presence:
             missing = MissingShare(self.layout, self.presence, start, combiner.merge_apart)
         unmerged = 0
-        indices = range(len(self.layout.chunks))
+        indices = range(len(self.layout.chunks)) if self.chunks is None else self.chunks
         results = (
             map_chunks(combiner.merge_apart, indices)
             if map_chunks
             else map(combiner.merge, indices)
         )
-        for chunk, merged in zip(self.layout.chunks, results, strict=True):
+        for index, merged in zip(indices, results, strict=True):
+            chunk = self.layout.chunks[index]
             if merged is None:
                 unmerged += 1
                 step.keep(chunk, combiner.own_values(chunk), write_slice)

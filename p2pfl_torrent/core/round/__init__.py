@@ -11,6 +11,7 @@
     encoders           encode: makes the files of an update, with the codec or with masks
     chunk_sources      which versions of each chunk are averaged, and with what weights
     round_merger       combine and step: averages what the route has delivered
+    early_merge        merges averages into the checkpoint while others are on their way
     carry_over         carries changes that missed the average into the next update
     arithmetic_check   checks that this machine computes the same bits as all others
     arithmetic_faults  reports another result than the other members have got from a seal

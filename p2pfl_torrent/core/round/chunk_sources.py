@@ -1,5 +1,6 @@
 """Plans how a closed round is merged: which versions of each chunk, and with what weights."""
 
+from collections.abc import Mapping
 from dataclasses import replace
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
@@ -19,15 +20,22 @@ def plan_merge(
     Args:
         own: as in ``AggregationPlan``.
     """
+    if close.averages is not None:
+        return plan_averages(layout, close.averages, terms, close.round)
     aggregator = make_aggregator(terms.aggregator, terms.aggregation)
-    if close.averages is not None:  # only a server optimizer has something left to do
-        sources = {chunk: [average] for chunk, average in close.averages.items()}
-        rule = replace(FEDAVG, optimizer=aggregator.optimizer)
-        return AggregationPlan(layout, sources, rule, has_averages=True, round=close.round)
     versions = chunk_sources(layout, close, terms)
     return AggregationPlan(
         layout, versions, aggregator, own=own, clip_norm=terms.clip_norm, round=close.round
     )
+
+
+def plan_averages(
+    layout: Layout, averages: Mapping[int, ChunkSource], terms: Terms, round: int
+) -> AggregationPlan:
+    """Plan the merge of a round's averages, where only a server optimizer has work left to do."""
+    sources = {chunk: [average] for chunk, average in averages.items()}
+    rule = replace(FEDAVG, optimizer=make_aggregator(terms.aggregator, terms.aggregation).optimizer)
+    return AggregationPlan(layout, sources, rule, has_averages=True, round=round)
 
 
 def chunk_sources(

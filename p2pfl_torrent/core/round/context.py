@@ -5,6 +5,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Protocol
 
+from p2pfl_torrent.core.exchange.exchange_events import CloseRound, MissedRound
 from p2pfl_torrent.core.model.chunking import TensorSlice
 from p2pfl_torrent.core.model.server_optimizers import SliceWriter
 from p2pfl_torrent.core.model.tensors import Arrays, ModelSpec
@@ -19,6 +20,7 @@ from p2pfl_torrent.core.user_events import PeerEvent
 
 File = bytes | memoryview
 FileParts = list[File]
+Outcome = CloseRound | MissedRound
 
 MeasureChanges = Callable[[], Mapping[TensorSlice, float]]
 """Returns the ``squared_changes`` of trained weights. It may take long."""
@@ -124,6 +126,37 @@ class Storage(Protocol):
         ...
 
 
+class CheckpointDraft(Protocol):
+    """A checkpoint that is written in steps, and does not exist until it is finished.
+
+    A step is not repeated while the disk is full. It raises P2PFLError, and discards the draft.
+    """
+
+    async def add[T](self, fill: Callable[[SliceWriter], T]) -> T:
+        """Write the slices of ``fill``, and return its result. The disk stores them meanwhile."""
+        ...
+
+    async def finish[T](self, fill: Callable[[SliceWriter], T]) -> tuple[T, bytes]:
+        """As ``Storage.write_checkpoint``, for the remaining slices."""
+        ...
+
+    def discard(self) -> None:
+        """Delete what was written, unless the checkpoint is finished."""
+        ...
+
+
+class Drafting(Protocol):
+    """What a peer needs to write a round's checkpoint during its exchange."""
+
+    def draft_checkpoint(self, round: int) -> CheckpointDraft:
+        """Return an empty draft. No other checkpoint may be written while it has slices."""
+        ...
+
+    async def wait_in_exchange(self, condition: Callable[[], bool]) -> Outcome | None:
+        """Wait until a condition on the exchange holds. If that is over first, return its end."""
+        ...
+
+
 class Ranker(Protocol):
     """Ranks the chunks of this peer's updates by importance.
 
@@ -165,6 +198,7 @@ class Context:
         sums: masks updates and opens their sums; None without secure sums.
         count_update: enters the update of a round into the privacy account, before it gets noise.
             It raises UpdateError if the budget is used up.
+        drafting: None if checkpoints are written only after the exchange.
     """
 
     plan: Plan
@@ -176,6 +210,7 @@ class Context:
     emit: Callable[[PeerEvent], None]
     sums: SecureRounds | None = None
     count_update: Callable[[int], Awaitable[None]] = _count_nothing
+    drafting: Drafting | None = None
 
 
 async def hold_chunks(

@@ -252,6 +252,7 @@ def _start_rounds(
         emit=local.feed.emit,
         sums=life.sums,
         count_update=accountant.count_update,
+        drafting=storage,
     )
     keeper = start_record(local, context, life, connection, nursery, stored.resources)
     earlier_records = start_record_download(local, genesis, life, connection, nursery)

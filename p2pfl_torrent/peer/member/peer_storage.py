@@ -5,6 +5,7 @@ import threading
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 
@@ -15,17 +16,19 @@ from p2pfl_torrent.core.exchange.waiting import transfer_seconds
 from p2pfl_torrent.core.model.server_optimizers import SliceWriter
 from p2pfl_torrent.core.model.tensors import Arrays, ModelSpec
 from p2pfl_torrent.core.model.update_id import UpdateId
-from p2pfl_torrent.core.round.context import File, FileParts
+from p2pfl_torrent.core.round.context import CheckpointDraft, File, FileParts, Outcome
 from p2pfl_torrent.core.round.round_merger import MergedRound
 from p2pfl_torrent.core.round_report import RoundReport
 from p2pfl_torrent.core.transfer.average_manifest import AveragedChunk
 from p2pfl_torrent.core.transfer.manifest import Manifest
 from p2pfl_torrent.core.user_events import PeerEvent, WarningIssued
+from p2pfl_torrent.drivers.disk_writer import DiskWriter
 from p2pfl_torrent.drivers.exchange_driver import ExchangeDriver
 from p2pfl_torrent.learning.subnormals import call_with_subnormals
 from p2pfl_torrent.peer.member.stored_swarm import StoredSwarm
 from p2pfl_torrent.peer.weights.base_models import BaseModels
-from p2pfl_torrent.store import StoreError
+from p2pfl_torrent.store import Checkpoints, StoreError
+from p2pfl_torrent.store.checkpoints import CheckpointWriter
 from p2pfl_torrent.store.kept_arrays import StoredArrays, copy_arrays
 from p2pfl_torrent.store.stored_seals import encode_finished, save_own_seal
 from p2pfl_torrent.system.processes import worker_threads
@@ -39,7 +42,7 @@ MAX_PARALLEL_BYTES = 128 << 20  # of the chunks in work; coding needs some ten t
 
 
 class PeerStorage:
-    """Implements ``core.round.context.Storage``, where the methods are described."""
+    """Implements ``core.round.context.Storage`` and ``Drafting``, which describe the methods."""
 
     def __init__(
         self,
@@ -53,6 +56,7 @@ class PeerStorage:
         self._state_dir = stored.directory
         self._store = stored.store
         self._checkpoints = stored.checkpoints
+        self._exchange = exchange
         self._machine = exchange.machine
         self._disk_writer = exchange.disk_writer
         self._bases = bases
@@ -127,6 +131,14 @@ class PeerStorage:
         if self._plan.shares_averages:  # nothing more arrives that could reuse them
             self._store.delete_spares()
         return await self.write(write)
+
+    def draft_checkpoint(self, round: int) -> CheckpointDraft:
+        return _Draft(self._checkpoints, round, self._plan.kept_checkpoints, self._disk_writer)
+
+    async def wait_in_exchange(self, condition: Callable[[], bool]) -> Outcome | None:
+        exchange = self._exchange
+        await exchange.wait_until(lambda: exchange.outcome is not None or condition())
+        return exchange.outcome
 
     async def base(self, manifest: Manifest) -> Arrays | None:
         return await self._bases.load(manifest.header.base_hash)
@@ -218,6 +230,58 @@ class PeerStorage:
     def delete_files(self, updates: Collection[UpdateId]) -> None:
         self._disk_writer.discard(updates)
         self._store.delete_files(updates)
+
+
+class _Draft:
+    """Implements ``core.round.context.CheckpointDraft``."""
+
+    def __init__(
+        self, checkpoints: Checkpoints, round: int, num_kept: int, disk_writer: DiskWriter
+    ) -> None:
+        self._checkpoints = checkpoints
+        self._round = round
+        self._num_kept = num_kept
+        self._disk_writer = disk_writer
+        self._writer: CheckpointWriter | None = None
+        self._block = ExitStack()  # of ``open_writer``, which stays open between the steps
+
+    async def add[T](self, fill: Callable[[SliceWriter], T]) -> T:
+        def add() -> T:
+            with self._block as block:
+                writer = self._open_in(block)
+                result = fill(writer.write_slice)
+                writer.catch_up()
+                self._block = block.pop_all()
+            return result
+
+        return await self._run(add)
+
+    async def finish[T](self, fill: Callable[[SliceWriter], T]) -> tuple[T, bytes]:
+        def finish() -> tuple[T, bytes]:
+            with self._block as block:
+                writer = self._open_in(block)
+                result = fill(writer.write_slice), writer.model_hash()
+            self._checkpoints.prune(self._num_kept)
+            return result
+
+        return await self._run(finish)
+
+    def discard(self) -> None:
+        with suppress(_DiscardedError, StoreError), self._block:  # the next start deletes the rest
+            raise _DiscardedError
+
+    def _open_in(self, block: ExitStack) -> CheckpointWriter:
+        if self._writer is None:
+            self._writer = block.enter_context(self._checkpoints.open_writer(self._round))
+        return self._writer
+
+    async def _run[T](self, step: Callable[[], T]) -> T:
+        await self._disk_writer.wait_until_written()
+        return await trio.to_thread.run_sync(call_with_subnormals, step)
+
+
+class _DiscardedError(Exception):
+    """Ends the block of ``open_writer`` without a checkpoint."""
 
 
 def map_in_threads[Item, T](

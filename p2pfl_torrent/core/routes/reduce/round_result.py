@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterator, Mapping
 
 from p2pfl_torrent.core.exchange.round_closing import RoundProgress, named_contribution
 from p2pfl_torrent.core.exchange.route import RoundOutcome
+from p2pfl_torrent.core.model.chunk_values import ChunkSource
 from p2pfl_torrent.core.model.depths import EXACT
 from p2pfl_torrent.core.model.update_id import UpdateId
 from p2pfl_torrent.core.peers import PeerId
@@ -338,6 +339,15 @@ class RoundResult:
                 counted[update][chunk] = depths.get(update, EXACT)
         return counted
 
+    def arrived_averages(self) -> dict[int, ChunkSource]:
+        """Return the file of each chosen average that is here, unless it has no update in it."""
+        registry = self._state.registry
+        return {
+            chunk: (registry[copy].manifest.owner, copy, 1.0)
+            for chunk, (average, copy) in sorted(self._here.items())
+            if average.sources
+        }
+
     def outcome(self) -> RoundOutcome:
         """Return the averages that are here, and what each update contributes to them."""
         registry = self._state.registry
@@ -345,15 +355,15 @@ class RoundResult:
         counted = self._counted(self._chosen)
         updates = filter(None, map(registry.get, filter(self._is_listed, counted)))
         manifests = sorted((known.manifest for known in updates), key=lambda each: each.owner)
-        here = [(k, each, copy) for k, (each, copy) in sorted(self._here.items()) if each.sources]
+        averages = self.arrived_averages()
         dead = self._state.exchange.dead
         return RoundOutcome(
             tuple(
                 named_contribution(m, counted[m.update], size, registry, dead) for m in manifests
             ),
             seal=self._signed if self.is_complete else None,
-            averages={k: (registry[copy].manifest.owner, copy, 1.0) for k, _, copy in here},
-            unconfirmed=sum(not average.is_confirmed for _, average, _ in here),
+            averages=averages,
+            unconfirmed=sum(not self._chosen[chunk].is_confirmed for chunk in averages),
         )
 
     def _is_listed(self, update: UpdateId) -> bool:
