@@ -7,9 +7,10 @@ files of weights have theirs in ``NAME.hash``, unless an earlier version has wri
 """
 
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from io import FileIO
 from pathlib import Path
 
@@ -34,6 +35,7 @@ from p2pfl_torrent.core.model.tensors import (
 )
 from p2pfl_torrent.store.atomic_files import atomic_file, replace_file
 from p2pfl_torrent.store.mapped import map_file, write_all
+from p2pfl_torrent.store.page_sums import PageSums
 from p2pfl_torrent.store.store_errors import StoreError, storage_error
 from p2pfl_torrent.system.files import (
     begin_sync,
@@ -62,6 +64,9 @@ class CheckpointWriter:
     Args:
         will_sync: whether the caller waits for the disk afterwards. The disk then begins to write
             while further slices are computed.
+
+    Attributes:
+        sums: of the bytes that were hashed.
     """
 
     def __init__(self, layout: Layout, file: FileIO, *, will_sync: bool = False) -> None:
@@ -78,6 +83,7 @@ class CheckpointWriter:
             offset += layout.spec.tensors[part.tensor].nbytes
         self._missing = layout.spec.nbytes  # bytes that were not written yet
         self._hasher = ModelHasher(layout.spec)
+        self.sums = PageSums()
         self._unhashed: dict[tuple[int, int], int] = {}  # sizes of slices, by tensor and first byte
         self._advance(0, 0)
 
@@ -100,9 +106,11 @@ class CheckpointWriter:
         self._unsynced += rows.nbytes
         if self._unsynced >= SYNCED_AT_A_TIME:
             self._begin_sync()
+        if not rows.nbytes:
+            return
         if (part.tensor, begin) == self._hashed:  # the next to hash: it is still in the CPU cache
             self._hash(np.frombuffer(array_bytes(rows), np.uint8))
-        elif rows.nbytes:
+        else:
             self._unhashed[part.tensor, begin] = rows.nbytes
 
     def catch_up(self) -> None:
@@ -145,6 +153,7 @@ class CheckpointWriter:
         """Hash the next bytes of the model."""
         index, done = self._hashed
         self._hasher.add(data)
+        self.sums.add(self._offsets[index] + done, data)
         self._advance(index, done + len(data))
 
     def _advance(self, index: int, done: int) -> None:
@@ -167,16 +176,19 @@ class MappedWeights:
     Attributes:
         arrays: read-only views of the memory-mapped file.
         expected: their model_hash; None if it is unknown.
+        is_as_hashed: returns whether the file still has the bytes from which this process has got
+            that hash. It is much faster than hashing them again.
     """
 
     path: Path
     spec: ModelSpec
     arrays: dict[str, Array]
     expected: bytes | None
+    is_as_hashed: Callable[[], bool] = lambda: False
 
     def check(self) -> None:
         """Read all weights once, and raise StoreError if they are damaged."""
-        if self.expected is None:
+        if self.expected is None or self.is_as_hashed():
             return
         if model_hash(self.spec, self.arrays, worker_threads()) != self.expected:
             raise StoreError(f"{self.path} holds other weights than were saved: {REMEDY}")
@@ -228,6 +240,7 @@ class Checkpoints:
         self.directory = state_dir / "checkpoints"
         self._layout = checkpoint_layout(spec)
         self._hashes: dict[int, bytes] = {}  # of the rounds that were written or checked here
+        self._sums: dict[tuple[int, bytes | None], PageSums] = {}  # by round and hash
         try:
             make_directory(self.directory)
             for leftover in self.directory.glob("*.tmp"):  # from a crash during a write
@@ -279,6 +292,7 @@ class Checkpoints:
             yield writer
             written = writer.model_hash()
         self._hashes[round] = written
+        self._sums = {(round, written): writer.sums}  # older checkpoints are seldom checked
 
     def load(self, round: int, expected: bytes | None = None) -> dict[str, Array]:
         """Load the weights after a round as read-only views of the memory-mapped file.
@@ -289,7 +303,7 @@ class Checkpoints:
         Raises:
             StoreError: there is no checkpoint, or it is damaged.
         """
-        weights = _map(self.path(round), self._layout, expected)
+        weights = self._map(round, expected)
         weights.check()
         if expected is not None:
             self._hashes[round] = expected
@@ -301,12 +315,15 @@ class Checkpoints:
         Raises:
             StoreError: there is no checkpoint, or its header is damaged.
         """
-        return _map(self.path(round), self._layout, self._hashes.get(round))
+        return self._map(round, self._hashes.get(round))
+
+    def _map(self, round: int, expected: bytes | None) -> MappedWeights:
+        return _map(self.path(round), self._layout, expected, self._sums.get((round, expected)))
 
     def share_result(self, round: int, model_hash: bytes, *, is_solo: bool) -> None:
         """Make a finished round's checkpoint the ``last_result``, unless it cannot be read."""
         with suppress(StoreError):  # the next round finds and reports a damaged checkpoint
-            weights = _map(self.path(round), self._layout, model_hash)
+            weights = self._map(round, model_hash)
             self.last_result = RoundResult(round, model_hash, weights, is_solo)
 
     def prune(self, keep: int) -> None:
@@ -370,10 +387,15 @@ def saved_hash(path: Path) -> bytes | None:
         raise StoreError(f"{hash_path(path)} cannot be read ({error}): delete it.") from error
 
 
-def _map(path: Path, layout: Layout, expected: bytes | None) -> MappedWeights:
+def _map(
+    path: Path, layout: Layout, expected: bytes | None, sums: PageSums | None = None
+) -> MappedWeights:
     try:
-        values = decode_plain_chunk(layout, 0, map_file(path))
+        file = map_file(path)
+        values = decode_plain_chunk(layout, 0, file)
     except (OSError, ValueError, RemoteProtocolError) as error:
         raise StoreError(f"{path} cannot be read ({error}): {REMEDY}") from error
     arrays = {tensor.name: array for tensor, array in zip(layout.spec.tensors, values, strict=True)}
-    return MappedWeights(path, layout.spec, arrays, expected)
+    if sums is None:
+        return MappedWeights(path, layout.spec, arrays, expected)
+    return MappedWeights(path, layout.spec, arrays, expected, partial(sums.matches, file))

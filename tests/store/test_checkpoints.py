@@ -19,6 +19,7 @@ from p2pfl_torrent.store import Checkpoints, StoreError
 from p2pfl_torrent.system.files import read_at
 from tests.core.small_models import finite_arrays, same_bits, specs
 from tests.example_counts import scaled
+from tests.peer.disks import overwrite
 
 SPEC = ModelSpec((TensorSpec("w", "F32", (40, 10)), TensorSpec("n", "I64", ())))
 
@@ -231,3 +232,38 @@ def test_an_incomplete_checkpoint_keeps_the_older_file(tmp_path: Path) -> None:
         draft.write_slice(W_TOP, np.zeros((15, 10), np.float32))
     assert same_bits(checkpoints.load(1)["w"], arrays["w"])
     assert [entry.name for entry in (tmp_path / "checkpoints").iterdir()] == ["round-1.safetensors"]
+
+
+PAGED = ModelSpec((TensorSpec("b", "U8", (3,)), TensorSpec("w", "F16", (9, 1001))))
+
+
+def test_a_checkpoint_that_was_written_here_is_checked_without_its_hash(tmp_path, monkeypatch):
+    checkpoints = Checkpoints(tmp_path, PAGED)
+    arrays = finite_arrays(PAGED, 1)
+    with checkpoints.open_writer(1) as draft:
+        draft.write_slice(TensorSlice(1, 5, 9), arrays["w"][5:])
+        draft.write_slice(TensorSlice(0, 0, 3), arrays["b"])
+        draft.write_slice(TensorSlice(1, 0, 5), arrays["w"][:5])
+    with pytest.raises(StoreError, match="other weights"):
+        checkpoints.load(1, bytes(32))
+    monkeypatch.delattr("p2pfl_torrent.store.checkpoints.model_hash")
+    checkpoints.load(1, model_hash(PAGED, arrays))
+
+
+@pytest.mark.parametrize("damage", ["bit", "zeros", "swap"])
+def test_that_check_finds_damage_anywhere(tmp_path, damage):
+    checkpoints = Checkpoints(tmp_path, PAGED)
+    arrays = finite_arrays(PAGED, 1)
+    path = checkpoints.save(1, arrays)
+    sound = path.read_bytes()
+    for at in range(len(sound) - PAGED.nbytes, len(sound), 487):
+        before, rest = sound[:at], sound[at:]
+        rest = {
+            "bit": bytes([rest[0] ^ 1 << at % 8]) + rest[1:],
+            "zeros": bytes(len(rest[:512])) + rest[512:],
+            "swap": rest[4096:8192] + rest[:4096] + rest[8192:],
+        }[damage]
+        if before + rest != sound:
+            overwrite(path, before + rest)
+            with pytest.raises(StoreError, match="other weights"):
+                checkpoints.load(1, model_hash(PAGED, arrays))
