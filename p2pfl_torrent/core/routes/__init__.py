@@ -1,6 +1,6 @@
 """The routes by which updates become averages; ``federate.mode`` chooses one.
 
-Each implements ``core.exchange.route.Route``. To add one, see docs/contributing/architecture.md.
+Each implements ``core.exchange.route.Route``. To add one, see docs/contributing/recipes.md.
 """
 
 from p2pfl_torrent.core.exchange.route import Route
