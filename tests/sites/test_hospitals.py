@@ -1,6 +1,7 @@
 """The README's program trains between two sites that let out only port 443, or only TLS."""
 
 import json
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -39,11 +40,9 @@ def printed(programs: Programs, tmp_path: Path) -> dict[str, list[str]]:
 def program(tmp_path: Path) -> Path:
     readme = blocks((ROOT / "README.md").read_text("utf-8"))
     [text] = [block.text for block in readme if block.marked("file") == "mine.py"]
-    with_weights = text + (
-        "    if site.steps_done % 10 == 0:\n"
-        "        weights = model.weight.detach().numpy().tobytes().hex()\n"
-        '        print(f"model {len(site.reports)}: {weights}")\n'
-    )
+    weights = "model.weight.detach().numpy().tobytes().hex()"
+    show = f'if site.is_between_rounds: print(f"model {{len(site.reports)}}:", {weights})'
+    with_weights = re.sub(r"(?m)^( +)site\.(step|sync)\(.*", rf"\g<0>\n\1{show}", text)
     (tmp_path / "mine.py").write_text(with_weights)
     return tmp_path / "mine.py"
 
