@@ -88,7 +88,13 @@ def depth_worth_offering(
 
 
 def choose_layers(
-    seen: Observations, layout: Layout, round: int, last: LastRound | None, most: int = EXACT
+    seen: Observations,
+    layout: Layout,
+    round: int,
+    last: LastRound | None,
+    most: int = EXACT,
+    *,
+    has_deadline: bool = False,
 ) -> Choice[Sequence[int]]:
     """Return the depths at which an update's files of layers end. It has exact files too.
 
@@ -97,7 +103,10 @@ def choose_layers(
     Args:
         last: None before the last round.
         most: the least of ``affordable_depth``, ``sendable_depth`` and ``depth_worth_offering``.
+        has_deadline: whether a lead may have to average before the exact files have arrived.
     """
+    if layout.compression.progressive_share == 1 and not has_deadline:
+        return Choice([], choose_layers, ASKED)
     counted = seen.counted_depths
     is_asked = bool(layout.compression.progressive_share)
     depths = _file_depths(min(most, layout.num_layers), counted)
