@@ -59,5 +59,5 @@ def shifted(
             pairs = zip(means, files.slices(start, chunk), strict=True)
             slices = [np.add(mean, SHIFT * np.subtract(mean, before)) for mean, before in pairs]
             file = encode_average(files, chunk, slices, start, average.file_depth)
-            result[chunk] = average._replace(file=file)
+            result[chunk] = average._replace(file=file, blocks=b"")
     return result

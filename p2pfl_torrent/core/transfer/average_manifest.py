@@ -97,6 +97,7 @@ class AveragedChunk(NamedTuple):
         weight: of these updates together; only a delegate's copy and a secure sum have it.
         depths: with which they have counted.
         file_depth: of the file, if any of them is not exact.
+        blocks: the ``block_hashes`` of the file, if they are known already.
     """
 
     file: bytes | memoryview
@@ -104,6 +105,7 @@ class AveragedChunk(NamedTuple):
     weight: float = 0.0
     depths: Depths = ALL_EXACT
     file_depth: int = EXACT
+    blocks: bytes = b""
 
 
 _header_decoder = msgspec.msgpack.Decoder(prepared(AverageHeader))
@@ -143,13 +145,13 @@ def make_average_manifest(
     rows = tuple(
         _Row(
             chunk,
-            block_hashes(file, layout.block_size),
+            blocks or block_hashes(file, layout.block_size),
             Bitfield.from_indices(len(updates), map(index.__getitem__, sources)).to_bytes(),
             len(file) if _has_sizes(layout) else 0,
             bytes(depths.get(u, EXACT) for u in sorted(sources)) * _depth_bytes(layout),
             depth if depths and depth != shallowest_depth(depths.values()) else 0,
         )
-        for chunk, (file, sources, _, depths, depth) in sorted(averages.items())
+        for chunk, (file, sources, _, depths, depth, blocks) in sorted(averages.items())
     )
     table = _Table(tuple(updates), rows)
     if level is Level.COPY:

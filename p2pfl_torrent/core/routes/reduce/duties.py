@@ -328,7 +328,7 @@ class Duties:
         # In place of an owner that does not answer, this peer sums its chunk itself.
         duty.needs += [u for u in average.sources if u not in check.sums.keys() | check.unanswered]
         if not check.unanswered and all(state.holds(update, chunk) for update in duty.needs):
-            sums_check = ev.SumsCheck(copy, check.seed, dict(check.sums))
+            sums_check = ev.SumsCheck(copy, average.blocks, check.seed, dict(check.sums))
             duty.task = ev.ChunkTask(chunk, self._sources(average.sources, chunk), sums_check)
 
     def _copy(self, chunk: int, duty: _Duty, average: Average) -> None:
@@ -336,7 +336,7 @@ class Duties:
         copy = state.copy_of(average, chunk)
         duty.needs, duty.task, duty.check = [copy], None, _Check(average, NO_SEED)
         if state.holds(copy, chunk) and all(update in state.registry for update in average.sources):
-            check = ev.SumsCheck(copy, NO_SEED, dict.fromkeys(average.sources, b""))
+            check = ev.SumsCheck(copy, average.blocks, NO_SEED, dict.fromkeys(average.sources, b""))
             sources = self._sources(average.sources, chunk)
             duty.task = ev.ChunkTask(chunk, sources, check, average.depths, average.file_depth)
 

@@ -104,7 +104,8 @@ def average_chunks(
         if not passes(task, task.check):
             return JobResult()
         file = read(task.check.average, task.chunk)
-        return JobResult({task.chunk: AveragedChunk(file, tuple(updates_of(task)))})
+        average = AveragedChunk(file, tuple(updates_of(task)), blocks=task.check.blocks)
+        return JobResult({task.chunk: average})
 
     most = max((len(task.sources) for task in job.tasks), default=0)
     has_layers = any(task.depths for task in job.tasks)
@@ -129,13 +130,14 @@ def _average(
     )
     if slices is None or average.file_depth == EXACT or not task.reviewed:
         return average
-    if block_hashes(average.file, layout.block_size) == task.reviewed:
+    average = average._replace(blocks=block_hashes(average.file, layout.block_size))
+    if average.blocks == task.reviewed:
         return average
     # An average is valid with and without line scales, and the lead's choice counts.
     other = replace(layout, has_line_scales=not layout.has_line_scales)
     file = encode_average(other, task.chunk, slices, start, file_depth, round)
     is_same = block_hashes(file, layout.block_size) == task.reviewed
-    return average._replace(file=file) if is_same else average
+    return average._replace(file=file, blocks=task.reviewed) if is_same else average
 
 
 def averaged_chunk(
@@ -170,6 +172,7 @@ def copy_averages(job: ev.AverageChunks, read: ChunkReader) -> dict[int, Average
             sum(weight for _, _, weight in task.sources),
             task.depths,
             task.file_depth,
+            task.check.blocks,
         )
         for task in job.tasks
         if task.check is not None
