@@ -10,6 +10,7 @@ import numpy as np
 from p2pfl_torrent.core.errors import RemoteProtocolError
 from p2pfl_torrent.core.model.chunk_files import decode_chunk_file, files_of, split_chunk_file
 from p2pfl_torrent.core.model.chunking import ChunkLayout, Layout
+from p2pfl_torrent.core.model.layered_files import coded_slices
 from p2pfl_torrent.core.model.slice_files import Prefixes
 from p2pfl_torrent.core.model.tensors import Array, Arrays, ModelSpec, Role, TensorSpec
 from p2pfl_torrent.core.model.tiles import TILE, all_finite, as_floats, map_tiles, widened
@@ -147,20 +148,27 @@ class SourceReader:
         """Yield the values that did not become NaN or infinite in training. Others are refused.
 
         Values that were NaN or infinite at the start of the round already, as in a mask, are
-        yielded as 0. ``restore_non_finite`` puts them back after merging.
+        yielded as 0. ``restore_non_finite`` puts them back after merging. All versions with
+        prefixes have the start's values in their coded slices, so only the first is read there.
         """
         tensors = [self._layout.spec.tensors[part.tensor] for part in chunk.slices]
         start = self.start_values(chunk)
+        has_checked_start = False
         for version in versions:
-            arrays = []
-            for tensor, array, start_values in zip(tensors, version.arrays, start, strict=True):
-                cleaned = replace_non_finite(tensor.dtype, array) if tensor.is_float else array
-                if cleaned is not array and has_diverged(tensor.dtype, array, start_values):
+            arrays = list(version.arrays)
+            checked: Collection[int] = ()
+            if version.prefixes is not None and has_checked_start:
+                checked = coded_slices(self._layout, chunk.index)
+            for position, (tensor, array) in enumerate(zip(tensors, version.arrays, strict=True)):
+                if not tensor.is_float or position in checked:
+                    continue
+                cleaned = arrays[position] = replace_non_finite(tensor.dtype, array)
+                if cleaned is not array and has_diverged(tensor.dtype, array, start[position]):
                     reason = f"chunk {chunk.index} holds NaN or infinity in {tensor.name!r}"
                     self._refuse(version.owner, chunk, reason)
                     break
-                arrays.append(cleaned)
             else:
+                has_checked_start |= version.prefixes is not None
                 self._note_non_finite(chunk, version.arrays, arrays)
                 yield replace(version, arrays=arrays)
 
