@@ -21,6 +21,7 @@ from p2pfl_torrent.core.model.codecs import layer_passes
 from p2pfl_torrent.core.model.codecs.codec import SliceFormat, Wide, largest_finite, narrow, widen
 from p2pfl_torrent.core.model.codecs.layer_passes import (
     BIN_SHIFT,
+    LOOKED_UP,
     RARE,
     SAMPLE,
     SMALLEST,
@@ -61,7 +62,7 @@ def checked_replacements(code: bytes) -> Replacements:
         importance.sum_squared_changes: compiled.sum_squared_changes,
         tiles.all_finite: compiled.all_finite,
         averaging.average_mapped: compiled.average_mapped,
-        layered_files.find_change: compiled.find_change,
+        layered_files.finite_change: compiled.finite_change,
         layered_files.add_change: compiled.add_change,
         layered_mean.add_weighted: compiled.add_weighted,
         layered_mean.add_mean: compiled.add_mean,
@@ -176,15 +177,14 @@ class _Compiled:
         arguments = *_table_of(parts, out.size, dtype), out, out.size, _aligned(TILE, "f8"), TILE
         return bool(self._loop_for(dtype, "weighted_mean")(*arguments))
 
-    def find_change(self, form: SliceFormat, values: Array, base: Array) -> Wide:
+    def finite_change(self, form: SliceFormat, values: Array, base: Array) -> Wide | None:
         if values.dtype == base.dtype:
-            loop = self._loop_for(form.dtype, "find_change")
+            loop = self._loop_for(form.dtype, "finite_change")
             values = _values_of(form.dtype, values)
         else:
-            loop = self._loop_for(form.dtype, "find_change_of_mean")
+            loop = self._loop_for(form.dtype, "finite_change_of_mean")
         out: Wide = _aligned(values.size, "f4")
-        _require(loop(*_with_size(values, _values_of(form.dtype, base), out)))
-        return out
+        return out if loop(*_with_size(values, _values_of(form.dtype, base), out)) else None
 
     def sum_squared_changes(self, dtype: str, values: Array, before: Array) -> Wide:
         arrays = _with_size(_values_of(dtype, values), _values_of(dtype, before))
@@ -276,14 +276,20 @@ class _Compiled:
 
     def pick_largest(self, matrix: Vector, buffer: Vector) -> tuple[Vector, Bytes]:
         rows, columns = matrix.shape
-        _require(rows % 2)
-        found = _aligned(columns, "f4"), np.empty(columns, np.uint8)
-        self._loops["pick_largest"](matrix, rows, columns, *found, _aligned(TILE, "i4"), TILE)
-        return found
+        _require(rows % 4 == 3)
+        largest = _aligned(columns, "i4")
+        picks = np.empty(columns, np.uint8)
+        tile = TILE // 2
+        self._loops["pick_largest"](
+            matrix, rows, columns, largest, picks, _aligned(tile, "i4"), tile
+        )
+        return largest.view(np.float32), picks
 
     def best_magnitude(self, largest: Vector) -> np.float32:
         counts, stride = np.zeros(1 << (31 - BIN_SHIFT), np.int64), largest.size // SAMPLE | 1
-        arguments = *_with_size(largest.view(np.int32)), counts, BIN_SHIFT, stride, RARE
+        words = np.zeros(-(-largest.size // 8), np.uint64)
+        buffers = counts, words.view(np.uint8), words
+        arguments = *_with_size(largest.view(np.int32)), *buffers, BIN_SHIFT, stride, RARE
         return np.float32(max(SMALLEST, self._loops["best_magnitude"](*arguments)))
 
     def subtract_picks(
@@ -300,7 +306,7 @@ class _Compiled:
     def sum_layers(
         self, layers: Sequence[Layer], sizes: Sequence[int], scales: Vector
     ) -> list[Vector] | None:
-        _require(scales.size == len(sizes))
+        _require(layers and scales.size == len(sizes))
         firsts = np.cumsum([0, *(layer.planes.shape[1] for layer in layers)], dtype=np.int64)
         picks = np.zeros(firsts[-1], np.uint64)
         for layer, first in zip(layers, firsts, strict=False):
@@ -311,5 +317,8 @@ class _Compiled:
         out = _aligned(sum(sizes), "f4")
         by_layer = picks.view(np.uint8), 8 * firsts, columns, magnitudes, len(layers)
         by_slice = out, np.cumsum(sizes, dtype=np.int64), scales, len(sizes)
-        is_finite = self._loops["sum_layers"](*by_layer, *by_slice, TILE)
-        return layer_passes.split(out, sizes) if is_finite else None
+        looked_up = layers[:LOOKED_UP]
+        table = layer_passes.possible_sums(looked_up), len(looked_up)
+        self._loops["sum_layers"](*by_layer, *table, *by_slice, _aligned(2 * TILE, "u1"), TILE)
+        slices = layer_passes.split(out, sizes)
+        return slices if layer_passes.are_sums_finite(layers, scales, slices) else None

@@ -58,7 +58,7 @@ def test_layers(compiled, kind, sizes) -> None:
         changes = [FINITE[kind](rng, size).astype(np.float32) for size in sizes]
         for layers in (CODEC.encode(changes, 12, 2), CODEC.encode_average(changes, 7)):
             yield from layers
-            for depth in (1, 5, len(layers)):
+            for depth in (1, 5, 6, len(layers)):
                 yield from decoded(b"".join(layers[:depth]), sizes)
 
     assert_same_bits(compiled, compute)
@@ -121,6 +121,17 @@ def test_changes_and_means(compiled, kind, dtype) -> None:
             held = [(weight, find_change(form, update, start)) for weight, update in parts]
             add_mean_of(form, start, held, 1e6, out)
             assert out.tobytes() == streamed
+
+    assert_same_bits(compiled, compute)
+
+
+def test_the_mean_of_more_changes_than_the_table_of_weights_has(compiled) -> None:
+    def compute(rng):
+        start, *changes = FINITE["ties"](rng, (12, 500)).astype(np.float32)
+        parts = [(rng.uniform(0.1, 1e6), change) for change in changes]
+        out = np.empty_like(start)
+        add_mean_of(slice_format(Compression(), "F32", start.shape), start, parts, 1e6, out)
+        yield out
 
     assert_same_bits(compiled, compute)
 

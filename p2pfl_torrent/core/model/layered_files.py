@@ -13,12 +13,14 @@ So a file can be cut after any layer, and each further layer can be sent as a fi
 
 import math
 from collections.abc import Callable, Sequence
+from typing import cast
 
 import numpy as np
 
 from p2pfl_torrent.core.errors import CompressionError
 from p2pfl_torrent.core.model.chunking import Layout, decode_plain_chunk, encode_plain_slices
 from p2pfl_torrent.core.model.codecs.codec import SliceFormat, Wide, largest_finite, widen
+from p2pfl_torrent.core.model.codecs.layered_codec import Vector
 from p2pfl_torrent.core.model.depths import EXACT, USUAL_DEPTH
 from p2pfl_torrent.core.model.kernels import kernel
 from p2pfl_torrent.core.model.line_scales import (
@@ -64,16 +66,9 @@ class LayeredFiles(SliceFiles):
             assert base is not None
             bits.append(not is_mean_of(base, slices[position]))
             if bits[-1]:
-                with np.errstate(over="ignore"):
-                    change = find_change(form, slices[position], base)
-                    changes.append(change.astype(np.float32, copy=False))
+                changes.append(self._change_to_code(form, slices[position], base))
                 shapes.append(form.shape)
         codec = self.layout.compression.layers
-        if not all(all_finite("F32", change) for change in changes):
-            raise CompressionError(
-                "A parameter has changed by more than float32 can hold, which chunk.compression: "
-                f"{codec.name} cannot code: lower the learning rate."
-            )
         if is_average:
             scales = enlarge_small_lines(changes, shapes) if self.layout.has_line_scales else {}
             first, *others = codec.encode_average(changes, depth)
@@ -82,6 +77,20 @@ class LayeredFiles(SliceFiles):
             first, *others = codec.encode(changes, depth, least)
         head = self._encode_fields(slices, bases)
         return [b"".join([head, np.packbits(np.array(bits, bool)).tobytes(), first]), *others]
+
+    def _change_to_code(self, form: SliceFormat, values: Array, base: Array) -> Vector:
+        """Return a slice's change in float32; CompressionError if it does not fit."""
+        change = None if form.dtype == "F64" else finite_change(form, values, base)
+        if change is not None:
+            return cast("Vector", change)
+        with np.errstate(over="ignore"):
+            narrowed = find_change(form, values, base).astype(np.float32, copy=False)
+        if not all_finite("F32", narrowed):
+            raise CompressionError(
+                "A parameter has changed by more than float32 can hold, which chunk.compression: "
+                f"{self.layout.compression.layers.name} cannot code: lower the learning rate."
+            )
+        return narrowed
 
     def encode_average(self, slices: Sequence[Array], bases: Bases, depth: int) -> bytes:
         if depth == EXACT:
@@ -128,14 +137,25 @@ def coded_slices(layout: Layout, index: int) -> dict[int, SliceFormat]:
     return {position: form for position, form in forms if not form.fields}
 
 
-@kernel
 def find_change(form: SliceFormat, values: Array, base: Array) -> Wide:
     """Return a slice's change, flattened. It is 0 where the base is not finite, as in a mask."""
-    before = widen(form.dtype, base).reshape(-1)
+    change = finite_change(form, values, base)
+    if change is None:
+        change = _subtract(form, values, base)
+        change[~np.isfinite(widen(form.dtype, base)).reshape(-1)] = 0
+    return change
+
+
+@kernel
+def finite_change(form: SliceFormat, values: Array, base: Array) -> Wide | None:
+    """Return a slice's change, flattened; None unless it is finite, and so are both inputs."""
+    change = _subtract(form, values, base)
+    return change if np.isfinite(change).all() else None
+
+
+def _subtract(form: SliceFormat, values: Array, base: Array) -> Wide:
     with np.errstate(over="ignore", invalid="ignore"):
-        change = widen(form.dtype, values).reshape(-1) - before
-    is_finite = np.isfinite(before)
-    return change if is_finite.all() else np.where(is_finite, change, 0).astype(change.dtype)
+        return widen(form.dtype, values).reshape(-1) - widen(form.dtype, base).reshape(-1)
 
 
 @kernel

@@ -31,6 +31,8 @@ TILE = 1 << 15  # elements; the sums, the weights and their terms stay in the pr
 MAX_HELD = 5  # changes of a chunk, which take as much memory as its sums and one change
 SMALL_BYTES = 16 << 20  # more changes are held if they fit into this
 
+_LOOKED_UP = 8  # owners whose weights are taken from a table, by the bits of one byte
+
 Sums = npt.NDArray[np.float64]
 
 
@@ -70,12 +72,28 @@ def add_mean_of(
 ) -> None:
     """Do what ``add_weighted`` for each weight and change and then ``add_mean`` do."""
     before, after = start.reshape(-1), out.reshape(-1)
+    looked_up, others = parts[:_LOOKED_UP], parts[_LOOKED_UP:]
+    table = _possible_weights([weight for weight, _ in looked_up])
     for begin in range(0, start.size, TILE):
         tile, size = slice(begin, begin + TILE), min(TILE, start.size - begin)
-        changes, weights = np.zeros((2, size))
-        for weight, change in parts:
+        changes = np.zeros(size)
+        owners = np.zeros(size, np.uint8)
+        for weight, change in looked_up:
+            _add_term(change[tile], weight, changes)
+            owners += owners
+            owners += (change[tile] != 0).view(np.uint8)
+        weights = table.take(owners, mode="wrap")  # checks no index
+        for weight, change in others:
             add_weighted(change[tile], weight, changes, weights)
         add_mean(replace(form, shape=(size,)), before[tile], changes, weights, total, after[tile])
+
+
+def _possible_weights(weights: Sequence[float]) -> Sums:
+    """Return the sum of every subset, at a place with one bit for each weight, the last lowest."""
+    sums = np.zeros(1)
+    for weight in weights:
+        sums = np.add.outer(sums, (0.0, weight)).reshape(-1)
+    return sums
 
 
 @kernel
@@ -83,11 +101,15 @@ def add_weighted(change: Wide, weight: float, changes: Sums, weights: Sums) -> N
     """Add a weighted change to ``changes``, and its weight to ``weights`` where it is not 0."""
     for begin in range(0, change.size, TILE):
         tile = slice(begin, begin + TILE)
-        term = change[tile].astype(np.float64)
-        weights[tile] += (term != 0) * weight
-        with np.errstate(over="ignore", invalid="ignore"):
-            term *= weight
-            changes[tile] += term
+        weights[tile] += (change[tile] != 0) * weight
+        _add_term(change[tile], weight, changes[tile])
+
+
+def _add_term(change: Wide, weight: float, changes: Sums) -> None:
+    term = change.astype(np.float64)
+    with np.errstate(over="ignore", invalid="ignore"):
+        term *= weight
+        changes += term
 
 
 @kernel

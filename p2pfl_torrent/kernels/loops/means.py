@@ -29,23 +29,21 @@ def all_finite(values: Floats, size: int) -> int:
     return is_finite
 
 
-def find_change(values: Values, base: Values, out: Floats, size: int) -> int:
-    """Write the differences, and 0 where the base is not finite. Returns whether all are finite."""
-    return _find_change(values, base, out, size)
+def finite_change(values: Values, base: Values, out: Floats, size: int) -> int:
+    """Write the differences, and return whether all are finite."""
+    return _finite_change(values, base, out, size)
 
 
-def find_change_of_mean(mean: Floats, base: Values, out: Floats, size: int) -> int:
-    """Do ``find_change`` for values in float32."""
-    return _find_change(mean, base, out, size)
+def finite_change_of_mean(mean: Floats, base: Values, out: Floats, size: int) -> int:
+    """Do ``finite_change`` for values in float32."""
+    return _finite_change(mean, base, out, size)
 
 
 @inlined
-def _find_change(values: Values, base: Values, out: Floats, size: int) -> bool:
+def _finite_change(values: Values, base: Values, out: Floats, size: int) -> bool:
     is_finite = True
     for k in range(size):
-        before = as_float(base[k])
-        change = as_float(values[k]) - before
-        out[k] = change = change if abs(before) <= LARGEST else ZERO
+        out[k] = change = as_float(values[k]) - as_float(base[k])
         is_finite &= bool(abs(change) <= LARGEST)
     return is_finite
 
