@@ -6,6 +6,7 @@ from typing import Any
 
 from p2pfl_torrent.core.lifecycle.lifecycle import Lifecycle
 from p2pfl_torrent.core.round.encoders import LayerEncoder, MaskEncoder
+from p2pfl_torrent.core.round.round_merger import RoundMerger
 from p2pfl_torrent.core.round.round_runner import RoundRunner
 from p2pfl_torrent.core.round.update_maker import UpdateMaker
 from p2pfl_torrent.peer.member.peer_storage import PeerStorage
@@ -16,8 +17,8 @@ STAGES = {
     "mask": (MaskEncoder, "encode"),
     "rank, hash and sign": (UpdateMaker, "_sign"),
     "store the update": (PeerStorage, "store_update"),
-    "transfer, average and confirm": (Lifecycle, "wait_for_close"),
-    "merge into a checkpoint": (PeerStorage, "write_checkpoint"),
+    "transfer, average, confirm and merge": (Lifecycle, "wait_for_close"),
+    "finish the checkpoint": (RoundMerger, "merge"),
 }
 """Coroutines that follow each other in a round."""
 

@@ -33,12 +33,14 @@ class Workload:
 
     Attributes:
         drawn_round: the round of which to draw a picture; 0 for none.
+        training_seconds: a site sleeps until its round has taken so long, and then exchanges.
     """
 
     megabytes: float
     rounds: int
     start: str
     drawn_round: int = 0
+    training_seconds: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,7 +144,8 @@ def _site(
     parent: Connection,
 ) -> None:
     """Take part in a run, with noise in place of training, and send the results to the parent."""
-    _enter(place)
+    if place.enter_command:
+        _enter(place)
     torch.set_num_threads(1)
     recording = round_picture.record() if workload.drawn_round else None
     model, times, exact, received, unused = _model(workload, number), [], [], 0, 0
@@ -163,6 +166,7 @@ def _site(
             for parameter, change in zip(model.parameters(), noise, strict=True):
                 parameter.grad = -change
             optimizer.step()
+            time.sleep(max(0.0, times[-1] + workload.training_seconds - time.monotonic()))
             report = peer.exchange(num_samples=100)
             observed = [each for each in events.drain() if isinstance(each, LinksObserved)]
             unused += report.bytes_duplicate + sum(each.unused_bytes for each in observed)
