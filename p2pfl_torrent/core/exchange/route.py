@@ -144,7 +144,7 @@ class Route(ABC):
         """Measure the current round."""
 
     def arrived_averages(self) -> Mapping[int, ChunkSource]:
-        """Return the averages that are here and chosen so far. The seal may still name others."""
+        """Return the averages that are here, and that the seal will probably name."""
         return {}
 
     @abstractmethod

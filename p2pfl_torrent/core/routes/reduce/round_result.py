@@ -49,6 +49,7 @@ class RoundResult:
         self._final: set[int] = set()  # chunks that await no signature and no manifest
         self._missing: set[int] = set()  # chunks whose chosen average is not here yet
         self._here: dict[int, tuple[Average, UpdateId]] = {}  # each with the manifest of its file
+        self._unchecked: dict[int, tuple[Average, UpdateId]] = {}  # here, but not chosen yet
         self._stalled: set[int] = set()  # missing chunks that are fetched from all signers
         self._progress_at = -math.inf  # when an average was last chosen, or has arrived
         self._sought: set[UpdateId] = set()
@@ -78,6 +79,7 @@ class RoundResult:
         self._chosen.clear()
         self._missing.clear()
         self._here.clear()
+        self._unchecked.clear()
 
     def is_sealed(self, chunk: int) -> bool:
         """Whether the seal has decided a chunk, so that nobody needs to work on it."""
@@ -91,6 +93,7 @@ class RoundResult:
         self.reviewed_at = now
         self._chosen.pop(chunk, None)
         self._here.pop(chunk, None)
+        self._unchecked.pop(chunk, None)
         self._missing.discard(chunk)
         self._final.discard(chunk)
         if self._signed is not None and chunk not in self._named:
@@ -98,6 +101,7 @@ class RoundResult:
             return []
         average = state.choose(chunk, now) if self._signed is None else self._sealed(chunk, now)
         if average is None:
+            self._note_unchecked(chunk)
             return self._while_checked(chunk)
         copy = state.copy_of(average, chunk)
         is_here = state.holds(copy, chunk) or not average.sources  # nobody reads that of nothing
@@ -204,6 +208,14 @@ class RoundResult:
             else:
                 text = "takes no average, because no seal names one"
             state.log(chunk, f"{text}; averages known: {len(known)}")
+
+    def _note_unchecked(self, chunk: int) -> None:
+        state = self._state
+        averages = state.averages(chunk)
+        if len(averages) == 1:
+            for copy in averages[0].signatures.values():
+                if state.holds(copy, chunk):
+                    self._unchecked[chunk] = averages[0], copy
 
     def _while_checked(self, chunk: int) -> list[UpdateId]:
         """Return a chunk's only average, to fetch it while it is checked.
@@ -340,11 +352,14 @@ class RoundResult:
         return counted
 
     def arrived_averages(self) -> dict[int, ChunkSource]:
-        """Return the file of each chosen average that is here, unless it has no update in it."""
+        """Return the averages that are here, and are chosen or have no rival yet."""
+        return self._files(self._unchecked | self._here)
+
+    def _files(self, averages: Mapping[int, tuple[Average, UpdateId]]) -> dict[int, ChunkSource]:
         registry = self._state.registry
         return {
             chunk: (registry[copy].manifest.owner, copy, 1.0)
-            for chunk, (average, copy) in sorted(self._here.items())
+            for chunk, (average, copy) in sorted(averages.items())
             if average.sources
         }
 
@@ -355,7 +370,7 @@ class RoundResult:
         counted = self._counted(self._chosen)
         updates = filter(None, map(registry.get, filter(self._is_listed, counted)))
         manifests = sorted((known.manifest for known in updates), key=lambda each: each.owner)
-        averages = self.arrived_averages()
+        averages = self._files(self._here)
         dead = self._state.exchange.dead
         return RoundOutcome(
             tuple(
