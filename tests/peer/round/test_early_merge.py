@@ -10,6 +10,7 @@ import trio
 from msgspec.structs import replace
 
 from p2pfl_torrent import P2PFLError, StorageChanged
+from p2pfl_torrent.core.model import chunking
 from p2pfl_torrent.core.round import early_merge
 from p2pfl_torrent.core.round.round_merger import RoundMerger
 from p2pfl_torrent.peer.member import peer_storage
@@ -18,8 +19,6 @@ from p2pfl_torrent.store.checkpoints import CheckpointWriter
 from tests.peer.disks import Disk
 from tests.peer.sites import REDUCE, SECURE, Sites, are_equal, nudge
 from tests.peer.swarms import LAYERS, until
-
-CHUNKS = {"chunk": {"num_chunks": 6}}
 
 
 def make_model(dtype=torch.float32):
@@ -40,6 +39,7 @@ class FirstSite:
         self.after_add = lambda: None
         self._state_dir = state_dir
         self._monkeypatch = monkeypatch
+        monkeypatch.setattr(chunking, "MAX_CHUNK_BYTES", 2048)
         monkeypatch.setattr(early_merge, "MIN_STATE_BYTES", 0)
         monkeypatch.setattr(early_merge, "MERGED_AT_A_TIME", 1)
         wait = PeerStorage.wait_in_exchange
@@ -96,7 +96,7 @@ def assert_one_model(sites):
 async def test_a_draft_gives_the_same_model_in_no_more_space(settings, dtype, first, tmp_path):
     listed = []
     first.after_add = lambda: listed.append(first.files())
-    sites = await Sites(tmp_path, 3, settings, CHUNKS).run(make_model(dtype))
+    sites = await Sites(tmp_path, 3, settings).run(make_model(dtype))
     assert_one_model(sites)
     assert (first.calls["finish"], first.calls["write_checkpoint"]) == (2, 0)
     assert listed[-1] == ["round-1.safetensors", "round-2.tmp"]
@@ -122,7 +122,7 @@ async def test_a_draft_with_other_files_than_the_sealed_ones_is_not_used(
     monkeypatch.setattr(early_merge.EarlyMerge, "_next_averages", choose_own_update)
     listed = []
     first.after_add = lambda: listed.append(first.files())
-    assert_one_model(await Sites(tmp_path, 2, REDUCE, CHUNKS).run(make_model()))
+    assert_one_model(await Sites(tmp_path, 2, REDUCE).run(make_model()))
     assert any("round-2.tmp" in names for names in listed)
     assert (first.calls["finish"], first.calls["write_checkpoint"]) == (0, 2)
 
@@ -138,7 +138,7 @@ async def test_a_draft_is_not_used_if_the_round_closes_without_its_averages(
         "merge",
         lambda merger, close, *rest: merge(merger, replace(close, averages={}), *rest),
     )
-    sites = await Sites(tmp_path, 2, REDUCE, CHUNKS).run(make_model())
+    sites = await Sites(tmp_path, 2, REDUCE).run(make_model())
     assert first.calls["add"]
     assert are_equal(sites[0].after[2], sites[0].starts[1])
 
@@ -147,7 +147,7 @@ async def test_a_draft_is_not_used_if_the_round_closes_without_its_averages(
 @pytest.mark.parametrize("step", ["add", "finish"])
 async def test_a_full_disk_is_reported_and_waited_for(step, first, tmp_path, monkeypatch):
     disk = Disk(tmp_path / "1" / "checkpoints", monkeypatch)
-    sites = Sites(tmp_path, 2, REDUCE, CHUNKS)
+    sites = Sites(tmp_path, 2, REDUCE)
     if step == "finish":  # the draft gets one chunk
         has_work = early_merge.EarlyMerge._has_work
         monkeypatch.setattr(
@@ -191,7 +191,7 @@ async def test_a_failing_disk_raises_its_error_in_exchange(first, tmp_path, monk
             errors.append(str(error))
 
     monkeypatch.setattr(CheckpointWriter, "write_slice", fail_at_first_site)
-    await Sites(tmp_path, 2, REDUCE, CHUNKS).run(make_model(), program=program)
+    await Sites(tmp_path, 2, REDUCE).run(make_model(), program=program)
     assert first.calls["add"] == 1
     assert [os.strerror(errno.EIO) in error for error in errors] == [True]
     assert "round-1.tmp" not in first.files()
@@ -208,4 +208,4 @@ async def test_a_cancelled_exchange_leaves_no_draft_and_can_be_repeated(first, t
             assert scope.cancelled_caught
             assert first.files() == ["round-0.safetensors"]
 
-    assert_one_model(await Sites(tmp_path, 2, REDUCE, CHUNKS).run(make_model(), train))
+    assert_one_model(await Sites(tmp_path, 2, REDUCE).run(make_model(), train))
