@@ -98,7 +98,7 @@ EXAMPLES: tuple[PeerEvent, ...] = (
     user_events.StorageChanged("full", "make room on its disk"),
     user_events.WarningIssued("no average", "Round 2 has no average, because ..."),
     user_events.SlowTraining(B, 3, 751.2, 598.4),
-    user_events.Participation(10, {A: 10, B: 9}, {B: 3}, {B: 1}, {}, "Raise bittorrent.timeout."),
+    user_events.Participation(10, {A: 10, B: 9}, {B: 3}, {B: 1}, {}, "Raise the deadline."),
     user_events.Left("finished"),
 )
 """An example of each kind of event."""

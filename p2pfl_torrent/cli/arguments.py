@@ -127,7 +127,7 @@ def _add_link_options(command: argparse.ArgumentParser) -> None:
     """Add the options for checking whether ``bittorrent.timeout`` is long enough."""
     add = command.add_argument
     add("--model-size", type=model_size, metavar="MB",
-        help="size of the weights in MB, to check bittorrent.timeout "
+        help="size of the weights in MB, to check the deadline "
         "(from the run directory's logs)")  # fmt: skip
     add("--rate", type=_positive_number("Mbit/s", MAX_MBITS), metavar="MBIT",
         help="Mbit/s of the slowest member's link, for the same check "
@@ -436,7 +436,7 @@ def _export(commands: Any) -> None:
     )  # fmt: skip
     add = command.add_argument
     add("state_dir", metavar="DIR",
-        help="storage.state_dir of a peer, which may be running; or a fleet's name")  # fmt: skip
+        help="state_dir of a peer, which may be running; or a fleet's name")  # fmt: skip
     add("output", metavar="FILE",
         help="file to write; adapter_model.safetensors gets a PEFT adapter's names")  # fmt: skip
     add("--best", action="store_true", help="the best round by federate.best_metric (the last)")

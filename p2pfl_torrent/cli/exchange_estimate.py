@@ -65,12 +65,12 @@ class ExchangeEstimate:
         )
         verdict = f"is {self.timeout:g} and {verdict}"
         if not self.is_deadline:
-            verdict = f"is not set; as a deadline, it should be {self.least_timeout:g} or more"
+            verdict = f"is not set; if you set it, it should be {self.least_timeout:g} or more"
         megabits = float(f"{8 * self.rate / 1e6:.3g}")  # rounded; ".3g" alone prints 1000 as 1e+03
         return (
             f"A round's updates ({round(self.updates, 2):g} times {size(self.update_bytes)}) take "
             f"{duration(self.seconds)} on a link of {megabits:g} Mbit/s: "
-            f"bittorrent.timeout {verdict}."
+            f"the deadline {verdict}."
         )
 
 
@@ -104,9 +104,7 @@ def estimate_exchange(
             missing = (
                 "--rate, the link's Mbit/s" if model_megabytes else "--model-size, the weights' MB"
             )
-            raise ConfigError(
-                f"This is not enough to check bittorrent.timeout: give {missing}, too."
-            )
+            raise ConfigError(f"This is not enough to check the deadline: give {missing}, too.")
         return None
     updates = updates_received(config, neighbours)
     seconds = exchange_seconds(update, updates, rate)

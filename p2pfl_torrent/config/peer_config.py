@@ -204,7 +204,7 @@ def _left_open(config: PeerConfig) -> set[str]:
 
 def _plain_names_in(data: object) -> dict[str, str]:
     """Return the keys that a file or dictionary sets by a plain name, each with that name."""
-    return {PLAIN_NAMES[name]: name for name in plain_entries(data)}
+    return {PLAIN_NAMES[name]: f"`{name}`" for name in plain_entries(data)}
 
 
 def _build(kind: type[PeerConfig], keys: dict[str, Any], names: Mapping[str, str]) -> PeerConfig:

@@ -104,7 +104,7 @@ def privacy_warnings(config: Sections) -> Iterator[str]:
     if config.privacy.noise_multiplier and not config.storage.state_dir:
         yield (
             "The privacy account is lost when this peer stops, so after a restart the reported "
-            "epsilon would be too low: set storage.state_dir."
+            "epsilon would be too low: set state_dir."
         )
     has_no_budget = config.privacy.noise_multiplier and not config.privacy.max_epsilon
     if has_no_budget and is_unlimited(config.federate.total_round_num):

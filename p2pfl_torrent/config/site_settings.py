@@ -81,9 +81,9 @@ class SiteNames:
 
 
 def name_arguments(text: str, arguments: Iterable[tuple[str, str]]) -> str:
-    """Put each argument's name before its key, unless the key is in parentheses already."""
+    """Replace each key in a text by the name under which the user knows it."""
     for key, name in arguments:
-        text = re.sub(rf"(?<!\(){re.escape(key)}\b", f"{name} ({key})", text)
+        text = re.sub(rf"{re.escape(key)}\b", name, text)
     return text
 
 
@@ -102,7 +102,7 @@ def check_sites(config: Sections) -> None:
     if storage.previous_dir and storage.state_dir in ("", storage.previous_dir):
         raise ConfigError(
             "storage.previous_dir is set, so the next run needs a directory of its own: name a new "
-            "one in storage.state_dir."
+            "one in state_dir."
         )
     if storage.fresh and storage.before_round:
         raise ConfigError(

@@ -262,7 +262,7 @@ class ExchangeSchedule(ABC):
             warn_user(
                 f"This site continues from the weights with which round {round} starts, so "
                 f"it lacks the training of steps {self._plan.end_of(round - 1) + 1} to "
-                f"{step}. To train the whole round, keep the site's storage.state_dir, and "
+                f"{step}. To train the whole round, keep the site's state_dir, and "
                 "start from a checkpoint that was saved between two rounds."
             )
         self._restart.save_plans(self._history)
@@ -320,7 +320,7 @@ class ExchangeSchedule(ABC):
             lengthen = self._advice().lengthen_training
             message = (
                 f"This site had done all its {old.total} steps, so it has trained nothing after "
-                f"round {old.rounds}. To train on, raise federate.total_round_num again{lengthen}."
+                f"round {old.rounds}. To train on, raise `rounds` again{lengthen}."
             )
             self._output.print(message)  # many programs hide warnings
             self._result_warnings.append(message)

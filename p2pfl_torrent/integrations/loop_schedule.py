@@ -263,9 +263,9 @@ class LoopSchedule(ExchangeSchedule):
             raise ConfigError(
                 f"The loop begins after step {self.step_count} of {self.planned_steps}, but the "
                 f"swarm is only in round {round}: count this run's steps from 0, or start with the "
-                "storage.state_dir of the run that the checkpoint is from."
+                "state_dir of the run that the checkpoint is from."
             )
-        advice = "To continue a run after all sites have stopped, give each a storage.state_dir."
+        advice = "To continue a run after all sites have stopped, give each a state_dir."
         if self._stored is not None:
             advice = (
                 "To train all steps, start it again from a checkpoint of step "

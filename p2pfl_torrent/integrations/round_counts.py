@@ -58,7 +58,7 @@ def has_set_rounds(plan: PeerPlan) -> bool:
 
 def how_to_set_rounds(rounds: int) -> str:
     """Return the advice to set this number of rounds, as a clause."""
-    return f"pass rounds={rounds} at every site (in a swarm's file, federate.total_round_num)"
+    return f"pass rounds={rounds} at every site, or set it in the swarm's file"
 
 
 def check_plan(plan: StepPlan, name: str, how_to_extend: str) -> None:

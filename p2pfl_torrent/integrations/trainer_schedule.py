@@ -216,10 +216,10 @@ class TrainerSchedule(ExchangeSchedule):
             raise ConfigError(
                 f"The trainer's checkpoint is from step {self.step_count} of {self.planned_steps}, "
                 f"but the swarm is only in round {round}: start without the checkpoint, or with "
-                "the data and the storage.state_dir with which it was saved."
+                "the data and the state_dir with which it was saved."
             )
         if left < needed:
-            fewer = ", or lower federate.total_round_num"
+            fewer = ", or lower `rounds`"
             raise _too_short(left, self._plan.rounds - round + 1, needed, fewer)
 
     def _missed_steps(self, round: int) -> int:

@@ -26,7 +26,7 @@ from p2pfl_torrent.peer.outputs.error_output import print_errors_briefly
 from p2pfl_torrent.peer.ranks.distributed_peer import DistributedPeer
 from p2pfl_torrent.system.signatures import signature_of
 
-USUAL_ARGUMENTS = ("address", "listen", "peers", "rounds")
+USUAL_ARGUMENTS = ("address", "listen", "peers", "rounds", "deadline")
 """Messages advise these arguments to a program without ``config=``, even if it passes none."""
 
 Addresses = str | Sequence[str]

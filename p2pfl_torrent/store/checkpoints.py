@@ -249,7 +249,7 @@ class Checkpoints:
             if isinstance(full := storage_error(self.directory, error), DiskFullError):
                 raise full from error
             raise StoreError(
-                f"{self.directory} cannot be written ({error}): choose another storage.state_dir."
+                f"{self.directory} cannot be written ({error}): choose another state_dir."
             ) from error
 
     def path(self, round: int) -> Path:

@@ -162,7 +162,7 @@ def _check_swarm(state_dir: Path, db: sqlite3.Connection, swarm: bytes) -> None:
     if row is None or row[0] != swarm:
         raise StoreError(
             f"{state_dir} holds the state of another swarm or an earlier run: give this peer a "
-            "new storage.state_dir, and copy identity.key into it to keep its PeerId."
+            "new state_dir, and copy identity.key into it to keep its PeerId."
         )
 
 

@@ -48,18 +48,18 @@ def locked(state_dir: Path, name: str = LOCK_FILE) -> Iterator[None]:
         except OSError as error:
             raise StoreError(
                 f"{state_dir} is on a drive without file locks ({error.strerror}), such as some "
-                "network drives: set storage.state_dir to a directory on a local disk."
+                "network drives: set state_dir to a directory on a local disk."
             ) from error
         if not is_ours and state_dir.resolve() in _held.copy().values():
             raise StoreError(
                 f"{state_dir} is in use by another peer of this process. If that is the site of an "
                 "earlier job, write `with attach(...) as site:`, which ends it after an error too. "
-                "Otherwise give each peer its own storage.state_dir."
+                "Otherwise give each peer its own state_dir."
             )
         if not is_ours:
             raise StoreError(
                 f"{state_dir} is in use by another peer: stop it, or give this one its own "
-                "storage.state_dir."
+                "state_dir."
             )
         _held[descriptor] = state_dir.resolve()
         with _spared_by_cleaners(state_dir):

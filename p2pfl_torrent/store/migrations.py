@@ -54,7 +54,7 @@ def check_version(version: int, state_dir: Path) -> None:
     if 0 < version < min(MIGRATIONS):
         raise StoreError(
             f"{state_dir} was written before the first release of p2pfl-torrent and can no longer "
-            "be read: give this peer a new storage.state_dir."
+            "be read: give this peer a new state_dir."
         )
 
 

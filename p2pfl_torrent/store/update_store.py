@@ -76,7 +76,7 @@ class Store:
             (state_dir / "updates").mkdir(parents=True, exist_ok=True)
         except OSError as error:
             raise StoreError(
-                f"{state_dir} cannot be written ({error}): choose another storage.state_dir."
+                f"{state_dir} cannot be written ({error}): choose another state_dir."
             ) from error
         self._manifests: dict[UpdateId, Manifest] = {}
         self._complete: dict[UpdateId, Bitfield] = {}

@@ -26,9 +26,7 @@ def describe_needed_link(plan: Plan, config: PeerConfig, megabytes: float) -> st
     )
     if not slow:
         return f"{needed} All devices have that."
-    return (
-        f"{needed} Raise bittorrent.timeout, or these devices may be left out: {', '.join(slow)}."
-    )
+    return f"{needed} Raise the deadline, or these devices may be left out: {', '.join(slow)}."
 
 
 def _is_slower(link: LinkShape, needed: NeededLink, congestion: str, connections: int) -> bool:

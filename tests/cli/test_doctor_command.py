@@ -45,7 +45,7 @@ def test_only_a_taken_port_and_an_unreachable_bootstrap_node_are_broken(
     assert "Address already in use" in found["listen"]["text"]
     assert "Connection refused" in found["bootstrap"]["text"]
     assert found["timeout"]["state"] == "missing"
-    assert "bittorrent.timeout is 600 and should be 2000 or more." in found["timeout"]["text"]
+    assert "the deadline is 600 and should be 2000 or more." in found["timeout"]["text"]
     for name in ("Python", "torch", "libp2p", "127.0.0.1", "demo", "data", "run_dir"):
         assert found[name]["state"] == "works"
         assert name in output.out

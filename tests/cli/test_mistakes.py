@@ -274,7 +274,7 @@ def test_a_state_directory_in_use(first_member: FirstMember, runner: CommandRunn
     assert result.code == 1
     assert result.sentence == (
         f"{first_member.state} is in use by another peer: stop it, or give this one its own "
-        "storage.state_dir."
+        "state_dir."
     )
     assert {path.name for path in first_member.state.iterdir()} == before
 

@@ -81,15 +81,13 @@ def test_the_timeout_is_compared_with_the_time_the_slowest_link_needs(
     _, exchange, *_ = shown(tmp_path, capsys, *link, type="full", peers=8, more=more)
     assert exchange == (
         "A round's updates (7 times 45.0 MB) take 8 min on a link of 5 Mbit/s: "
-        "bittorrent.timeout is 60 and should be 720 or more."
+        "the deadline is 60 and should be 720 or more."
     )
     assert json.loads(result.read_text())["exchange"]["least_timeout"] == 720
     int8 = "}\nchunk: {compression: int8"  # a quarter of the bytes
     _, exchange, *_ = shown(tmp_path, capsys, *link, type="full", peers=8, more=int8)
     assert exchange.startswith("A round's updates (7 times 11.3 MB) take 2 min on a link of 5")
-    assert exchange.endswith(
-        "bittorrent.timeout is not set; as a deadline, it should be 190 or more."
-    )
+    assert exchange.endswith("the deadline is not set; if you set it, it should be 190 or more.")
 
 
 def test_a_gigabit_rate_is_printed_without_an_exponent(

@@ -19,6 +19,7 @@ from p2pfl_torrent import (
 from p2pfl_torrent.cli import main
 from p2pfl_torrent.config import DEFAULTS_VARIABLE, OVERRIDES_VARIABLE, combine_sources
 from p2pfl_torrent.config.open_keys import PACE_KEYS, is_given
+from p2pfl_torrent.config.plain_names import PLAIN_NAMES
 from p2pfl_torrent.core.membership import overlay_topology
 from p2pfl_torrent.core.terms.topology_names import BUILT_IN
 from p2pfl_torrent.peer import entry_point
@@ -191,8 +192,9 @@ def test_a_later_source_and_a_keyword_replace_either_spelling():
     [("rounds", 0), ("peers", "few"), ("deadline", "3 kg"), ("topology", "rign"), ("address", "x")],
 )
 def test_an_error_has_the_name_that_was_written(read, name, value):
-    with pytest.raises(ConfigError, match=rf"\b{name}=? \(\w+\.\w+\)"):
+    with pytest.raises(ConfigError, match=rf"\b{name}\b") as error:
         read({name: value})
+    assert PLAIN_NAMES[name] not in str(error.value)
 
 
 def test_an_error_does_not_have_the_name_in_a_replaced_source():

@@ -99,7 +99,7 @@ def test_only_groups_that_two_members_can_read_get_a_warning() -> None:
 def test_noise_without_a_state_directory_gets_a_warning() -> None:
     clipped = PeerConfig().with_values(privacy__clip_norm=1)
     noisy = clipped.with_values(privacy__noise_multiplier=1)
-    assert ["set storage.state_dir" in text for text in privacy_warnings(noisy)] == [True]
+    assert ["set state_dir" in text for text in privacy_warnings(noisy)] == [True]
     assert not list(privacy_warnings(noisy.with_values(storage__state_dir="state")))
     assert not list(privacy_warnings(clipped))
 

@@ -79,7 +79,7 @@ def test_a_finished_loop_is_told_how_to_train_on(tmp_path, capsys, monkeypatch):
     start(2, 4, 0)
     with recorded_warnings() as messages:
         assert start(2, 4, 4) == 0
-    assert "(federate.total_round_num) at every peer, along with total_steps." in messages[0]
+    assert "raise rounds= at every peer, along with total_steps." in messages[0]
     assert start(3, 4, 4) == 0
     assert "has trained nothing after round 2. To train on" in capsys.readouterr().err
     assert start(4, 8, 4) == 4

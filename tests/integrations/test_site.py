@@ -86,7 +86,7 @@ def test_the_last_round_ends_with_the_last_step(options, ends):
 @pytest.mark.parametrize(
     ("options", "error"),
     [
-        ({"total_steps": 2, "rounds": 3}, "would end in round 2 of the swarm's 3.*total_round_num"),
+        ({"total_steps": 2, "rounds": 3}, "would end in round 2 of the swarm's 3.*pass rounds=2"),
         ({"total_steps": 8, "steps_per_round": 4, "rounds": 3}, "or pass rounds=2"),
         ({"total_steps": 9, "steps_per_round": 4, "rounds": 2}, "would end at step 8 of the"),
         ({"total_steps": 0}, "total_steps is 0"),
@@ -100,9 +100,9 @@ def test_the_last_round_ends_with_the_last_step(options, ends):
         ({"lr": 3}, "takes no lr=; help"),
         ({"model": [nn.ReLU()]}, "torch.nn.ModuleList"),
         ({"model": {"a": nn.ReLU()}}, "torch.nn.ModuleDict"),
-        ({"rounds": 0}, r"rounds= \(federate.total_round_num\)"),
-        ({"listen": "here"}, r"listen= \(network.listen\)"),
-        ({"address": "there"}, r"the address \(network.bootstrap\)"),
+        ({"rounds": 0}, "rounds= is 0"),
+        ({"listen": "here"}, "listen=: "),
+        ({"address": "there"}, "the address: "),
         ({"model": "net"}, "give attach a torch.nn.Module"),
     ],
     ids=str,

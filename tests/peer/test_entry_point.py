@@ -151,7 +151,7 @@ def test_a_peer_that_nobody_finds_says_that_the_others_need_its_address(capsys):
         join(nn.Linear(2, 2), federate__join_timeout=0.1).__enter__()
     [waiting] = [line for line in capsys.readouterr().err.splitlines() if "waits" in line]
     assert "this peer's address" in waiting
-    assert "set listen= (network.listen)" in waiting
+    assert "set listen= to" in waiting
 
 
 def test_a_lone_peer_is_told_why_its_round_is_repeated():

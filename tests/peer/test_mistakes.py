@@ -130,7 +130,7 @@ def test_a_state_directory_that_is_a_file(below: str, tmp_path: Path) -> None:
     file = tmp_path / "state"
     file.write_text("mine")
     message = failure(StoreError, config(storage__state_dir=str(file / below)))
-    assert message.startswith("storage.state_dir: ")
+    assert message.startswith("state_dir: ")
     assert "a file is in its way" in message
     assert file.read_text() == "mine"
 

@@ -68,7 +68,7 @@ def test_a_failed_migration_changes_nothing(
     ("other", "why"),
     [
         (LATEST + 1, f"newer version .*format {LATEST + 1}; .* up to {LATEST}.*: update p2pfl"),
-        (1, "before the first release .*: give this peer a new storage.state_dir"),
+        (1, "before the first release .*: give this peer a new state_dir"),
     ],
 )
 def test_unsupported_versions_are_refused(finished: Path, other: int, why: str) -> None:

@@ -692,7 +692,7 @@ def test_data_refused_by_a_full_disk_is_written_later(store: Store, tmp_path: Pa
 
 def test_a_directory_that_cannot_be_created_raises_a_store_error(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("no directory")
-    with pytest.raises(StoreError, match=r"choose another storage\.state_dir"):
+    with pytest.raises(StoreError, match=r"choose another state_dir"):
         opened(tmp_path / "file")
 
 

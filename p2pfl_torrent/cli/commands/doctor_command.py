@@ -45,7 +45,7 @@ def run(arguments: Namespace) -> int:
         groups.insert(1, (" with ".join(arguments.config), about))
     elif arguments.model_size or arguments.rate:
         raise ConfigError(
-            "--model-size and --rate check the bittorrent.timeout of a configuration: name its "
+            "--model-size and --rate check the deadline of a configuration: name its "
             "YAML file, too."
         )
     if arguments.gpu:

@@ -169,7 +169,7 @@ def _read_site(path: Path, site: NamedSite, number: int) -> Keys:
     keys = _read_keys(file) if file.exists() else {}
     if not keys.get("storage.state_dir"):
         raise ConfigError(
-            f"{file} must name the storage.state_dir of {site.name}, which has its model: put that "
+            f"{file} must name the state_dir of {site.name}, which has its model: put that "
             f"site's own file beside {path.name}."
         )
     return keys

@@ -71,7 +71,7 @@ def _difference(one: Offer, first: str, other: Offer, second: str) -> str:
     if one.expected != other.expected:
         return (
             f"{first} expects {one.expected} sites, and {second} {other.expected} "
-            "(peers=, or federate.client_num)"
+            "(federate.client_num)"
         )
     return form_difference(one.form, first, other.form, second)
 

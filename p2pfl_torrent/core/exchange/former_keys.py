@@ -18,7 +18,7 @@ from p2pfl_torrent.core.transfer.update_registry import UpdateRegistry
 MAX_FORMER_KEYS = 8  # of one member. Only its restarts within a round matter
 FORMER_KEY = (
     "A member that is away may have been this site before a restart, and a site must count only "
-    "once. Set storage.state_dir, so that this site keeps its key."
+    "once. Set state_dir, so that this site keeps its key."
 )
 
 

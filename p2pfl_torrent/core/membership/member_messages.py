@@ -41,7 +41,7 @@ MAX_MESSAGE = MAX_BATCH_BYTES + MAX_FINGERPRINTS + MAX_GENESIS_BYTES + 1024
 
 MORE_KEYS = (
     "To make room, stop all members and bootstrap nodes, and then start them again: the run "
-    "continues. Give every device a storage.state_dir, so that it keeps its key."
+    "continues. Give every device a state_dir, so that it keeps its key."
 )
 
 GenesisBytes = Annotated[bytes, msgspec.Meta(max_length=MAX_GENESIS_BYTES)]

@@ -65,7 +65,7 @@ def result_warnings(local: PeerId, call: OwnCall, result: m.Result) -> Iterator[
         message = (
             f"The sum of {_listed(shapes)} is a stored result, for which this site passed other "
             "values than now. For a new sum, pass a new name= at every site. For another fold or "
-            "experiment, use another storage.state_dir."
+            "experiment, use another state_dir."
         )
         yield _warning("stale", place, shapes, message)
     origins = {peer: result.calls[peer].origin for peer in result.owners if peer in result.calls}

@@ -192,7 +192,7 @@ def _result_at_further_rank(config: PeerConfig) -> Result | None:
         raise ConfigError(
             f"{signs[0]} shows that this process is a further rank of a site: call "
             "torch.distributed.init_process_group before agree. If Lightning starts the ranks, set "
-            "storage.state_dir instead. If the process is a site of its own, unset that variable."
+            "state_dir instead. If the process is a site of its own, unset that variable."
         )
     return result
 

@@ -193,7 +193,7 @@ def _where_else(folder: Path) -> str:
     inside = chain(sorted(folder.glob("state*")), sorted(folder.glob("*/state")))
     found = next((each for each in inside if each.is_dir() and checkpoint_files(each)), None)
     if found is None:
-        return "give the storage.state_dir of a peer that has trained."
+        return "give the state_dir of a peer that has trained."
     return f"did you mean {found}?"
 
 

@@ -49,7 +49,7 @@ def result_for_run(config: PeerConfig) -> Result | None:
     storage = config.storage
     if directories.of_agreement(storage.agreement_dir) and storage.state_dir:
         raise ConfigError(
-            "The run has a storage.state_dir, but agree had none, so the run could not continue "
+            "The run has a state_dir, but agree had none, so the run could not continue "
             "after a restart: give that key to agree, whose result's config passes it on."
         )
     return stored_result(config)

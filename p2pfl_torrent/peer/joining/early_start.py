@@ -22,7 +22,7 @@ STILL_BUILDING = "The sites have agreed, and the others may still be building th
 NEXT_EXPERIMENT = (
     "This program has run an experiment with this address, and waits until the site there begins "
     "its next one. If that site's program has no further experiment, stop this one. To leave a "
-    "swarm and come back to it, a site needs a storage.state_dir."
+    "swarm and come back to it, a site needs a state_dir."
 )
 MAX_REPORTS = 8  # different reasons, which come from other peers
 

@@ -214,6 +214,6 @@ def warn_of_other_start(local: LocalPeer, genesis: Genesis, own: Genesis) -> Non
     message = (
         f"This site has round {own.previous.round} of the previous run, but this run has already "
         f"begun with {start}, from {SiteNames(local.config).of(genesis.creator)}. To use the later "
-        "model, stop all sites, give each a new storage.state_dir, and start this site first."
+        "model, stop all sites, give each a new state_dir, and start this site first."
     )
     local.feed.emit(WarningIssued("older start", message))

@@ -90,7 +90,7 @@ from p2pfl_torrent.wording import some_of
 OLD_RULES_WARNING = (
     "An earlier version of p2pfl-torrent has begun this swarm, and it keeps that version's rules. "
     "They treat the model's buffers, such as BatchNorm's running statistics, as weights, which can "
-    "ruin the model. Begin a new swarm, with another swarm.name and storage.state_dir at every "
+    "ruin the model. Begin a new swarm, with another swarm.name and state_dir at every "
     "peer."
 )
 TOO_FEW_STEPS = (
@@ -99,7 +99,7 @@ TOO_FEW_STEPS = (
 )
 MAX_ADOPTIONS = 8  # of other terms in one search; honest peers agree after two or three
 RESUMES_ALONE = "This site resumes its stored run, although the sites that answer are in another."
-NEW_DIRECTORY = "set a new storage.state_dir, and copy identity.key into it to keep the PeerId"
+NEW_DIRECTORY = "set a new state_dir, and copy identity.key into it to keep the PeerId"
 
 Finder = Callable[..., Awaitable[SwarmInfo]]
 """Searches once, given this peer's terms, its proposal, and the keyword ``is_restart``."""

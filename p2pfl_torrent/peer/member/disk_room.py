@@ -66,7 +66,7 @@ class DiskRoom:
         return (
             f"The run needs about {size(self._needed)} in {self._state_dir}. It has "
             f"{size(self._used())} there{rest}. If you cannot free enough, stop the site, move any "
-            "state directory to a larger disk, and set storage.state_dir to that place."
+            "state directory to a larger disk, and set state_dir to that place."
         )
 
     def _free(self) -> int | None:

@@ -119,7 +119,7 @@ class OutlierCheck:
         return (
             f"To go back, correct the cause, and start a new run with `p2pfl-torrent next "
             f"--before-round {round}`. Without files for each site, load {path} into the model "
-            "instead, and take another storage.state_dir."
+            "instead, and take another state_dir."
         )
 
 

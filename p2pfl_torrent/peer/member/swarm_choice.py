@@ -82,7 +82,7 @@ class SwarmChoice:
             f"another running peer{where} has the same identity, {self._local.id}, as after "
             "copying a state directory or a disk image. The other members take both for one peer, "
             "and ignore the data of one of them. Stop the copy, and start it with a new, empty "
-            f"storage.state_dir (this peer's is {self._local.state_dir})"
+            f"state_dir (this peer's is {self._local.state_dir})"
         )
         if self._has_begun():
             self._local.feed.emit(PeerDropped(self._local.id, reason, 0.0))

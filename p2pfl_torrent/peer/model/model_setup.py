@@ -48,7 +48,7 @@ def check_arguments(
     if config.privacy.max_epsilon and not config.storage.state_dir:
         raise ConfigError(
             "privacy.max_epsilon is set, but without a lasting account each start would spend "
-            "that budget again: set storage.state_dir."
+            "that budget again: set state_dir."
         )
 
 

@@ -20,9 +20,7 @@ Run = Callable[[Callable[[], Awaitable[None]]], AbstractAsyncContextManager[obje
 SIGNAL_LATENCY = 0.2  # seconds after which Ctrl-C or a job's stop is noticed at the latest
 GRACE = 3.0  # seconds in which a quick exchange still ends; Slurm kills a job 30 s after SIGTERM
 
-STOPPED = (
-    "This peer was stopped on request. To resume, start a new one with the same storage.state_dir."
-)
+STOPPED = "This peer was stopped on request. To resume, start a new one with the same state_dir."
 IN_TRIO_TASK = (
     "Peer blocks its thread, so its calls fail in a trio task: use `async with AsyncPeer(...)`,"
     " or run the whole with block in trio.to_thread.run_sync."

@@ -220,7 +220,7 @@ class UnsharedPart:
     def _how_to_go_on(self) -> str:
         return (
             "To begin that run with the swarm's last model, use `p2pfl-torrent next`, or set "
-            f"storage.previous_dir to {self.state_dir} and storage.state_dir to a new directory."
+            f"storage.previous_dir to {self.state_dir} and state_dir to a new directory."
         )
 
     def record(self, spec: ModelSpec) -> None:

@@ -142,7 +142,7 @@ class AdmissionController:
     def _load_own_credential(self, config: PeerConfig) -> None:
         if not config.storage.state_dir:
             raise ConfigError(
-                "storage.state_dir is empty, so this peer gets a new PeerId at each start, which "
+                "state_dir is empty, so this peer gets a new PeerId at each start, which "
                 "the swarm cannot admit: give the site's own file after the swarm's, or set it to "
                 "a directory that keeps the peer's key."
             )

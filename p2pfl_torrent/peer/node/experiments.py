@@ -31,7 +31,7 @@ ADDRESS_FILES = (KEY_FILE, PORTS_FILE, *SECRET_FILES)
 _COUNTS = "The other sites are in experiment {theirs} of their program, and this site in {ours}."
 IS_BEHIND = (
     f"{_COUNTS} It does not join, since it would train on another fold or setting. Start all sites "
-    "again. If this site does belong in that experiment, give it a storage.state_dir."
+    "again. If this site does belong in that experiment, give it a state_dir."
 )
 MAY_DIFFER = (
     f"{_COUNTS} It joins them all the same. If the programs go through folds or settings, these no "

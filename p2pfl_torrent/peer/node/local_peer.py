@@ -275,6 +275,6 @@ def _make_directory(state_dir: Path) -> None:
         if isinstance(error, (FileExistsError, NotADirectoryError)):
             reason = "a file is in its way"
         raise StoreError(
-            f"storage.state_dir: {state_dir} cannot be made ({reason}); name a directory that this "
+            f"state_dir: {state_dir} cannot be made ({reason}); name a directory that this "
             "user may write."
         ) from error

@@ -33,7 +33,7 @@ def existing_key(config: PeerConfig) -> Identity | None:
             raise ConfigError(_no_key(config, folders[-1]))
         if site:
             raise ConfigError(
-                f"swarm.site is {site}, but storage.state_dir is empty: name the directory with "
+                f"swarm.site is {site}, but state_dir is empty: name the directory with "
                 "that site's key."
             )
         return None

@@ -98,7 +98,7 @@ def how_to_export(model: str, state_dir: Path, *, is_temporary: bool) -> str:
         return advice
     return (
         f"{advice} That directory is kept for a week if this error ends the program, unless the "
-        "program fails again. To go on from it, name it as storage.state_dir."
+        "program fails again. To go on from it, name it as state_dir."
     )
 
 
@@ -220,6 +220,6 @@ def describe_finished_run(config: PeerConfig, last_round: int, advice: Advice) -
         f"All {planned} rounds of this run are done, so there is nothing to train, and the model "
         "holds the result. To train on, raise federate.total_round_num at every "
         f"peer{advice.lengthen_training}. To start over, give every peer a new swarm.name and a "
-        "new storage.state_dir, and copy its identity.key into that directory. With the files of "
+        "new state_dir, and copy its identity.key into that directory. With the files of "
         f"init, `p2pfl-torrent next --fresh` does that for you.{stays if linger else ''}"
     )

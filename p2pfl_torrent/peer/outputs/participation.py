@@ -222,5 +222,5 @@ def _advice(terms: RoundTerms, *, are_dead: bool) -> str:
     if terms.is_set("exchange_timeout"):
         if are_dead:  # no round with a deadline waits for them, however long it is
             return f"{loss} Check that site and its link."
-        return f"{loss} Check that site and its link, or raise bittorrent.timeout at every peer."
+        return f"{loss} Check that site and its link, or raise the deadline at every peer."
     return f"{loss} Check that site and its link, or raise federate.absence_timeout at every peer."

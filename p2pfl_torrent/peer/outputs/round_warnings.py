@@ -172,9 +172,9 @@ def _advice(terms: Terms) -> str:
     """Name the setting that has ended a round before everything had arrived."""
     less = "at every peer, or train less in a round at the slow ones."
     if terms.rounds.is_set("exchange_timeout"):
-        return f"Raise bittorrent.timeout {less}"
+        return f"Raise the deadline {less}"
     if terms.rounds.is_set("quorum"):
-        return f"Since federate.quorum is set, set a long bittorrent.timeout {less}"
+        return f"Since federate.quorum is set, set a long deadline {less}"
     if terms.rounds.is_set("train_timeout"):
         return f"Raise federate.train_timeout {less}"
     return "No deadline is set, so a site was cut off or stood still: look at the sites' output."
@@ -255,7 +255,7 @@ class ShallowUpdates:
         if not members:
             return
         names = named(["this site" if member == self._local else member for member in members])
-        deadline = ", and raise bittorrent.timeout" if self._has_deadline else ""
+        deadline = ", and raise the deadline" if self._has_deadline else ""
         message = (
             f"In rounds {report.round - SHALLOW_ROUNDS + 1} to {report.round}, a slow link has "
             f"let less than {SHALLOW_SHARE:.0%} of the updates of {names} count, so the model may "

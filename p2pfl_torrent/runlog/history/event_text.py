@@ -166,7 +166,7 @@ def _describe_participation(event: events.Participation, name_of: NameOf) -> str
 def _describe_work(event: events.WaitingForWork, name_of: NameOf) -> str:
     slowest_first = sorted(event.usual_seconds.items(), key=lambda item: -item[1])
     members = [f"{name_of(member)} ({_usual_time(seconds)})" for member, seconds in slowest_first]
-    advice = f"{event.key} can limit this wait"
+    advice = _how_to_limit(event.key)
     if event.advises_min_work:  # "lower", because the slow site may have set the key for itself
         advice = "a slow machine can lower federate.min_work (docs/how-to/deadline.md)"
     if event.key == "bittorrent.linger":
@@ -182,6 +182,10 @@ def _describe_work(event: events.WaitingForWork, name_of: NameOf) -> str:
     return f"round {event.round}: waits{limit} for {some_of(members)}; {advice}"
 
 
+def _how_to_limit(key: str) -> str:
+    return f"{'a deadline' if key == 'bittorrent.timeout' else key} can limit this wait"
+
+
 def _waits_up_to(seconds: float) -> str:
     return f"waits up to {duration(max(1.0, seconds))}"
 
@@ -194,7 +198,7 @@ def _describe_standstill(event: events.WaitingForData, name_of: NameOf) -> str:
     whom = some_of(sorted_names(map(name_of, event.members))) if event.members else "other sites"
     return (
         f"round {event.round}: {_waits_up_to(event.in_seconds)} for data from {whom}, "
-        f"whose output may show the cause; {event.key} can limit this wait"
+        f"whose output may show the cause; {_how_to_limit(event.key)}"
     )
 
 

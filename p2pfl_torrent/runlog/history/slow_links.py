@@ -316,9 +316,9 @@ def describe_links(run: RunHistory, links: Sequence[SlowLink]) -> Iterator[str]:
     """Yield a sentence on the links that have cut rounds, and one on those that delayed rounds."""
     if cutting := [link for link in links if link.cut_rounds]:
         when = wording.in_rounds(number for link in cutting for number in link.cut_rounds)
-        advice = "Without bittorrent.timeout, rounds wait for every update"
+        advice = "Without a deadline, rounds wait for every update"
         if seconds := advised_deadline(run, cutting):
-            advice = f"Set bittorrent.timeout to {seconds:g} or more"
+            advice = f"Set the deadline to {seconds:g} s or more"
         cause = f"{_name_links(cutting)}: the" if cutting[0].peer else "The"
         yield f"{cause} exchange ended too early {when}. {advice}."
     if delaying := [link for link in links if not link.cut_rounds]:

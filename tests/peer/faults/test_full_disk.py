@@ -45,7 +45,7 @@ async def test_a_peer_with_a_full_disk_waits_for_free_space(
     assert (full.change, usable.change) == ("full", "usable")
     assert "No space left on device" in full.detail
     assert "make room on its disk" in full.detail
-    assert re.search(r"needs about \d+ kB .* are free.* storage\.state_dir", full.detail)
+    assert re.search(r"needs about \d+ kB .* are free.* state_dir", full.detail)
     mine, other = second.reports[1], members[0].reports[1]
     assert mine.model_hash == other.model_hash
     assert {owner.status for owner in mine.owners} == {"complete"}
@@ -94,7 +94,7 @@ async def test_a_small_disk_is_warned_of_before_the_training(
 ) -> None:
     usage = shutil.disk_usage(tmp_path)._replace(free=models * 65_536)
     monkeypatch.setattr(shutil, "disk_usage", lambda path: usage)
-    expected = rf"needs about {need} kB .* kB more are free.* storage\.state_dir"
+    expected = rf"needs about {need} kB .* kB more are free.* state_dir"
 
     async def before_exchange(member: Member, round: int) -> None:
         messages = [

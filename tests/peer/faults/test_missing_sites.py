@@ -23,7 +23,7 @@ async def test_a_secure_sum_names_the_site_without_data(tmp_path):
     cause = "had no update, as with num_samples 0 or after a restart, and a secure sum needs 3"
     assert len(run.warned(f"because {short_id(run.ids[2])} {cause}")) == 2
     assert len(run.warned(f"because this site {cause}")) == 1
-    assert not run.warned("bittorrent.timeout")
+    assert not run.warned("deadline at every peer")
 
 
 @pytest.mark.thorough

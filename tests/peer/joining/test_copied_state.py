@@ -30,5 +30,5 @@ async def test_peers_with_a_copied_identity_are_refused(skipping_clock, tmp_path
                     joining.start_soon(join, site.peer([founder.address], 3))
             nursery.cancel_scope.cancel()
     assert len(refusals) == 2
-    assert all("a new, empty storage.state_dir" in refusal for refusal in refusals)
+    assert all("a new, empty state_dir" in refusal for refusal in refusals)
     assert any(str(original.state_dir) in refusal for refusal in refusals)

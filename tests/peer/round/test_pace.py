@@ -59,7 +59,7 @@ async def test_a_stuck_site_steps_aside_and_returns(tmp_path, skipping_clock, mo
     assert are_equal(one.final, stuck.final)
     assert sites.warned("has given no sign of work")
     assert sites.warned("whose program is stuck")
-    assert not sites.warned("bittorrent.timeout")
+    assert not sites.warned("deadline at every peer")
 
 
 @pytest.mark.parametrize("settings", [{}, REDUCE])

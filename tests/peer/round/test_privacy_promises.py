@@ -104,7 +104,7 @@ async def test_the_run_ends_before_epsilon_exceeds_the_budget(tmp_path, settings
 
 def test_a_budget_needs_a_lasting_account():
     config = {"privacy": NOISE["privacy"] | {"max_epsilon": 3}}
-    with pytest.raises(ConfigError, match=r"max_epsilon.*set storage\.state_dir"):
+    with pytest.raises(ConfigError, match=r"max_epsilon.*set state_dir"):
         Peer(config, nn.Linear(2, 2))
 
 

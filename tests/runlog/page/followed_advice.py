@@ -89,7 +89,7 @@ def check_fleet(
     cut = run("cut", fleet.with_deadline(fleet.cut_share * patient.longest))
     deadline = Verdict(False, "none")
     # An exchange of a few seconds has too few samples to show a full link, so none may be blamed.
-    if seconds := cut.figure(rf"(?:{blame}|The exchange).*bittorrent.timeout to ([\d.]+)"):
+    if seconds := cut.figure(rf"(?:{blame}|The exchange).*the deadline to ([\d.]+)"):
         advised = run("advised", fleet.with_deadline(seconds))
         deadline = Verdict(
             advised.cut <= 1 and seconds <= 2 * advised.longest,

@@ -88,4 +88,4 @@ def test_a_peer_advises_a_longer_deadline_only_for_a_live_member(status, is_live
     live = dict.fromkeys(IDS[: 3 if is_live else 2], 1)
     finished = report(1, owners=owners("complete", "complete", status))
     warnings = round_warnings(finished, terms, IDS[0], live, 4)
-    assert any("bittorrent.timeout" in each.message for each in warnings) == is_live
+    assert any("Raise the deadline" in each.message for each in warnings) == is_live

@@ -319,7 +319,7 @@ def test_a_site_that_has_merged_nothing_was_alone(page_of):
 
 
 def test_the_advised_deadline_lets_every_update_arrive(page_of):
-    (seconds,) = page_of("cut short").figures_in(r"Set bittorrent.timeout to (\d+) or more")
+    (seconds,) = page_of("cut short").figures_in(r"Set the deadline to (\d+) s or more")
     page = page_of("cut short", bittorrent__timeout=seconds)
     assert page.sentences[0] == "3 rounds by 3 peers, all complete."
 

@@ -35,7 +35,7 @@ def test_seven_of_ten_devices_learn_and_the_page_says_so(tmp_path, monkeypatch):
     )
     assert "peer-2, peer-5 and peer-8 were killed in round 3" in page
     assert "<td>bittorrent.timeout</td><td>600" in page
-    assert not re.search("(?i)(raise|set) bittorrent.timeout|too late", page)
+    assert not re.search("(?i)(raise|set) the deadline|too late", page)
 
 
 def arrived_ranks(folder):
