@@ -18,6 +18,7 @@ from p2pfl_torrent import PeerConfig, PeerStoppedError
 from p2pfl_torrent.config import combine_sources
 from p2pfl_torrent.core import user_events as events
 from p2pfl_torrent.peer.member.swarm_member import SwarmMember
+from p2pfl_torrent.peer.node.experiments import idle_sites
 from p2pfl_torrent.peer.peer_identity import identity_of
 from p2pfl_torrent.peer.peer_runner import PeerRunner
 from p2pfl_torrent.runlog.history.own_site import OwnSite
@@ -293,6 +294,7 @@ class Site:
 
     def start(self, nursery: trio.Nursery) -> None:
         """Start the program in a new process."""
+        idle_sites.reset()  # a new process knows no earlier experiment
         self.is_gone = False
         if self.has_printed("start it without a checkpoint"):
             self.checkpoint = None

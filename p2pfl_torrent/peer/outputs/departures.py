@@ -85,8 +85,8 @@ def describe_end_apart(state_dir: Path, *, is_temporary: bool) -> str:
     """Say that this site has lost the others in the last round, and how it gets their model."""
     return (
         "This site has lost the others in the last round, so its model is not known to be the "
-        "swarm's. Start it again together with the other sites: they train no further, and all "
-        "take the model that most of them have. "
+        "swarm's. To get that, start all sites again: they train no further, and all take the "
+        "model that most of them have. "
         + how_to_export("this site's model", state_dir, is_temporary=is_temporary)
     )
 
