@@ -21,7 +21,7 @@ from p2pfl_torrent.core.round.context import CheckpointDraft, Context
 from p2pfl_torrent.core.round.plan import Plan, needs_only_own_start
 
 MIN_STATE_BYTES = 4 << 20  # a smaller checkpoint takes the disk about as long as an empty one
-MERGED_AT_A_TIME = 32 << 20  # bytes of the model; a closed round waits for the step that is running
+MERGED_AT_A_TIME = 4 << 20  # bytes of the model; a closed round waits for the step that is running
 
 Fill = Callable[[AggregationPlan, SliceWriter], AggregateResult]
 """Merges the chunks of a plan into a checkpoint."""
@@ -103,9 +103,11 @@ class EarlyMerge:
         return averages
 
     async def _add(self, draft: CheckpointDraft, averages: Mapping[int, ChunkSource]) -> bool:
-        """Merge averages into the draft. Returns whether they are all in it, and valid."""
+        """Merge averages into the draft. Returns whether they are all in it, and valid.
+
+        It takes one thread, since its memory adds to that of the jobs for other members.
+        """
         storage = self._context.storage
-        threads = storage.map_chunks
         plan = plan_averages(self._layout, averages, self._context.plan.terms, self._round)
         plan = replace(plan, chunks=list(averages))
         self._merged |= {chunk: self._hashes(chunk, each) for chunk, each in averages.items()}
@@ -115,7 +117,7 @@ class EarlyMerge:
                 return False
             start = storage.checkpoint(self._round - 1)
             merge = partial(plan.merge, lambda update, chunk: files[update, chunk], start)
-            result = await draft.add(partial(merge, bases=lambda _: start, map_chunks=threads))
+            result = await draft.add(partial(merge, bases=lambda _: start))
         except P2PFLError:
             return False
         return not (result.refused or result.unmerged_chunks)
