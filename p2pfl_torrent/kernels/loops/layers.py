@@ -136,7 +136,7 @@ def subtract_picks(
             _add_row(matrix, row * columns, kept, 0, columns, row, -step)
         return
     for k in range(columns):  # a branch for the columns without a pick would be mispredicted
-        code = min(np.int64(kept[k]) >> 1, rows)
+        code: Any = min(np.int64(kept[k]) >> 1, rows)
         sign = (code > 0) - 2 * (np.int64(kept[k]) & 1)
         matrix[max(code - 1, 0) * columns + k] -= step * np.float32(sign)
 
