@@ -12,9 +12,9 @@ after the other, with new processes. The systems are
 - hivemind's ``DecentralizedAverager``, which encrypts, with one group of all peers. The time starts
   when the group is complete.
 
-Of ours and the floor, the five rounds after the first are timed, and their median counts. In one
-more, one of our peers counts the function calls of its network thread and the messages that it
-sends, which hardly depend on the machine.
+Of each system, the five rounds after the first are timed, and their median counts. In one more, one
+of our peers counts the function calls of its network thread and the messages that it sends, which
+hardly depend on the machine.
 
 A ratio is the median of the repeats' ratios, without repeats that ended with a wrong average. A
 system that cannot be installed or does not finish is left out, and ``missing`` says why. All

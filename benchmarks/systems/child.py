@@ -152,6 +152,7 @@ def run_single_call(
     work: Callable[[], object],
     digest: Callable[[], str],
     *,
+    prepare: Callable[[], object] = lambda: None,
     is_right: Callable[[], bool] = lambda: True,
     cpu: Callable[[], float] = cpu_seconds,
 ) -> None:
@@ -159,11 +160,13 @@ def run_single_call(
 
     Args:
         digest: returns a hash that must be the same in all processes.
+        prepare: does what comes before the time starts.
         is_right: returns whether the result is right, if that can be checked without other
             processes.
         cpu: returns the CPU time so far, for systems that start more processes.
     """
     read_line()
+    prepare()
     received = bytes_received()  # before any process starts
     print_json(prepared=True)
     read_line()

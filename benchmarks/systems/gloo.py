@@ -54,8 +54,9 @@ def gather(task: SystemTask, mine: torch.Tensor) -> None:
     )
 
 
-def average(task: SystemTask, mine: torch.Tensor) -> None:
-    """Replace the update by the average of all."""
+def average(task: SystemTask, update: torch.Tensor) -> None:
+    """Get the average of all updates, in each round that the benchmark asks for."""
+    mine = torch.empty_like(update)
     dist.all_reduce(torch.ones(task.peers))  # opens the connections
     print_json(ready=True)
 
@@ -63,11 +64,13 @@ def average(task: SystemTask, mine: torch.Tensor) -> None:
         dist.all_reduce(mine)
         mine.div_(task.peers)
 
-    run_single_call(
-        reduce,
-        lambda: digest_of([memoryview(mine.numpy().data).cast("B")]),
-        is_right=lambda: is_mean(task, mine.numpy()),
-    )
+    while True:  # until the benchmark closes the standard input
+        run_single_call(
+            reduce,
+            lambda: digest_of([memoryview(mine.numpy().data).cast("B")]),
+            prepare=lambda: mine.copy_(update),
+            is_right=lambda: is_mean(task, mine.numpy()),
+        )
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 """A peer of hivemind, whose DecentralizedAverager averages the updates of one group of all peers.
 
-Before the time starts, the peers have found each other and formed the group, which takes hivemind
-some seconds. It listens and connects on loopback only.
+Before the time of a round starts, the peers have found each other and formed the group, which takes
+hivemind some seconds. It listens and connects on loopback only.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ import json
 import multiprocessing
 import os
 import signal
-import sys
 import time
 from typing import Any
 
@@ -27,8 +26,12 @@ from benchmarks.systems.child import (
 
 keep_stdout()  # before hivemind's logger uses it
 
-import hivemind  # type: ignore[import-not-found]  # noqa: E402
 import torch  # noqa: E402
+
+# Importing hivemind compiles two functions that averaging does not use. Torch 2.16 cannot do that.
+vars(torch.jit).setdefault("script", lambda function: function)
+
+import hivemind  # type: ignore[import-not-found]  # noqa: E402
 from hivemind.averaging.control import (  # type: ignore[import-not-found]  # noqa: E402
     AveragingStage,
 )
@@ -74,7 +77,7 @@ def main(task: SystemTask) -> None:
     dht = join(task)
     update = torch.frombuffer(bytearray(task.update(task.place).read_bytes()), dtype=torch.float32)
     averager = hivemind.averaging.DecentralizedAverager(
-        [update],
+        [update.clone()],
         dht,
         start=True,
         prefix="benchmark",
@@ -82,14 +85,21 @@ def main(task: SystemTask) -> None:
         min_group_size=task.peers,
         min_matchmaking_time=MATCHMAKING,
     )
-    step = averager.step(require_trigger=True, wait=False, timeout=PATIENCE)
-    while step.stage is not AveragingStage.AWAITING_TRIGGER:
-        if step.done():
-            step.result()  # raises what went wrong
-        time.sleep(0.05)
+    steps = []
     print_json(ready=True)
 
+    def form_group() -> None:
+        with averager.get_tensors() as (tensor,):
+            tensor.copy_(update)
+        step = averager.step(require_trigger=True, wait=False, timeout=PATIENCE)
+        while step.stage is not AveragingStage.AWAITING_TRIGGER:
+            if step.done():
+                step.result()  # raises what went wrong
+            time.sleep(0.05)
+        steps.append(step)
+
     def average() -> None:
+        step = steps.pop()
         step.allow_allreduce()
         step.result()
 
@@ -97,10 +107,15 @@ def main(task: SystemTask) -> None:
         with averager.get_tensors() as (tensor,):
             return is_mean(task, tensor.numpy())
 
-    # Peers add the change to their own values, so the last bits differ.
-    run_single_call(average, lambda: "mean", is_right=is_right, cpu=cpu_seconds_with_children)
     try:
-        read_line()  # exits when the benchmark is done
+        while True:  # until the benchmark closes the standard input
+            run_single_call(
+                average,
+                lambda: "mean",  # peers add the change to their own values, so the last bits differ
+                prepare=form_group,
+                is_right=is_right,
+                cpu=cpu_seconds_with_children,
+            )
     finally:
         averager.shutdown()
         dht.shutdown()
@@ -108,4 +123,3 @@ def main(task: SystemTask) -> None:
 
 if __name__ == "__main__":
     main(read_task())
-    sys.stdout.flush()

@@ -134,9 +134,14 @@ AVERAGING = {
             OURS, "ours", ("reduce",), rounds=(*IN_A_RUN, COUNTED), gathers=False, patience=600.0
         ),
         System("floor", "floor", rounds=IN_A_RUN, gathers=False, patience=400.0),
-        System("gloo", "gloo", ("all_reduce",), gathers=False, patience=400.0),
+        System("gloo", "gloo", ("all_reduce",), rounds=IN_A_RUN, gathers=False, patience=400.0),
         System(
-            "hivemind", "hivemind_averager", environment=HIVEMIND, gathers=False, patience=400.0
+            "hivemind",
+            "hivemind_averager",
+            environment=HIVEMIND,
+            rounds=IN_A_RUN,
+            gathers=False,
+            patience=400.0,
         ),
     )
 }
