@@ -42,6 +42,12 @@ class Workload:
     drawn_round: int = 0
     training_seconds: float = 0.0
 
+    @property
+    def layers(self) -> list[tuple[int, int]]:
+        """Return the inputs and outputs of each linear layer of the model; the last is its head."""
+        width = int((self.megabytes * 1e6 / 4 / BODY_LAYERS) ** 0.5)
+        return [*[(width, width)] * BODY_LAYERS, (width, 2)]
+
 
 @dataclass(frozen=True, slots=True)
 class RunTimes:
@@ -127,11 +133,11 @@ def _enter(place: NetworkNamespace) -> None:
 
 
 def _model(workload: Workload, number: int) -> torch.nn.Module:
-    width = int((workload.megabytes * 1e6 / 4 / BODY_LAYERS) ** 0.5)
+    *layers, head = workload.layers
     torch.manual_seed(number if workload.start == "random" else 0)
-    body = [torch.nn.Linear(width, width) for _ in range(BODY_LAYERS)]
+    body = [torch.nn.Linear(*each) for each in layers]
     torch.manual_seed(0 if workload.start == "same" else number)
-    return torch.nn.Sequential(*body, torch.nn.Linear(width, 2))
+    return torch.nn.Sequential(*body, torch.nn.Linear(*head))
 
 
 def _site(

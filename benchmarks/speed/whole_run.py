@@ -2,6 +2,7 @@
 
     python -m benchmarks whole_run --links devices --json -
     python -m benchmarks whole_run --set federate.aggregator=nesterov --draw 5
+    python -m benchmarks whole_run --links institutions --sites 3 --flower default tuned
 
 It needs root and iproute2. Sites add noise instead of training, so all of the time is the
 library's. The bound is the least time in which the links can carry the start weights that differ,
@@ -9,22 +10,27 @@ the usual layers in each round, and the exact values in the last. A server has t
 link. One of its rounds is timed and counts for all, and its start counts as no time. Between
 institutions, plain TCP carries the bytes of exact rounds too, with one and with eight connections
 from each site to each other one.
+
+``--flower`` also runs all rounds with a deployment of Flower on the same links, and shows where its
+time goes. Flower is installed in an environment of its own.
 """
 
 import subprocess
 import sys
 from argparse import Namespace
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict
 from pathlib import Path
-from statistics import median
+from statistics import fmean, median
 from tempfile import TemporaryDirectory
 from typing import Any
 
 import yaml
 
 from benchmarks.harness import central_server, plain_tcp
+from benchmarks.harness.child_process import ProcessFailed
+from benchmarks.harness.flower_deployment import SETTINGS, STAGES, FlowerRound, time_flower
 from benchmarks.harness.link_namespaces import (
     CONGESTION,
     DEVICE,
@@ -37,6 +43,8 @@ from benchmarks.harness.links_bound import Goodput, average_bound
 from benchmarks.harness.results_output import create_parser, format_table, write
 from benchmarks.harness.timed_sites import STARTS, RunTimes, Workload, forked, time_run
 from benchmarks.speed.links import MBIT, devices_of
+from benchmarks.systems.environments import PreparationError, default_cache, prepare
+from benchmarks.systems.system_table import FLOWER
 from p2pfl_torrent import ConfigError
 from p2pfl_torrent.config import combine_sources
 from p2pfl_torrent.peer.peer_identity import identity_of
@@ -166,6 +174,26 @@ def time_plain_tcp(
         }
 
 
+def summarize_flower(runs: Sequence[Sequence[FlowerRound]]) -> dict[str, float]:
+    """Return the medians of several runs of Flower, all of whose rounds are exact."""
+    return {
+        "seconds": median(sum(each.seconds for each in run) for run in runs),
+        "round": median(each.seconds for run in runs for each in run),
+        "last_round": median(run[-1].seconds for run in runs),
+    }
+
+
+def stage_rows(runs: Mapping[str, Sequence[Sequence[FlowerRound]]]) -> list[dict[str, object]]:
+    """Return where Flower's time goes. These are means, so that they add up to the mean round."""
+    rows: list[dict[str, object]] = []
+    for way, of_way in runs.items():
+        rounds = [each for run in of_way for each in run]
+        stages = {stage: fmean(each.stages[stage] for each in rounds) for stage in STAGES}
+        cpu_seconds = fmean(each.app_cpu_seconds for each in rounds)
+        rows.append({"seconds of a round": way, **stages, "CPU-s of a start": cpu_seconds})
+    return rows
+
+
 def _keep_busy() -> None:
     while True:
         pass
@@ -190,6 +218,10 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--true-uplinks", action="store_true", help="also with network.uplink set")
     parser.add_argument("--exact", action="store_true", help="also without layers")
     parser.add_argument("--no-server", action="store_true")
+    parser.add_argument("--no-swarm", action="store_true", help="time only the others")
+    parser.add_argument(
+        "--flower", nargs="+", choices=SETTINGS, default=[], help="also Flower, with these settings"
+    )
     args = parser.parse_args(argv, Namespace(mbit=None))  # stays None unless it is given
     if args.mbit is None:
         args.mbit = (
@@ -207,7 +239,9 @@ def main(argv: Sequence[str]) -> int:
     except ConfigError as error:
         parser.error(str(error))
     workload = Workload(args.megabytes, args.rounds, args.start, args.draw)
+    flowers = {f"Flower {FLOWER.version}, {each}": SETTINGS[each] for each in args.flower}
     try:
+        python = prepare(FLOWER, default_cache()) if flowers else Path()
         with places_of(args.links, args.sites, args.mbit) as places, forked() as start_process:
             for _ in range(args.busy):
                 start_process(_keep_busy)
@@ -218,24 +252,39 @@ def main(argv: Sequence[str]) -> int:
                 ways["true uplinks"] = [{"network.uplink": 8 * each.up / MBIT} for each in rates]
             if args.exact:
                 ways["no layers"] = [{"chunk.compression": "none"}] * args.sites
+            if args.no_swarm:
+                ways.clear()
             runs: dict[str, list[RunTimes]] = {way: [] for way in ways}
+            flower_runs: dict[str, list[list[FlowerRound]]] = {way: [] for way in flowers}
             logs = args.run_dir
-            for way in list(ways) * args.repeats:  # in turn, since a machine's speed drifts
+            for way in [*ways, *flowers] * args.repeats:  # in turn, since a machine's speed drifts
+                if way in flowers:
+                    flower_runs[way].append(time_flower(python, flowers[way], workload, places))
+                    continue
                 with configured([settings | keys for keys in ways[way]], logs) as sites:
                     runs[way].append(time_run(workload, list(zip(places, sites, strict=True))))
                 logs = ""
             rows = [{"way": way, **summarize(each)} for way, each in runs.items()]
+            rows += [{"way": way, **summarize_flower(each)} for way, each in flower_runs.items()]
             exact = average_bound(workload.megabytes * 1e6, rates).seconds
             rows.append(
                 {"way": "bound", "seconds": bound_seconds(workload, rates), "last_round": exact}
             )
             rows += time_plain_tcp(workload, places) if args.links == "institutions" else []
             rows += [] if args.no_server else time_servers(workload, places)
-    except NetworkError as error:
+    except (NetworkError, PreparationError, ProcessFailed) as error:
         print(error, file=sys.stderr)
         return 1
     details = {way: list(map(asdict, each)) for way, each in runs.items()}
     result = {"links": args.links, **asdict(workload), "rows": rows, "runs": details}
     result["congestion"] = congestion_of(args.links)
-    write(args.json, result, [*format_table(rows), *runs[name][0].picture.splitlines()])
+    lines = format_table(rows)
+    if flowers:
+        result["flower_runs"] = {
+            way: [list(map(asdict, run)) for run in each] for way, each in flower_runs.items()
+        }
+        lines += ["", *format_table(stage_rows(flower_runs))]
+    if runs:
+        lines += runs[name][0].picture.splitlines()
+    write(args.json, result, lines)
     return 0

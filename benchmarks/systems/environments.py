@@ -24,6 +24,7 @@ class Environment:
     """Packages to install. All versions are fixed, and pip adds no others.
 
     Attributes:
+        requirements: the system itself comes first.
         pythons: minor versions of Python 3 for which all packages have wheels, best first.
         borrows: packages of this environment to use instead of installing them again. Their
             extensions need the same Python.
@@ -47,6 +48,11 @@ class Environment:
                 raise PreparationError(f"{self.name} needs {name}, which is not installed here.")
             folders[name] = Path(found.origin).parent
         return folders
+
+    @property
+    def version(self) -> str:
+        """Return the version of the system."""
+        return self.requirements[0].partition("==")[2]
 
     @property
     def folder(self) -> str:

@@ -47,22 +47,25 @@ HIVEMIND = Environment(
 
 FLOWER = Environment(
     "flower",
-    # Without what only its web server and its installer of apps need.
+    # Without uv, with which it installs the packages of apps.
     tuple(
         """
-        flwr==1.42.0 alembic==1.20.1 annotated-doc==0.0.7 annotated-types==0.8.0 anyio==4.16.0
-        certifi==2026.10.19.post1 cffi==2.1.1 charset-normalizer==3.5.3 click==8.5.1
-        cryptography==50.0.2 fastapi==0.138.2 greenlet==3.5.6 grpcio==1.86.1
-        grpcio-health-checking==1.81.1 h11==0.16.0 httpcore==1.0.9 httpx==0.29.0 idna==3.22
-        iterators==0.0.2 Mako==1.4.3 markdown-it-py==4.4.0 MarkupSafe==3.0.4 mdurl==0.1.2
-        numpy==2.4.6 packaging==25.0 pathspec==1.1.1 prompt_toolkit==3.0.53 protobuf==6.33.6
-        pycparser==3.12 pycryptodome==3.24.1 pydantic==2.14.4 pydantic_core==2.50.5 Pygments==2.21.1
-        PyYAML==6.0.5 requests==2.34.2 rich==14.3.4 shellingham==1.5.4 SQLAlchemy==2.1.10
-        starlette==1.3.1 tomli==2.5.0 tomli_w==1.2.0 typer==0.20.1 typing-inspection==0.4.5
-        typing_extensions==4.16.0 urllib3==2.8.1 uvicorn==0.49.0 wcwidth==0.9.6
+        flwr==1.47.0 alembic==1.21.0 annotated-doc==0.0.7 annotated-types==0.9.0 anyio==4.17.0
+        attrs==26.2.0 certifi==2026.10.19.post1 cffi==2.1.1 charset-normalizer==3.5.3 click==8.5.1
+        cryptography==50.0.2 fastapi==0.138.2 greenlet==3.5.6 grpcio==1.86.1 h11==0.16.0
+        httpcore==1.0.9 httptools==0.9.0 httpx==0.29.0 httpx-sse==0.4.3 idna==3.22 iterators==0.0.2
+        jsonschema==4.26.0 jsonschema-specifications==2025.9.1 Mako==1.4.6 markdown-it-py==4.5.0
+        MarkupSafe==3.0.4 mcp==1.30.0 mdurl==0.1.2 numpy==2.6.0 packaging==26.4 pathspec==1.1.1
+        prompt_toolkit==3.0.53 protobuf==6.33.6 pycparser==3.13 pycryptodome==3.24.1
+        pydantic==2.14.4 pydantic-settings==2.17.1 pydantic_core==2.50.5 Pygments==2.21.1
+        PyJWT==2.16.0 python-dotenv==1.2.5 python-multipart==0.0.38 PyYAML==6.0.5
+        referencing==0.37.0 requests==2.34.2 rich==14.3.4 rpds-py==2026.12.2 shellingham==1.5.4
+        SQLAlchemy==2.1.11 sse-starlette==5.0.2 starlette==1.3.1 tomli==2.5.0 tomli_w==1.2.0
+        typer==0.20.1 typing-inspection==0.4.5 typing_extensions==4.16.0 urllib3==2.8.1
+        uvicorn==0.49.0 uvloop==0.24.0 watchfiles==1.3.0 wcwidth==0.9.7 websockets==17.4
         """.split()
     ),
-    (11, 12, 13),
+    (14,),
 )
 
 
