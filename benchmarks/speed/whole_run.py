@@ -217,7 +217,7 @@ def main(argv: Sequence[str]) -> int:
     )
     parser.add_argument("--true-uplinks", action="store_true", help="also with network.uplink set")
     parser.add_argument("--exact", action="store_true", help="also without layers")
-    parser.add_argument("--no-server", action="store_true")
+    parser.add_argument("--no-server", action="store_true", help="nor plain TCP")
     parser.add_argument("--no-swarm", action="store_true", help="time only the others")
     parser.add_argument(
         "--flower", nargs="+", choices=SETTINGS, default=[], help="also Flower, with these settings"
@@ -270,8 +270,9 @@ def main(argv: Sequence[str]) -> int:
             rows.append(
                 {"way": "bound", "seconds": bound_seconds(workload, rates), "last_round": exact}
             )
-            rows += time_plain_tcp(workload, places) if args.links == "institutions" else []
-            rows += [] if args.no_server else time_servers(workload, places)
+            if not args.no_server:
+                rows += time_plain_tcp(workload, places) if args.links == "institutions" else []
+                rows += time_servers(workload, places)
     except (NetworkError, PreparationError, ProcessFailed) as error:
         print(error, file=sys.stderr)
         return 1
