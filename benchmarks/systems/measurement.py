@@ -248,12 +248,14 @@ def environment(system: System, own: Path) -> dict[str, str]:
     variables = {**os.environ, "TMPDIR": str(own), "OMP_NUM_THREADS": "1"}
     variables["GLOO_SOCKET_IFNAME"] = "lo"
     if system.environment is not None:
-        # Another interpreter must see this package, but not all that is installed here.
+        # Another interpreter must see only this package: its parent imports the library.
         shared = own / "path"
-        shared.mkdir()
-        (shared / "benchmarks").symlink_to(Path(__file__).resolve().parents[1])
+        (shared / "benchmarks").mkdir(parents=True)
+        (shared / "benchmarks" / "__init__.py").touch()  # else a package of that name would win
+        (shared / "benchmarks" / "systems").symlink_to(Path(__file__).resolve().parent)
         for name, folder in system.environment.borrowed().items():
             (shared / name).symlink_to(folder)
         variables["PYTHONPATH"] = str(shared)
+        variables["PYTHONSAFEPATH"] = "1"  # the working directory may be the whole clone
         variables["PYTHONDONTWRITEBYTECODE"] = "1"
     return variables

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from benchmarks.systems.child import COUNTED, DIALLED, FIRST, OPEN
 from benchmarks.systems.environments import Environment
 
-LIBTORRENT = Environment("libtorrent", ("libtorrent==2.1.1",), (11, 12, 10, 13))
+LIBTORRENT = Environment("libtorrent", ("libtorrent==2.1.1",), (11, 12, 13))
 
 P2PFL = Environment(
     "p2pfl",

@@ -1,5 +1,6 @@
 import argparse
 import json
+import subprocess
 import sys
 from pathlib import Path
 
@@ -8,7 +9,7 @@ import pytest
 from benchmarks.speed import compare
 from benchmarks.systems.child import DIALLED, OPEN, SystemTask, digest_of
 from benchmarks.systems.environments import Environment, PreparationError, prepare
-from benchmarks.systems.measurement import RoundTiming, Workload, lap
+from benchmarks.systems.measurement import RoundTiming, Workload, environment, lap
 from benchmarks.systems.system_table import SYSTEMS, System
 
 
@@ -93,6 +94,15 @@ def test_the_error_for_an_unknown_system_lists_all() -> None:
     with pytest.raises(argparse.ArgumentTypeError, match="no system is called bittornado: use"):
         compare.chosen("ours,bittornado")
     assert [system.name for system in compare.chosen("tcp, ours,tcp")] == ["tcp", "ours"]
+
+
+def test_another_system_does_not_import_the_library(tmp_path: Path) -> None:
+    """Its Python may be too old for our syntax."""
+    program = "import sys, benchmarks.systems.child; print('p2pfl_torrent' in sys.modules)"
+    variables = environment(SYSTEMS["libtorrent"], tmp_path)
+    clone = Path(__file__).parents[2]
+    said = subprocess.check_output([sys.executable, "-c", program], env=variables, cwd=clone)
+    assert said.strip() == b"False"
 
 
 def test_a_missing_python_is_an_error(tmp_path: Path) -> None:
