@@ -7,10 +7,9 @@ import pytest
 from tests.virtual.cases import Link, Split, unattended_case
 from tests.virtual.tally import values_for
 
-pytestmark = [pytest.mark.slow, pytest.mark.first_level]
+pytestmark = pytest.mark.slow
 
 DEADLINE = {"bittorrent.timeout": 10}
-MODES = [{}, {"federate.mode": "swarm"}]
 
 
 def split_case(trainings, rounds, split, settings):
@@ -35,7 +34,9 @@ def log_of(outcome):
     return "\n".join(outcome.log)
 
 
-@pytest.mark.parametrize("mode", MODES, ids=str)
+@pytest.mark.parametrize(
+    "mode", [pytest.param({}, marks=pytest.mark.first_level), {"federate.mode": "swarm"}], ids=str
+)
 @pytest.mark.parametrize(
     ("trainings", "begun"),
     [((15, 30, 30, 30, 15), 2), ((24, 20, 20, 20, 24), 1)],
@@ -54,12 +55,14 @@ def test_a_slow_losing_side_keeps_what_it_has_learned_apart(run):
     assert not re.search(r"TrainingGivenUp\(rounds=\([1-6],", log)
 
 
+@pytest.mark.first_level
 def test_a_site_that_is_cut_off_in_the_last_exchange_ends_with_an_error(run):
     split = Split((3,), first=2, begins_after=6, last=2, heals_after=300, longest=300)
     log = log_of(run(split_case((5, 5, 7, 5), 2, split, {})))
     assert "a site that has ended apart" in log
 
 
+@pytest.mark.first_level
 def test_parts_that_meet_just_after_the_last_round_end_with_one_model(run):
     split = Split((0, 3), first=1, begins_after=1, last=2, heals_after=9, longest=200)
     log = log_of(run(split_case((5, 5, 5, 5), 2, split, DEADLINE)))
@@ -67,6 +70,7 @@ def test_parts_that_meet_just_after_the_last_round_end_with_one_model(run):
     assert losers in ({"s0", "s3"}, {"s1", "s2"})
 
 
+@pytest.mark.first_level
 def test_a_site_that_returns_in_the_second_last_round_counts(run):
     split = Split((0,), first=1, begins_after=4, last=2, heals_after=5.5, longest=200)
     log = log_of(run(split_case((5, 4.5, 4.5), 4, split, {"bittorrent.timeout": 6})))
