@@ -184,7 +184,7 @@ def test_the_description_for_package_indexes_has_no_relative_links(installed: Pa
     [about] = installed.glob("*.dist-info/METADATA")
     text = about.read_text(encoding="utf-8")
     assert "site.step(loss)" in text
-    assert "the first swarm (`docs/tutorials/first-swarm.md`)" in text
+    assert "the demo, step by step (`docs/tutorials/first-swarm.md`)" in text
     links = re.findall(r"\]\(([^)]*)\)", text)
     assert links
     assert all(link.startswith("https://") for link in links)
