@@ -169,7 +169,7 @@ def test_the_link_with_most_of_the_missing_data_is_named(tmp_path: Path) -> None
     assert slow.startswith("peer-2's link was slow when it received")
     assert ": the exchange ended too early in rounds 2-3. " in slow
     assert (
-        9 < float(re.search(r"timeout to (\S+)", slow)[1]) < 20
+        9 < float(re.search(r"deadline to (\S+)", slow)[1]) < 20
     )  # half of the bytes arrived in 5 s
     sentences = Findings(load_run(tmp_path)).sentences
     assert not [each for each in sentences if "Only a part" in each or "cut short" in each]
