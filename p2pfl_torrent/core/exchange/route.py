@@ -143,10 +143,6 @@ class Route(ABC):
     def progress(self) -> RoundProgress:
         """Measure the current round."""
 
-    def arrived_averages(self) -> Mapping[int, ChunkSource]:
-        """Return the averages that are here, and that the seal will probably name."""
-        return {}
-
     @abstractmethod
     def has_delivered(self, member: PeerId) -> bool:
         """Whether the round's result no longer depends on a member."""

@@ -1,7 +1,7 @@
 """Connects the ``SealMachine`` with the exchange: its messages, its facts and its downloads."""
 
 import math
-from collections.abc import Iterable, Sequence, Set
+from collections.abc import Iterable, Mapping, Sequence, Set
 from typing import Protocol
 
 from p2pfl_torrent.core.errors import RemoteProtocolError
@@ -10,6 +10,7 @@ from p2pfl_torrent.core.exchange.exchange_events import ExchangeEffect
 from p2pfl_torrent.core.exchange.exchange_state import KEPT_ROUNDS, ExchangeState
 from p2pfl_torrent.core.exchange.round_closing import Decision
 from p2pfl_torrent.core.exchange.waiting import MAX_BLOCK_SECONDS
+from p2pfl_torrent.core.model.chunk_values import ChunkSource
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.seals.receipts import Receipts
 from p2pfl_torrent.core.seals.seal import NamedUpdate, Reason, Seal, SignedSeal, decode_seal
@@ -36,6 +37,9 @@ class SealedRoute(Protocol):
 
     def name_averages(self) -> Sequence[bytes]:
         """Return the averages for it, as ``make_seal`` takes them."""
+
+    def arrived_averages(self) -> Mapping[int, ChunkSource]:
+        """Return the averages that are here, and that the seal will probably name."""
 
     def is_sound(self, seal: Seal) -> bool:
         """Whether a seal meets the demands of the mode and of the aggregator."""
@@ -86,6 +90,10 @@ class Sealing:
     def find_winner(self) -> SignedSeal | None:
         """As ``SealMachine.find_winner``."""
         return self.seals.find_winner(self._facts)
+
+    def arrived_averages(self) -> Mapping[int, ChunkSource]:
+        """As ``SealedRoute.arrived_averages``."""
+        return self._route.arrived_averages()
 
     def begin_round(self, event: ev.RoundOpened) -> None:
         """Begin a round."""

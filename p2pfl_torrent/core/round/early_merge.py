@@ -90,13 +90,17 @@ class EarlyMerge:
         # The draft replaces the start of the round before, which a member in that round needs.
         if not have_all_reached(self._context.registry, self._round, self._machine.live):
             return False
-        return not self._machine.route.arrived_averages().keys() <= self._merged.keys()
+        return not self._arrived_averages().keys() <= self._merged.keys()
+
+    def _arrived_averages(self) -> Mapping[int, ChunkSource]:
+        sealing = self._machine.sealing
+        return {} if sealing is None else sealing.arrived_averages()
 
     def _next_averages(self) -> dict[int, ChunkSource]:
         """Return the averages for one step. The first chunks go first, as in the model's hash."""
         averages = {}
         size = 0
-        for chunk, average in sorted(self._machine.route.arrived_averages().items()):
+        for chunk, average in sorted(self._arrived_averages().items()):
             if chunk not in self._merged and size < MERGED_AT_A_TIME:
                 averages[chunk] = average
                 size += self._layout.chunks[chunk].payload_bytes

@@ -1,7 +1,7 @@
 """The route of the mode ``swarm``: each peer fetches all updates, and merges what a seal names."""
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
@@ -12,6 +12,7 @@ from p2pfl_torrent.core.exchange.round_closing import Decision, RoundProgress
 from p2pfl_torrent.core.exchange.route import OfferedFiles, RoundOutcome
 from p2pfl_torrent.core.exchange.sealing import Sealing
 from p2pfl_torrent.core.membership.activity import short_id
+from p2pfl_torrent.core.model.chunk_values import ChunkSource
 from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.routes.delivery_times import DeliveryTimes
 from p2pfl_torrent.core.routes.everybody import EverybodyRoute
@@ -116,6 +117,9 @@ class SwarmRoute(EverybodyRoute):
 
     def name_averages(self) -> Sequence[bytes]:
         return ()
+
+    def arrived_averages(self) -> Mapping[int, ChunkSource]:
+        return {}
 
     def is_sound(self, seal: Seal) -> bool:
         return not seal.averages and self._naming.is_sound(seal, len(self.round_members()))
