@@ -189,7 +189,7 @@ BUGS = (
         (Lifecycle, "_needs_members"), lambda right: property(lambda self: False)),
     Bug("waiting: a round goes on without a member that is away", "absence", 1,
         (waiting, "_for_absent"), lambda right: lambda facts, goal: ()),
-    Bug("closing: a second update is signed after a restart", "farewell", 55,
+    Bug("closing: a second update is signed after a restart", "farewell", 111,
         (Lifecycle, "signed_update"), lambda right: lambda self, round: None),
     Bug("catching up: updates in the fetched weights are merged again", "churn", 0,
         (Lifecycle, "begin"), _forget_takeover, INDEPENDENT),
