@@ -43,7 +43,8 @@ def program(tmp_path: Path) -> Path:
     weights = "model.weight.detach().numpy().tobytes().hex()"
     show = f'if site.is_between_rounds: print(f"model {{len(site.reports)}}:", {weights})'
     with_weights = re.sub(r"(?m)^( +)site\.(step|sync)\(.*", rf"\g<0>\n\1{show}", text)
-    (tmp_path / "mine.py").write_text(with_weights)
+    saved = repr(str(tmp_path / "best.pt"))  # the programs run in the repository
+    (tmp_path / "mine.py").write_text(with_weights.replace('"best.pt"', saved))
     return tmp_path / "mine.py"
 
 
