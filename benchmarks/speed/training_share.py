@@ -45,7 +45,7 @@ def _places(links: str) -> Iterator[list[NetworkNamespace]]:
 
 
 def summarize(run: RunTimes, training: float) -> dict[str, float]:
-    """Return the figures of a run in which each round has so many seconds of training."""
+    """Return the figures of a run with the given seconds of training in each round."""
     *earlier, last = run.rounds
     usual = median(earlier[SETTLED_FROM - 1 :] or earlier[-1:])
     whole = run.start + sum(run.rounds) + (RUN_ROUNDS - len(run.rounds)) * usual
