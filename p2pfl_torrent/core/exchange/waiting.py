@@ -343,14 +343,15 @@ def _for_work(facts: Facts, goal: Goal) -> Iterator[Wait]:
                 # sum.
                 is_awaited = activity.is_working and member not in facts.delivered
             case Goal.LEAVE:
-                # A member that is behind will need the final model. But a first training has no
-                # usual length, so nobody could distinguish it from a hang.
-                is_first_training = is_training and not activity.usual_seconds
+                # A member that is behind will need the final model.
                 # A full disk may stay full, and a deadline promises that nobody waits for it.
                 is_held_up = activity.is_disk_full and terms.has_deadline
-                is_awaited = (
-                    is_behind and activity.is_working and not (is_first_training or is_held_up)
-                )
+                is_awaited = is_behind and activity.is_working and not is_held_up
+                if is_awaited and is_training and not activity.usual_seconds:
+                    # A first training has no usual length, so only the others' limits it.
+                    seconds = _trainings(facts.work_seconds)
+                    yield Wait(member, Reason.TRAINING, min(until, facts.began_at + seconds))
+                    continue
         if is_awaited:
             yield Wait(member, Reason.TRAINING, until)
 

@@ -10,11 +10,13 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
 from p2pfl_torrent.core.exchange import exchange_events as ev
+from p2pfl_torrent.core.exchange.waiting import MIN_SILENCE
 from p2pfl_torrent.core.lifecycle.backoff import doubling_pauses
 from p2pfl_torrent.core.lifecycle.model_votes import (
     ASK_PATIENCE,
     FINAL_PATIENCE,
     MAX_ASKED,
+    SLOW_ANSWER,
     Claim,
     confirmed_round,
     holders_of,
@@ -77,10 +79,13 @@ class CatchUp:
         pauses = doubling_pauses(FIRST_PAUSE, MAX_PAUSE)
         until = runtime.now() + patience
         notice = ModelWaitNotice(runtime, until)
+        ask_seconds = ASK_PATIENCE
         while (left := until - runtime.now()) > 0:
-            notice.report_if_due()
+            notice.report_if_due(is_unanswered=ask_seconds > ASK_PATIENCE)
             asked = self._members_to_ask()
-            claims = self._claims = await runtime.ask_claims(asked, min(ASK_PATIENCE, left))
+            claims = self._claims = await runtime.ask_claims(asked, min(ask_seconds, left))
+            # On a full link, each repeated request delays all answers further.
+            ask_seconds = ASK_PATIENCE if claims else SLOW_ANSWER
             ranked = self._rank_states(claims, at_least, asked)
             winning = set(filter(has_won, claims.values()))
             ranked.sort(key=lambda each: (each[1], each[0] in winning), reverse=True)
@@ -101,7 +106,8 @@ class CatchUp:
         """Download the weights with which the others have gone on; None if nobody provides any.
 
         With seals, this peer could only go on from an outdated state. So it keeps trying while the
-        others advance, even if they have yet to reach its round, as after a fork.
+        others advance, even if they have yet to reach its round, as after a fork. It also keeps
+        trying for a while if no live member answers, since its own link may be full.
 
         Args:
             own: the round that this peer has missed, and its start.
@@ -127,7 +133,8 @@ class CatchUp:
             )
             before = reached
             reached = quorum_round(self._claims, self._terms.quorum)
-            if taken is not None or reached <= before or is_in_vain():
+            is_unanswered = not self._claims and self._runtime.now() < doubts_at + MIN_SILENCE
+            if taken is not None or is_in_vain() or not (reached > before or is_unanswered):
                 return taken
 
     async def rejoin(

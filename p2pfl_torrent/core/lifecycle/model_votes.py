@@ -25,6 +25,7 @@ MAX_ASKED = 8  # members asked at once, a sufficient sample of a swarm of any si
 MAX_EXTENSIONS = 100  # how many times its time-out a download of weights may take, if it progresses
 FINAL_PATIENCE = 120.0  # seconds for which the final model may pause: two pieces at 9 kbit/s
 ASK_PATIENCE = 10.0  # seconds to wait for a claim
+SLOW_ANSWER = 30.0  # seconds for a claim that waits behind chunks on a slow link
 
 Models = Mapping[PeerId, bytes]
 """For each member that has voted, the hash of the weights that it claims to have."""

@@ -45,13 +45,18 @@ class ModelWaitNotice:
         self._until = until
         self._due_at = runtime.now() + LONG_ROUND / 2
 
-    def report_if_due(self) -> None:
-        """Report the wait once it lasts, and again from time to time."""
+    def report_if_due(self, *, is_unanswered: bool = False) -> None:
+        """Report the wait once it lasts, and again from time to time.
+
+        Args:
+            is_unanswered: whether no member has answered. A peer without weights suspects nobody,
+                so members that have gone still count as live.
+        """
         now = self._runtime.now()
         if now >= self._due_at:
             self._due_at = now + REMINDER
             members = 1 + len(self._runtime.others())
-            advice = MISSED_THE_END if members == 1 else ""
+            advice = MISSED_THE_END if members == 1 or is_unanswered else ""
             self._runtime.emit(
                 WaitingForMembers(members, members, round(self._until - now), advice)
             )

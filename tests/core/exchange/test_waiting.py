@@ -216,6 +216,14 @@ def test_a_full_disk_holds_up_the_end_only_without_a_deadline(has_deadline):
     assert ("b" in {wait.member for wait in pace.waits(Goal.LEAVE, 1)}) != has_deadline
 
 
+@pytest.mark.parametrize(("usual", "seconds"), [(1, 600), (3600, 10_800)])
+def test_a_first_training_holds_up_the_end_for_three_trainings_of_the_others(usual, seconds):
+    pace = after_loss(usual, **DEADLINE)
+    pace.set_activity("a", Activity(2, Task.WAITING, usual), 0)
+    pace.set_activity("b", Activity(1, Task.TRAINING), 0)
+    assert [(wait.member, wait.until) for wait in pace.waits(Goal.LEAVE, 1)] == [("b", seconds)]
+
+
 def test_a_restarted_site_of_two_gives_up_after_ten_minutes_with_a_deadline():
     pace = Pace("a", structs.replace(TERMS, client_num=2, **DEADLINE), is_open=True)
     pace.patience = UNSET

@@ -5,8 +5,8 @@ from dataclasses import replace
 
 import pytest
 
-from tests.virtual.cases import with_holds
-from tests.virtual.deadline_cases import SlowLink, deadline_case, slow_links_case
+from tests.virtual.cases import Fault, with_holds, with_slow_machines
+from tests.virtual.deadline_cases import TOPK, SlowLink, deadline_case, slow_links_case
 from tests.virtual.ledger import TENSORS
 from tests.virtual.outcome_names import FORKS, NOBODY_LOST
 
@@ -84,3 +84,35 @@ def test_sites_with_three_models_do_not_swap_them(run):
     settings = {"bittorrent.timeout": 4, "bittorrent.fill": "recycle"}
     case = deadline_case(3, (SlowLink(2, 1000, 1, None),), settings, seed=120002)
     assert not run(with_holds(case)).problems
+
+
+def test_a_site_whose_answers_are_slow_closes_no_empty_round(run):
+    settings = {"topology.type": "full", "bittorrent.timeout": 4, **TOPK}
+    case = deadline_case(8, (SlowLink(2, 2000, 2, None),), settings, seed=3125)
+    outcome = run(with_slow_machines(with_holds(case)))
+    assert not outcome.problems
+    assert any("s2 ROUND 2: late" in line for line in outcome.log)
+
+
+def test_sites_stay_for_a_first_training_that_outlasts_the_run(run):
+    settings = {"bittorrent.timeout": 4}
+    links = (SlowLink(1, 100_000, 1, 1),)
+    outcome = run(slow_links_case((30, 30, 200), links, rounds=2, settings=settings))
+    assert not outcome.problems
+    assert last_event_at(outcome, "s0") > 200
+    assert len(set(final_models(outcome).values())) == 1
+
+
+def test_sites_stay_for_a_new_key_that_downloads_the_model_on_a_slow_link(provoke):
+    def downloads_after_the_end(log):
+        return "s1 StateProgress" in log.partition("s0 ROUND 3")[2]
+
+    case = slow_links_case(
+        (6, 6, 6),
+        (SlowLink(1, 2000, 1, None),),
+        rounds=3,
+        settings={"bittorrent.timeout": 4},
+        values=8192,
+        faults=(Fault("kill", 1, 1, "training", 1, 1, has_new_key=True),),
+    )
+    assert not provoke(case, downloads_after_the_end).problems
