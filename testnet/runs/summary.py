@@ -12,6 +12,7 @@ from rich.text import Text
 from p2pfl_torrent.runlog.history.live_run import LiveRun
 from p2pfl_torrent.runlog.history.peer_history import PeerHistory
 from p2pfl_torrent.runlog.history.round_history import RoundHistory, has_scores, score
+from p2pfl_torrent.runlog.history.tables import counted_cell, round_accounts
 from p2pfl_torrent.runlog.view.terminal_tables import rounds_table
 from p2pfl_torrent.statistics import RoundReport
 from p2pfl_torrent.wording import counted, describe_equal_rows, mean, named, number, printable
@@ -215,7 +216,9 @@ def _peers(state: LiveRun, outcome: RunOutcome) -> Table | Text:
     finals = {label: peer.last_scored or peer.last_report for label, peer in state.peers.items()}
     name, when = state.main_score()
     shown = [name] if state.score_names or state.means(name, when) else []
-    for head in ("rounds", "complete", *shown):
+    accounts = round_accounts(state)
+    table.add_column("rounds" if state.trains_alone else "counted in", no_wrap=True)
+    for head in shown:
         table.add_column(Text(printable(head)), justify="right", no_wrap=True)
     table.add_column("end", overflow="fold")
     many, unlimited = len(state.peers) > MANY, outcome.wrong_limits()
@@ -223,18 +226,16 @@ def _peers(state: LiveRun, outcome: RunOutcome) -> Table | Text:
         well = outcome.finished(peer, state.total_rounds)
         if many and well and label not in unlimited:
             continue
-        complete = peer.arrived
         table.add_row(
             peer.seat.device,
             label,
-            str(len(peer.reports)),
-            "-" if complete is None else f"{complete:.0%}",
+            str(len(peer.reports)) if state.trains_alone else counted_cell(peer, accounts),
             *(_final_score(finals[label], name, when) for name in shown),
             _finished_text(label in unlimited) if well else _end_text(peer, outcome),
         )
     if many:
         done = sum(outcome.finished(p, state.total_rounds) for p in state.peers.values())
-        table.add_row("", f"{done} peers", "", "", *("" for _ in shown), Text("finished", "green"))
+        table.add_row("", f"{done} peers", "", *("" for _ in shown), Text("finished", "green"))
     without_device = table.columns[1:]
     heads = [str(column.header) for column in without_device]
     rows = list(zip(*(map(str, column.cells) for column in without_device), strict=True))

@@ -51,7 +51,7 @@ def test_three_peers_learn_more_together_than_alone(tmp_path: Path) -> None:
     assert len({peer["peer_id"] for peer in result["rounds"][0]["peers"]}) == 3
     merged = result["rounds"][-1]["peers"][0]["accuracy_merged"]
     assert merged > max(result["accuracy_alone"])
-    assert "equal on 3" in done.stdout
+    assert "all 3 equal" in done.stdout
     for number in (1, 2, 3):
         logs = run_dir / f"peer-{number}"
         assert "event" in (logs / "events.jsonl").read_text()

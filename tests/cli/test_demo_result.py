@@ -148,7 +148,7 @@ def test_the_tables_compare_the_swarm_with_the_baselines() -> None:
         console, swarm_of(finished("peer-1", REPORT), finished("peer-2", REPORT)), BASELINES
     )
     text = console.export_text()
-    assert "abababab equal on 2" in text
+    assert "abababab all 2 equal" in text
     assert "0.600" in text
     assert "0.900" in text
 

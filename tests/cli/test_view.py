@@ -25,7 +25,7 @@ PHASES: dict[str, list[PeerEvent]] = {
     "aggregating": [*BEGUN, RoundClosed(1, "complete", 1.0)],
     "seeding": [*BEGUN, RoundFinished(report(1))],
 }
-SHOWN = {"aggregating": "averaging", "seeding": "serving"}
+SHOWN = {"aggregating": "averaging", "seeding": "finishing"}
 
 
 def a_run(directory: Path, phase: str, peers: int = 3) -> Path:

@@ -173,7 +173,7 @@ def command(system: str, *arguments: object, cwd: Path = ROOT) -> str:
 
 def test_the_demo_runs_on_windows(tmp_path: Path) -> None:
     output = command("windows", "demo", "--peers", 2, "--rounds", 2, cwd=tmp_path)
-    assert output.count("equal on 2") == 2, output
+    assert output.count("all 2 equal") == 2, output
 
 
 @pytest.mark.parametrize("system", ["windows", "python315"])

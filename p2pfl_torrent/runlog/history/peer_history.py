@@ -14,7 +14,6 @@ from p2pfl_torrent.runlog.history.fleet import FleetPeer
 from p2pfl_torrent.runlog.history.round_history import has_scores
 from p2pfl_torrent.runlog.history.traffic import Traffic
 from p2pfl_torrent.runlog.history.transfers import PeerRound, Transfers
-from p2pfl_torrent.wording import mean
 
 MAX_WARNINGS = 100  # of one peer
 PARTIAL_MODES = ("independent", "neighbour", "fragment")
@@ -39,6 +38,7 @@ class PeerHistory:
         phase: one of ``PeerStatistics.phase`` or ``LOST_PHASES``, or "starting" or "left".
         round, first_round: the last and the first round that it began.
         logged_round: the last by its events alone, which may be read after its statistics.
+        closed_round: the last round whose exchange it has ended; the average may still be missing.
         batches: the batches done and planned in this round; None unless its program reports them.
         loss: the latest of its training.
         exchange_share: the highest ``PeerStatistics.exchange_share`` of the current round. That
@@ -75,6 +75,7 @@ class PeerHistory:
     round: int = 0
     first_round: int = 0
     logged_round: int = 0
+    closed_round: int = 0
     batches: tuple[int, int] | None = None
     loss: float | None = None
     exchange_share: float = 0.0
@@ -117,11 +118,6 @@ class PeerHistory:
     def shown_round(self) -> int:
         """The round that it is in or, if that is later, whose model it has."""
         return max(self.round, self.model_round)
-
-    @property
-    def arrived(self) -> float | None:
-        """The mean ``RoundReport.arrived`` of its rounds."""
-        return mean(report.arrived for report in self.reports.values())
 
     @property
     def bytes_sent(self) -> int:
@@ -224,6 +220,7 @@ class PeerHistory:
                 self.is_downloading = event.done < event.total
             case events.RoundClosed():
                 self.phase = "aggregating"
+                self.closed_round = event.round
                 self._count_waits(t)
                 self.transfers.handle_event(event, t)
             case events.RoundFinished():

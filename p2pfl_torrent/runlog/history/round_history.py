@@ -130,6 +130,13 @@ class RoundHistory:
         reports = self.reports.values()
         return Counter(each.model_hash for each in reports if each.next_round == self.number + 1)
 
+    @property
+    def holders(self) -> Counter[str]:
+        """``models``, plus the peers that have skipped ahead by downloading this round's model."""
+        held = (done.report for done in self._held.values())
+        skipped_to = (each for each in held if each.round < each.next_round - 1 == self.number)
+        return self.models + Counter(each.model_hash for each in skipped_to)
+
     @cached_property
     def merges(self) -> Merges:
         """What the peers' accounts show together."""

@@ -10,6 +10,7 @@ from p2pfl_torrent import wording
 from p2pfl_torrent.core.membership.site_table import FAULT_STATES
 from p2pfl_torrent.core.peer_statistics import SiteRow, SiteTable
 from p2pfl_torrent.core.round_account import IN_AVERAGE, Outcome, RoundAccount
+from p2pfl_torrent.runlog.history.peer_history import PeerHistory
 from p2pfl_torrent.runlog.history.round_history import RoundHistory
 from p2pfl_torrent.runlog.history.run_history import RunHistory
 
@@ -18,6 +19,9 @@ MAX_MEMBERS = 12  # most members with a row of their own, if some lack an update
 MAX_HASHES = 2  # that fit into a cell
 NOTABLE_DELAY = 1.0  # seconds
 TO_MERGE = "To merge: the median peer's time from the end of training to the next model."
+SKIPPED = "Model: a peer that has skipped a round has no model of that round."
+STATE_NAMES = {"full": "disk full", "serving": "finishing"}
+"""States of a site that displays call differently."""
 
 CAUSES = {
     "silent": "stopped answering", "stopped": "was stopped", "failed": "ended with an error",
@@ -81,7 +85,7 @@ def site_cells(
     caption = ""
     if len(rows) > lines:
         rows.sort(key=lambda row: (not row.is_awaited, row.state not in FAULT_STATES))
-        rest = Counter(row.state or "unknown" for row in rows[max(0, lines - 1) :])
+        rest = Counter(_state_name(row) or "unknown" for row in rows[max(0, lines - 1) :])
         counts = ", ".join(f"{count} {state}" for state, count in rest.most_common())
         caption = f"{rest.total()} more: {counts}"
         del rows[max(0, lines - 1) :]
@@ -89,7 +93,7 @@ def site_cells(
     scores = sorted(names, key=lambda name: name != "accuracy")[:MAX_SCORES]
 
     def cells(row: SiteRow) -> list[str]:
-        state = "disk full" if row.state == "full" else row.state
+        state = _state_name(row)
         if row.replaced_by:
             state = f"restarted as {name_of(row.replaced_by)}?"
         return [
@@ -105,11 +109,15 @@ def site_cells(
     return rows, Table("", heads, list(map(cells, rows)), caption)
 
 
+def _state_name(row: SiteRow) -> str:
+    return STATE_NAMES.get(row.state, row.state)
+
+
 def round_cells(run: RunHistory, round: RoundHistory) -> dict[str, str]:
     """Return a round's cells by their heads. Its first score has the head "score".
 
     "to merge" is the peers' median time from the end of their training to their next model, and
-    "slowest" is the longest, with its peer. "used" and "unused" are bytes of chunks, at all peers
+    "slowest" is the longest, with its peer. "merged" and "wasted" are bytes of chunks, at all peers
     that finished the round.
     """
     reports = round.reports.values()
@@ -130,12 +138,12 @@ def round_cells(run: RunHistory, round: RoundHistory) -> dict[str, str]:
         "to merge": f"{median(seconds.values()):.1f} s",
         "slowest": f"{seconds[slowest]:.1f} s ({wording.printable(slowest)})",
         "counted": counted,
-        "complete": wording.percent(wording.mean(round.merges.arrived)),
+        "arrived": wording.percent(wording.mean(round.merges.arrived)),
         "average": average,
-        "used": wording.size(sum(report.bytes_payload for report in reports)),
-        "unused": wording.size(sum(report.bytes_duplicate for report in reports)),
+        "merged": wording.size(sum(report.bytes_payload for report in reports)),
+        "wasted": wording.size(sum(report.bytes_duplicate for report in reports)),
         "score": wording.number(before) if after is None else wording.change(before, after),
-        "model": _describe_models(round.models),
+        "model": _describe_models(round.holders),
         "closed by": _describe_counts(Counter(sorted(report.closed_by for report in reports))),
     }
 
@@ -144,6 +152,12 @@ def has_slow_peer(round: RoundHistory) -> bool:
     """Return whether a peer has needed notably longer to merge than the median peer."""
     seconds = _seconds_to_merge(round).values()
     return max(seconds) - median(seconds) >= NOTABLE_DELAY
+
+
+def has_skipped_rounds(rounds: Sequence[RoundHistory]) -> bool:
+    """Return whether a peer has skipped a round to catch up."""
+    reports = (report for round in rounds for report in round.reports.values())
+    return any(report.next_round > report.round + 1 for report in reports)
 
 
 def _seconds_to_merge(round: RoundHistory) -> dict[str, float]:
@@ -176,7 +190,7 @@ def _describe_models(holders: Counter[str]) -> str:
     if len(holders) > 1:
         return ", ".join(f"{model[:8]} x{count}" for model, count in holders.most_common())
     model = next(iter(holders), "-")[:8]
-    return f"{model} equal on {holders.total()}" if holders.total() > 1 else model
+    return f"{model} all {holders.total()} equal" if holders.total() > 1 else model
 
 
 def round_accounts(run: RunHistory) -> list[RoundAccount]:
@@ -185,6 +199,23 @@ def round_accounts(run: RunHistory) -> list[RoundAccount]:
     first = min(filter(None, (n for p in peers for n in (p.first_round, *p.reports))), default=0)
     end = max((each.next_round for peer in peers for each in peer.reports.values()), default=0)
     return [run.account(number) for number in range(first, end)]
+
+
+def counted_cell(peer: PeerHistory, accounts: Sequence[RoundAccount]) -> str:
+    """Say in how many rounds a peer's update was merged, out of those in which it owed one."""
+    keys = {peer.peer, *peer.ids}
+    owed = 0
+    merged = 0
+    in_part = 0
+    for account in accounts:
+        outcomes = set(map(account.outcome, keys)) - {Outcome.EXCUSED, Outcome.UNKNOWN}
+        owed += bool(outcomes)
+        merged += not outcomes.isdisjoint((*IN_AVERAGE, Outcome.LATER))
+        in_part += Outcome.IN_PART in outcomes and Outcome.COUNTED not in outcomes
+    if not owed:
+        return "-"
+    note = f" ({in_part} in part)" if in_part else ""
+    return f"{merged} of {wording.counted(owed, 'round')}{note}"
 
 
 @dataclass(frozen=True, slots=True)

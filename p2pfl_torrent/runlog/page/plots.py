@@ -188,7 +188,7 @@ def plot_traffic(run: RunHistory) -> Plot | None:
         for label, colour, spans in (
             ("received", MERGED, [(0, b - a) for a, b in zip(received, unused, strict=True)]),
             (
-                "unused",
+                "wasted",
                 plotting.WRONG,
                 [(b - a, -a) for a, b in zip(received, unused, strict=True)],
             ),

@@ -131,20 +131,20 @@ def _rounds(run: RunHistory) -> Table:
         seconds = (final_seconds(run) or 0.0) - costs[-1][1].seconds
         rows.append(final | {"seconds": f"{max(0.0, seconds):.1f}"})
     keys = [
-        "round", "counted", "seconds", "to merge", "slowest", "complete", "average", "received",
-        "used", "unused", "score", "model", "closed by",
+        "round", "counted", "seconds", "to merge", "slowest", "arrived", "average", "received",
+        "merged", "wasted", "score", "model", "closed by",
     ]  # fmt: skip
     if not any(map(tables.has_slow_peer, rounds)):
         keys.remove("slowest")
     caption = (
         f"A round ends when the median peer has its model. {tables.TO_MERGE} "
-        "Complete: the mean share of the others' updates that "
+        "Arrived: the mean share of the others' updates that "
         "a peer has merged. Received: all chunks that reached any peer, also a late one. "
-        "Used and unused: those that the peers which finished the round have merged, and those "
+        "Merged and wasted: those that the peers which finished the round have merged, and those "
         "that they got twice or no longer needed. A score is the mean before and after the merge. "
         "Model: the average that the peers took. Closed by complete: all awaited updates arrived."
     )
-    if any(each.next_round > each.round + 1 for round in rounds for each in round.reports.values()):
+    if tables.has_skipped_rounds(rounds):
         counts = "only in the round whose model it took"
         if not run.has_common_model:
             counts = "in them with its latest scores"
@@ -184,6 +184,7 @@ def _shown_scores(run: RunHistory) -> Table:
 
 def _peers(run: RunHistory) -> Table:
     names = run.score_names[:MAX_SCORES]
+    accounts = [] if run.trains_alone else tables.round_accounts(run)
 
     def cells(peer: PeerHistory) -> list[str]:
         end = f"log ends in round {peer.round}" if peer.has_ended else "running"
@@ -195,16 +196,14 @@ def _peers(run: RunHistory) -> Table:
             str(len(peer.rounds)),
             wording.size(peer.bytes_received),
             wording.size(peer.bytes_sent),
-            wording.percent(peer.arrived),
+            tables.counted_cell(peer, accounts),
             *(wording.number(score(final, name, "after") if final else None) for name in names),
             peer.stopped or (end if peer.peer else "never joined"),
         ]
 
-    heads = ("peer", "rounds", "received", "sent", "of the others' updates", *names, "end")
+    heads = ("peer", "rounds finished", "received", "sent", "counted in", *names, "end")
     title = "Peers with a log" if run.lacks_logs else "Peers"
-    is_unequal = len({len(peer.rounds) for peer in run.peers.values()}) > 1
-    caption = "A peer's share covers only the rounds that it has finished." if is_unequal else ""
-    return Table(title, heads, list(map(cells, run.peers.values())), caption)
+    return Table(title, heads, list(map(cells, run.peers.values())))
 
 
 def traffic_table(run: RunHistory) -> Table:

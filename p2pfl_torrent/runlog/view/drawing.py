@@ -27,7 +27,7 @@ PHASE_STYLES = {
 }  # fmt: skip
 """Styles of phases; all colours are readable on black and on white."""
 
-PHASE_NAMES = {"aggregating": "averaging", "seeding": "serving", "left": "finished"}
+PHASE_NAMES = {"aggregating": "averaging", "seeding": "finishing", "left": "finished"}
 """Phases that the view calls differently."""
 
 Cell = tuple[str, str]

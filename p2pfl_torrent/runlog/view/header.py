@@ -21,7 +21,7 @@ EXPLANATIONS = {
     "waiting": "The round waits for the updates of some peers.",
     "downloading": "Each peer downloads the model that most members have.",
     "aggregating": "Each peer averages the updates into its next model.",
-    "seeding": "The rounds are over; late peers can still download updates.",
+    "seeding": "The rounds are over. Peers stay in case others still need the model.",
     "left": "All rounds are over.",
     "silent": "The logs have stood still for a minute.",
 }

@@ -69,7 +69,7 @@ def chunks_panel(run: LiveRun, width: int, height: int, glyphs: GlyphSet) -> lis
     free = max(1, width - indent - 1 - SHARE_WIDTH)
     cells = min(free, chunks * max(1, min(MAX_CHUNK_WIDTH, free // chunks)))
     title = f"chunks of round {round}, important first"
-    full = "with all" if len(run.peers) > 1 else "here"
+    full = "everywhere" if len(run.peers) > 1 else "here"
     legend = f"{title}  {glyphs.shades[0]} missing  {glyphs.shades[-1]} {full}"
     lines = [Line((legend if len(legend) <= width else title, "dim"))]
     for name, shares in rows:

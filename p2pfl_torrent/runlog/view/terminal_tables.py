@@ -9,7 +9,14 @@ from rich.table import Table
 from rich.text import Text
 
 from p2pfl_torrent.runlog.history.run_history import RunHistory
-from p2pfl_torrent.runlog.history.tables import TO_MERGE, final_cells, has_slow_peer, round_cells
+from p2pfl_torrent.runlog.history.tables import (
+    SKIPPED,
+    TO_MERGE,
+    final_cells,
+    has_skipped_rounds,
+    has_slow_peer,
+    round_cells,
+)
 from p2pfl_torrent.runlog.view.drawing import BUSY
 from p2pfl_torrent.wording import printable
 
@@ -55,18 +62,20 @@ def rounds_table(run: RunHistory) -> Table:
         "score": bool(run.score_names or run.means(name, when)),
     }
     keys = [
-        "round", "to merge", "counted", "slowest", "complete", "average", "used", "unused", "score",
+        "round", "to merge", "counted", "slowest", "arrived", "average", "merged", "wasted",
+        "score",
     ]  # fmt: skip
     keys = [key for key in keys if is_needed.get(key, True)]
-    table = FittedTable(["unused", "used", "complete", "slowest", "counted"])
-    table.caption = TO_MERGE if is_needed["slowest"] else None
+    table = FittedTable(["wasted", "merged", "arrived", "slowest", "counted"])
+    notes = {TO_MERGE: is_needed["slowest"], SKIPPED: has_skipped_rounds(rounds)}
+    table.caption = "\n".join(note for note in notes if notes[note]) or None
     for key in keys:
         head = Text(printable(name)) if key == "score" else key
         table.add_column(head, justify="left" if key == "score" else "right", no_wrap=True)
     table.add_column("model", overflow="fold")
     for row in (*(round_cells(run, each) for each in rounds), *final_cells(run)):
         model = row["model"]
-        style = "green" if " equal " in model else BUSY if " " in model else ""
+        style = "green" if model.endswith(" equal") else BUSY if " " in model else ""
         table.add_row(
             *(Text(row.get(key, "").replace(" of ", "/", key == "counted")) for key in keys),
             Text(model, style),

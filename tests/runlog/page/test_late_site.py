@@ -67,9 +67,9 @@ def test_its_line_says_of_which_round_the_model_is():
 
 
 def test_a_later_model_is_not_counted_among_those_of_a_round(run):
-    rows = re.findall(r"equal on (\d)</td><td>complete[^<]*</td></tr>", html_page(run, []))
-    assert rows == ["3", "2", "2"]
-    assert drawn(rounds_table(run), 120)[2].endswith("02020202 equal on 2")
+    rows = re.findall(r"all (\d) equal</td><td>complete[^<]*</td></tr>", html_page(run, []))
+    assert rows == ["3", "2", "3"]  # the late site has downloaded the model of round 3
+    assert drawn(rounds_table(run), 120)[2].endswith("02020202 all 2 equal")
     second = summary._round(run.round(2))
     assert (second["hashes_equal"], second["models"]) == (True, {"02" * 32: 2})
 

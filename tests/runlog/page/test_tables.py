@@ -7,6 +7,7 @@ from p2pfl_torrent.config.site_settings import SiteNames
 from p2pfl_torrent.core.user_events import WarningIssued
 from p2pfl_torrent.peer.node.event_feed import EventFeed
 from p2pfl_torrent.peer.outputs.snapshot import changed_settings
+from p2pfl_torrent.runlog.history.tables import counted_cell, round_accounts
 from p2pfl_torrent.runlog.page.run_page import html_page
 from p2pfl_torrent.runlog.run_reader import load_run
 from p2pfl_torrent.runlog.view.terminal_tables import rounds_table
@@ -40,8 +41,8 @@ def test_terminal_and_page_have_the_same_bytes_under_the_same_names(tmp_path):
     run = load_run(write_run(tmp_path, Written(rounds=1)))
     cells = {str(column.header): next(iter(column.cells)) for column in rounds_table(run).columns}
     page = html_page(run, [])
-    assert "used</th><th scope=col>unused" in page
-    assert f"<td>{cells['used']}</td><td>{cells['unused']}</td>" in page
+    assert "merged</th><th scope=col>wasted" in page
+    assert f"<td>{cells['merged']}</td><td>{cells['wasted']}</td>" in page
     assert "received" not in drawn(rounds_table(run), 120)[0]
 
 
@@ -51,3 +52,11 @@ def test_a_time_out_that_is_set_to_its_default_is_among_the_settings(key):
     default = getattr(getattr(PeerConfig(), section), name)
     assert changed_settings(PeerConfig.from_mapping({key: default})) == {key: str(default)}
     assert changed_settings(PeerConfig()) == {}
+
+
+def test_a_peers_row_says_in_how_many_rounds_its_own_update_has_counted(tmp_path):
+    written = Written(absent=frozenset({(1, 2), (3, 2)}), partial=frozenset({(2, 3)}))
+    run = load_run(write_run(tmp_path, written))
+    cells = [counted_cell(peer, round_accounts(run)) for peer in run.peers.values()]
+    assert cells[:3] == ["3 of 3 rounds", "1 of 3 rounds", "3 of 3 rounds (1 in part)"]
+    assert "<td>1 of 3 rounds</td>" in html_page(run, [])

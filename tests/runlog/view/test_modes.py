@@ -142,7 +142,7 @@ def test_a_round_takes_one_line_in_80_columns() -> None:
     lossy = report(2, owners=layered, is_exact=False, expected=10, completeness=0.9)
     _, row = drawn(rounds_table(run_of([lossy] * 10)), 80)
     assert "9.0% of bytes" in row
-    assert row.rstrip().endswith("equal on 10")
+    assert row.rstrip().endswith("all 10 equal")
 
 
 def test_the_header_says_what_protects_the_updates():

@@ -10,9 +10,18 @@ from tests.runlog.view.swarms import drawn, owners, report, run_of
 def test_the_table_of_rounds_shows_whether_the_models_are_equal() -> None:
     rows = run_of([report(1), report(1)], [report(2), report(2, "cd"), report(2)])
     lines = drawn(rounds_table(rows), 100)
-    assert "abababab equal on 2" in lines[1]
+    assert "abababab all 2 equal" in lines[1]
     assert "abababab x2, cdcdcdcd x1" in lines[2]
     assert "equal" not in lines[2]
+
+
+def test_a_peer_that_has_downloaded_the_last_model_counts_among_its_holders() -> None:
+    rounds = [[report(round, f"0{round}")] * 2 for round in (1, 2, 3)]
+    rounds[0].append(report(1, "03", closed_by="late", next_round=4))
+    _, first, _, last, caption = drawn(rounds_table(run_of(*rounds)), 100)
+    assert first.endswith("01010101 all 2 equal")
+    assert last.endswith("03030303 all 3 equal")
+    assert "skipped" in caption
 
 
 def test_a_round_without_an_exchange_is_not_shown_as_incomplete() -> None:
@@ -65,5 +74,5 @@ def test_the_final_model_has_a_row_of_its_own() -> None:
     run = run_of([common, report(1, "cd", accuracy_after=0.5)], [common, common])
     _, last, final = drawn(rounds_table(run), 100)
     assert "-> 0.700  abababab x1, cdcdcdcd x1" in last
-    assert final.split() == ["final", "0.900", "abababab", "equal", "on", "2"]
+    assert final.split() == ["final", "0.900", "abababab", "all", "2", "equal"]
     assert run.means("accuracy", "after") == {1: 0.7}

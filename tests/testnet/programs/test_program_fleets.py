@@ -72,7 +72,7 @@ def test_the_ring_of_the_tutorial_averages_a_part_of_the_slow_update(capsys):
     reports = list(run.round(1).reports.values())
     slow = run.peers["peer-4"].peer
     assert "partial" in {own.status for each in reports for own in each.owners if own.owner == slow}
-    assert re.search(r"^ +1 .* equal on 4\b", capsys.readouterr().out, re.MULTILINE)
+    assert re.search(r"^ +1 .* all 4 equal\b", capsys.readouterr().out, re.MULTILINE)
 
 
 @pytest.mark.slow
