@@ -33,7 +33,7 @@ LEAST_PACE = 0.1  # of an update per exchange; slower data does not count as a f
 MAX_PROCESSOR_SHARE = 0.25  # of a core; a busier peer may be limited by its processor
 BUSY_SHARE = 0.75  # of a deadline, over which a link's rate is measured
 MIN_RATE_SECONDS = 4.0  # a shorter time would measure buffers
-MESSAGES = 1.1  # without leads, requests and announcements take a tenth of a slow link
+MESSAGES = 1.1  # requests and announcements take a tenth of a slow link
 COLLECT_SHARE = 0.65  # the default of ``federate.collect_share``, which logs leave out
 MAX_SECONDS = 1000  # below which whole minutes are too coarse for a cost
 
@@ -199,16 +199,32 @@ def advised_deadline(run: RunHistory, links: Sequence[SlowLink]) -> float | None
     trainings = [median(done.training_seconds for done in peer.rounds.values()) for peer in timed]
     lag = max(trainings) - median_low(trainings)  # from the deadline's start to the last training
     update_bytes = max(peer.transfers.update_bytes for peer in run.peers.values())
-    needs = [_needed_seconds(peer, update_bytes, lag) for peer in peers]
+    needs = [_needed_seconds(peer, update_bytes, lag, _first_lag(run, peer)) for peer in peers]
     # The estimate can be too low, but the deadline that was set is known to be.
     return least_timeout(max(*needs, peers[0].transfers.deadline)) if all(needs) else None
 
 
-def _needed_seconds(peer: PeerHistory, update_bytes: int, lag: float) -> float:
+def _first_lag(run: RunHistory, peer: PeerHistory) -> float:
+    """Return how long after the median peer a peer finished its training of round 1.
+
+    A slow link delays that by the download of the start weights. The delays of later rounds say
+    nothing, since a short deadline has caused them.
+    """
+    if 1 not in peer.rounds:
+        return 0.0
+    trained = (each.rounds[1].exchange_started for each in run.peers.values() if 1 in each.rounds)
+    # Round 1 does not begin before the peer has joined, which limits the harm of a wrong clock.
+    return peer.rounds[1].exchange_started - max(median_low(trained), peer.first_event)
+
+
+def _needed_seconds(peer: PeerHistory, update_bytes: int, lag: float, first_lag: float) -> float:
     """Return the deadline that a peer's link needs; 0 if the link has carried nothing.
 
     A link that misses a deadline is busy for most of it, so its peaks are its rates. With leads, a
     downlink is busy for less, since averages come only after collecting.
+
+    Args:
+        lag, first_lag: as in ``round_seconds``, for a usual round and for round 1.
     """
     has_leads = peer.joined.mode == "reduce"
     window = max(MIN_RATE_SECONDS, BUSY_SHARE * peer.transfers.deadline)
@@ -218,9 +234,11 @@ def _needed_seconds(peer: PeerHistory, update_bytes: int, lag: float) -> float:
         return 0.0
     cut = [report for report in peer.reports.values() if report.owners and report.completeness < 1]
     missed = [report for report in peer.reports.values() if report.closed_by == TAKEN]
+    sending = update_bytes / up
     if has_leads:
         share = float(peer.joined.settings.get("federate.collect_share", COLLECT_SHARE))
-        return round_seconds(update_bytes / up, update_bytes / down if cut else 0.0, share, lag)
+        usual = round_seconds(sending, update_bytes / down if cut else 0.0, share, lag)
+        return max(usual, round_seconds(sending, 0.0, share, first_lag)) * MESSAGES
     wanted = [
         report.bytes_payload / report.completeness
         if report.completeness
@@ -229,7 +247,8 @@ def _needed_seconds(peer: PeerHistory, update_bytes: int, lag: float) -> float:
     ]
     # A peer that has downloaded a round's model instead has no list of the updates that it lacked.
     wanted += [(report.members - 1) * update_bytes for report in missed]
-    return round_seconds(update_bytes / up, median(wanted or [0.0]) / down, None, lag) * MESSAGES
+    usual = round_seconds(sending, median(wanted or [0.0]) / down, None, lag)
+    return max(usual, round_seconds(sending, 0.0, None, first_lag)) * MESSAGES
 
 
 # --- complete rounds -----------------------------------------------------------------------------

@@ -113,6 +113,22 @@ def test_an_outlier_does_not_decide_the_advised_deadline(tmp_path):
     assert advice(0.5, 0.01, 0.5) == advice(0.5, 0.5, 0.5) < advice(0.01, 0.01, 0.5)
 
 
+def test_the_advised_deadline_allows_for_a_late_start_but_not_for_a_wrong_clock(tmp_path):
+    run = load_run(write_run(tmp_path, Written()))
+    peer = run.peers["peer-1"]
+    links = [SlowLink(peer, cut_rounds=[1])]
+    usual = advised_deadline(run, links)
+    first = peer.rounds[1]
+    peer.rounds[1] = replace(
+        first,
+        training_started=first.training_started + 100,
+        exchange_started=first.exchange_started + 100,
+    )
+    assert usual < 100 < advised_deadline(run, links) < 200
+    peer.first_event += 100
+    assert advised_deadline(run, links) < 2 * usual
+
+
 def test_each_varied_name_has_a_column_and_a_property_of_the_lines(tmp_path, monkeypatch):
     monkeypatch.setenv(fleet_files.RUNS_VARIABLE, str(tmp_path))
     varied = {

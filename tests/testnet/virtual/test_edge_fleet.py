@@ -1,5 +1,6 @@
 """The fleet ``edge`` runs as the README says, and its report agrees with the peers' logs."""
 
+import os
 import re
 import subprocess
 import sys
@@ -38,6 +39,14 @@ def test_seven_of_ten_devices_learn_and_the_page_says_so(tmp_path, monkeypatch):
     assert not re.search("(?i)(raise|set) the deadline|too late", page)
 
 
+def run_edge(runs, deadline):
+    """Run the fleet with a deadline in seconds; return its directory, and what it has printed."""
+    command = ["testnet", "up", "edge", "--set", f"deadline={deadline}s", "--plain"]
+    variables = os.environ | {RUNS_VARIABLE: str(runs)}
+    printed = subprocess.check_output([sys.executable, "-m", *command], env=variables, text=True)
+    return runs / "edge", printed
+
+
 def arrived_ranks(folder):
     """Yield the ranks that had arrived of each update when its round closed."""
     ranks = defaultdict(lambda: defaultdict(set))
@@ -49,17 +58,24 @@ def arrived_ranks(folder):
 
 
 @pytest.mark.slow
-def test_with_a_short_deadline_the_page_says_which_chunks_arrived(tmp_path, monkeypatch):
-    monkeypatch.setenv(RUNS_VARIABLE, str(tmp_path))
-    command = ["testnet", "up", "edge", "--set", "deadline=10s", "--plain"]
-    subprocess.run([sys.executable, "-m", *command], check=True)
-    page = html_page(load_run(tmp_path / "edge"), [])
-    assert "Seven peers reached accuracy 0.9" in page
-    assert "The average was partial in every round" in page
-    updates = [each for run in tmp_path.glob("edge/peers/*/run") for each in arrived_ranks(run)]
+def test_with_a_short_deadline_the_page_says_which_chunks_arrived(tmp_path):
+    folder, _ = run_edge(tmp_path, 15)  # with less, no chunk of the sensor may arrive at all
+    page = html_page(load_run(folder), [])
+    updates = [each for run in folder.glob("peers/*/run") for each in arrived_ranks(run)]
     chunks = max(map(len, updates))
     cut = [each for each in updates if len(each) < chunks]
     halves = range(chunks // 2, chunks), range(chunks // 2)
     true = [100 * fmean(rank in each for each in cut for rank in half) for half in halves]
     shown = re.search(r"(\d+)% of the more important half .*? and (\d+)% of", page).groups()
     assert list(map(int, shown)) == pytest.approx(true, abs=3)
+
+
+@pytest.mark.slow
+def test_the_readmes_deadline_is_too_short_for_the_sensor_and_the_advised_one_is_not(tmp_path):
+    folder, _ = run_edge(tmp_path / "short", 10)
+    page = html_page(load_run(folder), [])
+    assert "Seven peers reached accuracy 0.9" in page
+    assert "The average was partial in every round" in page
+    [deadline] = set(re.findall(r"Set the deadline to (\d+) s", page))
+    _, printed = run_edge(tmp_path / "advised", deadline)
+    assert re.search(r"iot_device +peer-9 +5 of 5 rounds +0\.9", printed), printed
