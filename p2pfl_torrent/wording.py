@@ -111,6 +111,7 @@ NO_PRIVACY = (
     "A virtual fleet draws its noise and masks from its seed, so its epsilon and its secure sums "
     "protect nobody."
 )
+LOSSY_IF_SLOW = "So updates are lossy if links are slow."  # ends ``Joined.choice`` in stored logs
 ALONE = "{who} {was} alone {when}: no other update was merged"
 VALUES_CUT = "Changes of {who} were cut {when}: raise federate.secure_range"
 ROUNDED_TO_ZERO = "Most changes of {who} were rounded to 0 {when}: lower federate.secure_range"

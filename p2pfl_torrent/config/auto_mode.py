@@ -17,6 +17,7 @@ from p2pfl_torrent.core.model.codecs import CODECS
 from p2pfl_torrent.core.routes import MODES
 from p2pfl_torrent.core.terms.genesis import Terms
 from p2pfl_torrent.core.terms.topology_names import BUILT_IN
+from p2pfl_torrent.wording import LOSSY_IF_SLOW
 
 OVERLAY, CODEC = "topology.type", "chunk.compression"
 
@@ -109,7 +110,7 @@ def describe_choice(config: Sections) -> str:
     choice = f"federate.mode: auto chose {config.federate.mode}{details}."
     follows_links = f"{CODEC}: progressive" in chosen and not config.chunk.progressive_share
     if follows_links and config.bittorrent.enable:
-        return f"{choice} So updates are lossy if links are slow."
+        return f"{choice} {LOSSY_IF_SLOW}"
     return choice
 
 

@@ -42,7 +42,8 @@ def test_join_uses_auto_and_shows_its_address_and_rounds(capsys):
     assert type(peer) is Peer
     shown = capsys.readouterr()
     assert shown.out.splitlines() == list(map(without_secret, peer.addrs))
-    assert "federate.mode: auto chose reduce" in shown.err
+    assert peer.config.federate.mode == "reduce"
+    assert "auto" not in shown.err
     assert "round 1" in shown.err
 
 

@@ -26,7 +26,7 @@ ABSENCE_CAUSES = {
 }  # fmt: skip
 DROP_ADVICE = "To leave a site out for good, begin a new run with `p2pfl-torrent next --drop`."
 DEADLINE_REASONS = {
-    "quorum": "enough members have published their updates",
+    "quorum": "enough peers have finished training",
     "train_timeout": "the time for training is over",
     "extension": "too little had arrived, so it was given more time",
     "resumed": "no member is at work any more",
@@ -134,6 +134,12 @@ def describe_event(event: events.PeerEvent, name_of: NameOf) -> str | None:
         case events.Left():
             return "has finished" if event.reason == "finished" else f"stopped: {why_left(event)}"
     return None
+
+
+def is_same_warning(message: str, other: str) -> bool:
+    """Return whether two messages differ at most by further sentences at the end of one."""
+    shorter, longer = sorted((message, other), key=len)
+    return f"{longer} ".startswith(f"{shorter} ")
 
 
 def why_left(event: events.Left) -> str:

@@ -12,6 +12,7 @@ from p2pfl_torrent.core.peers import PeerId
 from p2pfl_torrent.core.round_account import Outcome, RoundAccount
 from p2pfl_torrent.core.run_length import is_unlimited
 from p2pfl_torrent.runlog.history import conditions
+from p2pfl_torrent.runlog.history.event_text import is_same_warning
 from p2pfl_torrent.runlog.history.fleet import describe_congestion
 from p2pfl_torrent.runlog.history.round_costs import phase_seconds
 from p2pfl_torrent.runlog.history.round_history import direction
@@ -375,11 +376,17 @@ class Findings:
 
     def _warnings(self, topics: Sequence[str] = ()) -> Iterator[str]:
         """Yield each message once, with the sites that logged it; by default of all topics."""
+        logged = [
+            (label, message)
+            for label, peer in self._run.peers.items()
+            for topic, message in peer.warnings.items()
+            if topic in topics or not topics
+        ]
+        longest_first = sorted({message for _, message in logged}, key=lambda m: (-len(m), m))
         sites: defaultdict[str, list[str]] = defaultdict(list)
-        for label, peer in self._run.peers.items():
-            for topic in peer.warnings:
-                if topic in topics or not topics:
-                    sites[peer.warnings[topic]].append(label)
+        for label, message in logged:
+            fullest = next(each for each in longest_first if is_same_warning(each, message))
+            sites[fullest].append(label)
         for message, labels in sites.items():
             text = printable(wording.with_names(message, self._run.name_of))
             yield f"{some_of(labels)} warned: {text}"
@@ -391,7 +398,7 @@ class Findings:
         run = self._run
         if run.trains_alone:
             return
-        yield from filter(None, [run.choice])
+        yield from filter(None, [run.choice.removesuffix(wording.LOSSY_IF_SLOW).rstrip()])
         if run.mode in MODE_TEXTS:
             groups = " Each group averaged first, and delegates combined the groups' averages."
             yield f"Mode {run.mode}: {MODE_TEXTS[run.mode]}.{groups if run.has_groups else ''}"

@@ -1,7 +1,9 @@
 """A run while it goes on: the lines that describe its events, and where its chunks are."""
 
+import re
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable
+from dataclasses import replace
 from statistics import median_high, median_low
 from textwrap import shorten
 
@@ -9,7 +11,7 @@ from p2pfl_torrent import wording
 from p2pfl_torrent.core import user_events as events
 from p2pfl_torrent.core.round_account import Outcome
 from p2pfl_torrent.core.round_report import RoundReport, account_of, describe_steps
-from p2pfl_torrent.runlog.history.event_text import describe_event
+from p2pfl_torrent.runlog.history.event_text import describe_event, is_same_warning
 from p2pfl_torrent.runlog.history.fleet import FleetEvent, FleetPeer
 from p2pfl_torrent.runlog.history.peer_history import PeerHistory
 from p2pfl_torrent.runlog.history.round_history import RoundHistory
@@ -17,6 +19,8 @@ from p2pfl_torrent.runlog.history.run_history import RunHistory
 
 MAX_LINES = 200  # that are kept; the view shows as many as fit
 LACKS_ABSENT = "absent members"  # the topic of a warning that follows a wait for them
+LATE_TOPICS = ("late update", "late return")  # of the warnings that a peer has missed a round
+ABOUT_OWN_SITE = re.compile(r"\b[Tt]his (site|peer)\b")  # such a warning differs by who issues it
 MAX_WORDINGS = 5  # different warnings on one topic that are shown
 MAX_REPEATED = 60  # characters of a repeated warning: enough to recognise it
 MAX_ANNOUNCED = 12  # most peers to announce one by one; of more, only when half and all are there
@@ -121,6 +125,8 @@ class LiveRun(RunHistory):
                 return []
             case events.RoundFinished() if peer.final:  # its warning says so
                 return []
+            case events.Joined():
+                text = describe_event(replace(event, choice=""), self.name_of) or ""
         lines = self._for_all(peer, event, text)
         if len(self.peers) > 1 or self.trains_alone:
             return self._add_lines(lines)
@@ -138,17 +144,15 @@ class LiveRun(RunHistory):
                 return [f"{label} {text}"]
             case events.Joined():
                 return self._join(peer)
+            case events.RoundClosed():
+                return self._end_rounds() if event.round > self.last_over + 1 else []
             case events.RoundFinished():
                 return [*self._finish_of(peer, event.report), *self._end_rounds()]
             case events.Left():
                 lines = [] if event.reason == "finished" else [f"{label} {text}"]
                 return [*lines, *self._end_rounds()]
             case events.WarningIssued():
-                if self._is_new(event.topic, event.message, MAX_WORDINGS):
-                    return [f"{label}: {text}"]
-                is_shown = event.message in self._shown[event.topic]
-                self._also_warned[event.message if is_shown else ""].append(label)
-                return []
+                return self._warn(label, event, text)
             case events.StorageChanged():
                 return [f"{label}: {text}"]
             case events.WaitingForWork() | events.WaitingForData():
@@ -202,6 +206,16 @@ class LiveRun(RunHistory):
         shown.add(text)
         return True
 
+    def _warn(self, label: str, warning: events.WarningIssued, text: str) -> list[str]:
+        """Describe a new warning. Of a known one, keep the peer's name if that adds something."""
+        shown = self._shown[warning.topic]
+        known = min((each for each in shown if is_same_warning(each, warning.message)), default="")
+        if not known and self._is_new(warning.topic, warning.message, MAX_WORDINGS):
+            return [f"{label}: {text}"]
+        if not known or ABOUT_OWN_SITE.search(warning.message):
+            self._also_warned[known].append(label)
+        return []
+
     def _join(self, peer: PeerHistory) -> list[str]:
         label = peer.label
         if peer in self._joined:
@@ -229,7 +243,9 @@ class LiveRun(RunHistory):
     def _finish_of(self, peer: PeerHistory, report: RoundReport) -> list[str]:
         """Describe what was amiss with one peer's round. Its warnings have the rest."""
         sentence = wording.ALONE if account_of(report).is_alone and not self.trains_alone else ""
-        if report.late and not sentence:
+        warnings = (peer.warnings.get(topic, "") for topic in LATE_TOPICS)
+        has_warned = any(each.startswith(f"In round {report.round},") for each in warnings)
+        if report.late and not sentence and not has_warned:
             sentence = self.how_missed(peer, self.account(report.round))
         lines = [wording.describe_rounds(sentence, [peer.label], [report.round])] * bool(sentence)
         total = len(self.peers)
@@ -249,11 +265,15 @@ class LiveRun(RunHistory):
             if round.reports:
                 lines.append(f"round {round.number} is over: {', '.join(self._result_of(round))}")
             held = self._held.pop(round.number + 1, [])
-            lines += [] if self.round(round.number + 1).reports else held
+            has_closed = any(peer.closed_round > round.number for peer in active)
+            lines += [] if has_closed or self.round(round.number + 1).reports else held
         return lines if active else [*lines, *self._repeated_warnings()]
 
     def _is_over(self, round: RoundHistory, active: list[PeerHistory]) -> bool:
-        """Whether all running peers have finished a round, or the rest cannot change its result."""
+        """Whether all running peers have finished a round, or most have gone on without the rest.
+
+        A majority is not enough: in a healthy run, the round's line should count the last peer too.
+        """
         number = round.number
         later = {p for p in active if p.is_joining and max(p.logged_round, p.joined.round) > number}
         members = (peer for peer in active if peer not in later)
@@ -263,8 +283,12 @@ class LiveRun(RunHistory):
         merged = [report for report in round.reports.values() if report.owners]
         models = Counter(report.model_hash for report in merged)
         lead = 2 * max(models.values(), default=0) - models.total()  # of the most common model
-        has_majority = self.has_common_model and lead > len(behind)
-        return has_majority and all(behind <= account_of(each).lacking for each in merged)
+        if not self.has_common_model or lead <= len(behind):
+            return False
+        if any(peer.closed_round > number for peer in active if peer.peer not in behind):
+            return True
+        accounts = map(account_of, merged)
+        return all(behind <= each.lacking | each.sites(Outcome.IN_PART) for each in accounts)
 
     def _repeated_warnings(self) -> list[str]:
         lines = []

@@ -1,6 +1,5 @@
 """The part of a run that a site keeps in its own program: its last round, and what it waits for."""
 
-import textwrap
 from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
@@ -9,9 +8,12 @@ from p2pfl_torrent.core import user_events as events
 from p2pfl_torrent.core.peer_statistics import PeerStatistics
 from p2pfl_torrent.core.round_report import GAP, NameOf, RoundReport, short_number
 from p2pfl_torrent.runlog.history.event_text import describe_absence, describe_event
-from p2pfl_torrent.wording import duration, short_id
+from p2pfl_torrent.wording import LOSSY_IF_SLOW, duration, short_id
 
-WIDTH = 80  # columns
+WHY_LOSSY = (
+    '  "lossy" means that updates were compressed, because a link is slow.',
+    "  For exact rounds, set chunk.compression: none at every site.",
+)
 REMEMBERED_REPORTS = 16  # a report comes twice, as a result and as an event, within a few rounds
 PRINTED = (
     events.ReachabilityChanged, events.StorageChanged, events.BlockRefused,
@@ -48,6 +50,7 @@ class OwnSite:
         self._described: deque[tuple[int, str, float]] = deque(maxlen=REMEMBERED_REPORTS)
         self._loss: dict[int, float] = {}  # the last one of ``peer.progress``, by round
         self._absent_members: set[str] = set()  # whose absence was printed
+        self._explains_lossy = False  # whether ``auto`` compresses, and no line has said so yet
         self.begin_call(has_status=False)
 
     def begin_call(self, *, has_status: bool) -> None:
@@ -89,7 +92,7 @@ class OwnSite:
             case events.Joined():
                 brief = replace(event, choice="", names={event.peer: self.name_of(event.peer)})
                 lines = [describe_event(brief, self.name_of) or ""]
-                lines += textwrap.wrap(event.choice, WIDTH, subsequent_indent="  ")
+                self._explains_lossy = event.choice.endswith(LOSSY_IF_SLOW)
                 if event.invited_until:
                     lines.append(f"invited until {self._time_of(event.invited_until)}")
                 return lines
@@ -133,4 +136,8 @@ class OwnSite:
             parts.append(f"loss {short_number(loss)}")
         if (seconds := self._seconds_for(report.total_rounds + 1 - report.next_round)) is not None:
             parts.append(f"{duration(max(1, round(seconds)))} left")
-        return [GAP.join(parts)]
+        lines = [GAP.join(parts)]
+        if self._explains_lossy and report.is_exact is False:
+            self._explains_lossy = False
+            lines += WHY_LOSSY
+        return lines

@@ -25,7 +25,8 @@ class StatusLine:
     """Writes to a terminal, notebook, file or pipe. Ignores errors, so that training goes on.
 
     Attributes:
-        is_live: whether the status is redrawn; otherwise it is printed at growing intervals.
+        is_live: whether the status is redrawn; otherwise it is printed at growing intervals,
+            if it has changed.
     """
 
     def __init__(self, stream: TextIO) -> None:
@@ -34,6 +35,7 @@ class StatusLine:
         self._console = Console(file=stream, width=width, force_jupyter=False)
         self._drawn = Text()
         self._next_plain = PLAIN_INTERVAL
+        self._last_plain = ""
         self.is_live = _is_notebook(stream)
         # A job's log may have FORCE_COLOR, and a bar of Rich that is shown prints whole lines.
         with suppress(OSError, ValueError):
@@ -64,7 +66,8 @@ class StatusLine:
                 # The cursor returns to the start, where any other output then begins.
                 self._write(f"\r{text.plain}{' ' * (self._drawn.cell_len - text.cell_len)}\r")
                 self._drawn = text
-        elif status and seconds >= self._next_plain:
+        elif status not in ("", self._last_plain) and seconds >= self._next_plain:
+            self._last_plain = status
             self._next_plain = seconds + min(seconds, LONGEST_INTERVAL)
             self.print(status)
 

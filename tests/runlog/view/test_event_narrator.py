@@ -15,6 +15,7 @@ from p2pfl_torrent.core.user_events import (
     PeerDropped,
     PeerEvent,
     ReachabilityChanged,
+    RoundClosed,
     RoundFinished,
     RoundStarted,
     ScoresShown,
@@ -25,6 +26,7 @@ from p2pfl_torrent.core.user_events import (
     WaitingToLeave,
     WarningIssued,
 )
+from p2pfl_torrent.runlog.history.findings import Findings
 from p2pfl_torrent.runlog.history.fleet import FleetPeer
 from p2pfl_torrent.runlog.history.live_run import LiveRun
 from tests.runlog.view.swarms import IDS, owners, report, snapshot
@@ -52,7 +54,7 @@ def test_a_round_of_three_peers_takes_three_lines() -> None:
         "round 1 begins: each peer trains on its own data"
     ]
     assert apply_to_all(swarm, DeadlineSet(1, 45.0, "quorum")) == [
-        "round 1 closes within 45 s: enough members have published their updates"
+        "round 1 closes within 45 s: enough peers have finished training"
     ]
     assert apply_to_all(swarm, RoundFinished(report(1))) == [
         "round 1 is over: merging took accuracy from 0.712 to 0.935, 3 peers, one model"
@@ -189,7 +191,7 @@ def test_shown_scores_are_described_once() -> None:
     assert apply_to_all(swarm, event) == ["peer-2 shows dice 0.9123, n 120 after round 2"]
 
 
-def test_a_warning_is_shown_once_and_the_other_peers_are_named_after_the_round() -> None:
+def test_a_warning_about_the_swarm_is_shown_once() -> None:
     swarm, _ = joined(3)
     assert apply_to_all(swarm, WarningIssued("slow", "A is slow.")) == [
         "peer-1: warning: A is slow."
@@ -200,8 +202,34 @@ def test_a_warning_is_shown_once_and_the_other_peers_are_named_after_the_round()
     assert swarm.handle_event("peer-2", WarningIssued("gone", "B is gone.")) == [
         "peer-2: warning: B is gone."
     ]
+    [line] = apply_to_all(swarm, RoundFinished(report(1)))
+    assert line.startswith("round 1 is over")
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_further_advice_does_not_repeat_a_warning(order) -> None:
+    swarm, _ = joined(2)
+    first, second = ["A is slow.", "A is slow. Lower its work."][::order]
+    assert len(swarm.handle_event("peer-1", WarningIssued("slow", first))) == 1
+    assert swarm.handle_event("peer-2", WarningIssued("slow", second)) == []
+    assert len(apply_to_all(swarm, RoundFinished(report(1)))) == 1
+    assert Findings(swarm).warnings == ["peer-1 and peer-2 warned: A is slow. Lower its work."]
+
+
+def test_other_peers_with_a_warning_about_themselves_are_named_after_the_round() -> None:
+    swarm, _ = joined(3)
+    assert len(apply_to_all(swarm, WarningIssued("slow", "This site is slow."))) == 1
     others, _ = apply_to_all(swarm, RoundFinished(report(1)))
-    assert others == 'peer-2 and peer-3 also warned: "A is slow."'
+    assert others == 'peer-2 and peer-3 also warned: "This site is slow."'
+
+
+def test_a_late_peer_gets_either_its_warning_or_a_line() -> None:
+    swarm, _ = joined(2)
+    assert swarm.handle_event("peer-1", WarningIssued("late update", "In round 1, it was late."))
+    assert swarm.handle_event("peer-1", RoundFinished(report(1, late=True))) == []
+    assert swarm.handle_event("peer-1", RoundFinished(report(2, late=True))) == [
+        "peer-1 was too late in round 2 and caught up with the others"
+    ]
 
 
 def test_many_different_warnings_on_a_topic_are_not_quoted_as_the_first() -> None:
@@ -232,7 +260,10 @@ def test_the_peers_of_a_fleet_do_not_repeat_each_other_when_they_leave() -> None
     apply_to_all(swarm, RoundFinished(report(1)))
     assert len(apply_to_all(swarm, WaitingToLeave((IDS[0],), 5.0))) == 1
     assert len(apply_to_all(swarm, WarningIssued("final model", "It lacks A."))) == 1
-    assert apply_to_all(swarm, Left("finished")) == ['peer-2 and peer-3 also warned: "It lacks A."']
+    assert len(apply_to_all(swarm, WarningIssued("disk", "This site is full."))) == 1
+    assert apply_to_all(swarm, Left("finished")) == [
+        'peer-2 and peer-3 also warned: "This site is full."'
+    ]
 
 
 def test_a_peer_that_merged_nothing_lowers_the_share() -> None:
@@ -303,6 +334,30 @@ def test_a_round_is_over_without_a_peer_that_the_others_have_not_waited_for():
     ]
     assert lines == ["round 1 is over", "round 2 begins:", "round 2 closes "]
     assert swarm.handle_event("peer-3", DeadlineSet(1, 4.0, "extension")) == []
+
+
+def test_a_round_is_over_without_a_peer_whose_update_the_deadline_has_cut_short():
+    swarm = with_known_ids(3)
+    cut = RoundFinished(report(1, owners=owners("complete", "complete", "partial"), expected=3))
+    assert swarm.handle_event("peer-1", cut) == []
+    [line] = swarm.handle_event("peer-2", cut)
+    assert line.startswith("round 1 is over")
+
+
+def test_a_peer_that_still_downloads_holds_a_round_only_until_the_next_one_closes():
+    swarm = with_known_ids(3)
+    whole = RoundFinished(report(1, owners=owners(*["complete"] * 3), expected=3))
+    apply_to_all(swarm, RoundStarted(1, "", 3))
+    for event in (whole, RoundStarted(2, "", 3), DeadlineSet(2, 4.0, "quorum")):
+        assert swarm.handle_event("peer-1", event) == swarm.handle_event("peer-2", event) == []
+    [line] = swarm.handle_event("peer-1", RoundClosed(2, "deadline", 1.0))
+    assert line.startswith("round 1 is over")
+
+
+def test_a_single_log_has_no_line_on_what_auto_has_chosen():
+    swarm = LiveRun("s", "", 2, ["north"])
+    [line] = swarm.handle_event("north", Joined("f" * 64, IDS[0], 1, 2, choice="auto chose it."))
+    assert "auto" not in line
 
 
 def test_the_start_of_a_round_is_not_announced_after_its_end():

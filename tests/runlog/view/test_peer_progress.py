@@ -14,12 +14,14 @@ from p2pfl_torrent.core.round_report import OwnerReport
 from p2pfl_torrent.runlog.history.own_site import OwnSite
 from p2pfl_torrent.runlog.view.status_line import StatusLine, open_status_line
 from p2pfl_torrent.statistics import (
+    Joined,
     MemberChanged,
     Participation,
     RoundFinished,
     StateProgress,
     WaitingForMembers,
 )
+from p2pfl_torrent.wording import LOSSY_IF_SLOW
 from tests.runlog.view.swarms import IDS, report, snapshot
 
 
@@ -157,6 +159,29 @@ def test_a_long_wait_does_not_fill_a_file():
     for second in range(7200):
         line.show(str(second // 60), second)
     assert stream.getvalue().split() == "0 1 2 4 8 16 32 62 92".split()
+
+
+def test_a_file_gets_an_unchanged_status_once():
+    progress = shown_on(stream := io.StringIO())
+    for second in range(300):
+        progress.show_status(None, second)
+    assert stream.getvalue() == "idle\n"
+
+
+def test_only_the_first_lossy_round_is_explained():
+    site = OwnSite()
+    assert len(site.handle_event(Joined("f" * 64, IDS[0], 1, 2, choice=LOSSY_IF_SLOW))) == 1
+    lines = [
+        site.handle_event(RoundFinished(report(round, is_exact=round == 1))) for round in (1, 2, 3)
+    ]
+    assert [len(each) > 1 for each in lines] == [False, True, False]
+    assert "chunk.compression: none" in lines[1][-1]
+
+
+def test_a_codec_that_the_user_has_set_is_not_explained():
+    site = OwnSite()
+    site.handle_event(Joined("f" * 64, IDS[0], 1, 2, choice="auto chose swarm."))
+    assert len(site.handle_event(RoundFinished(report(1, is_exact=False)))) == 1
 
 
 def test_a_closed_stream_does_not_stop_the_program():
