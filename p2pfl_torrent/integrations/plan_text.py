@@ -21,7 +21,7 @@ def describe_plan(plan: StepPlan, config: PeerConfig, *, may_shorten: bool) -> l
         lines.append(f"  this site sits out {counted(rounds - steps, 'round')}")
     if config.bittorrent.enable and (config.federate.overlap or steps > rounds):
         which = "the last round" if config.federate.overlap else "a round"
-        lines.append(f"  the model is the swarm's only at the end of {which}")
+        lines.append(f"  the model holds the sites' average only at the end of {which}")
     first = plan.end_of(1)
     if may_shorten and (least := least_steps(config.federate.min_work, first)) < first:
         lines.append(f"  if this site is slow, it ends a round after {least} steps or more")

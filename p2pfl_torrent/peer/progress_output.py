@@ -27,7 +27,7 @@ IDLE = 10  # the model may rest for less than this part of the run, as while gra
 
 JOINING = "joins the swarm"
 EXCHANGING = "shares its update"
-SUMMING = "waits for the other members' values"
+SUMMING = "waits for the other sites' part of a mean or sum"
 LEAVING = "stays in case others still need the model"
 UNTRAINED = (
     "round {}: the model has not changed since the round began, so this site contributes nothing. "

@@ -135,7 +135,7 @@ def test_a_site_that_has_missed_the_last_round_counts_in_the_added_one(tmp_path,
 
     with recorded_warnings() as messages:
         together(first_run, 3, rounds=2, total_steps=4, bittorrent__timeout=5, **keys)
-    advice = next(each for each in messages if "too late for the run's last round" in each)
+    advice = next(each for each in messages if "the run ended before" in each)
     total_steps = int(re.search(r"one more round, with total_steps .* \(to (\d+) at", advice)[1])
 
     def second_run(number, model, options):

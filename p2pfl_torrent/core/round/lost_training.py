@@ -7,7 +7,7 @@ LAST_ROUND = "last round"  # the topic of the warnings that the last round lacks
 
 _CAUSES: dict[LossReason, str] = {
     "no round left": (
-        "it came too late for the run's last round. To make up for that, start all peers again "
+        "the run ended before that training could count. To include it, start all peers again "
         f"{FOR_ROUNDS.add_round}, and with time-outs that the slowest site can meet"
     ),
     "privacy": (
@@ -18,7 +18,7 @@ _CAUSES: dict[LossReason, str] = {
         "the others have gone on for several rounds without this site, and such old training "
         "would set their model back. The site goes on from their model"
     ),
-    "no update": "this site has not published an update in time that could have it",
+    "no update": "this site has sent no update in the following rounds that could carry it",
     "disk": "a file that it needs is damaged or cannot be written. Check this site's disk",
 }
 

@@ -188,7 +188,7 @@ def describe_start(local: LocalPeer, genesis: Genesis, setup: SwarmSetup) -> str
     """Say whose weights replace this site's; empty if they are equal, or if it only restarts."""
     if setup.start.hash.hex() == genesis.initial_hash or _is_stored(local, genesis):
         return ""
-    creator = SiteNames(local.config).of(genesis.creator)
+    creator = SiteNames(local.config).shown(genesis.creator)
     return f"the run begins with the weights of {creator}, which replace this site's"
 
 

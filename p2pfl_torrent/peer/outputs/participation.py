@@ -69,10 +69,10 @@ def participation(
     ]
     if slow and terms.has_deadline and not terms.sample and life.round > life.total:
         message = (
-            f"The last round lacks {named(slow)}, so the final model may have forgotten "
-            "what it had learned there. To mend that, start all peers again "
+            f"The last round lacks {named(slow)}, so the final model may be poor on the data "
+            "that was left out. To mend that, start all peers again "
             f"{FOR_ROUNDS.add_round}, and with time-outs that the slowest site can meet. "
-            "A learning rate that falls to zero prevents most of it: see docs/how-to/deadline.md."
+            "A learning rate that falls to zero limits such harm: see docs/how-to/deadline.md."
         )
         yield WarningIssued(LAST_ROUND, message)
 

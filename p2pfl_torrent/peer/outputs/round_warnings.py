@@ -17,7 +17,7 @@ from p2pfl_torrent.wording import describe_unsummed, named, some_of
 
 SHALLOW_SHARE = 0.03  # of an update's bytes; between four layers and ``MIN_AVERAGE_DEPTH``
 SHALLOW_ROUNDS = 4  # in a row; the first rounds still find out what the links carry
-CARRIED_OVER = " Its next update will have the training that has not counted."
+CARRIED_OVER = " Its next update will include the training that was left out."
 
 
 def round_warnings(
@@ -170,7 +170,7 @@ def _too_few(terms: Terms) -> str:
 
 def _advice(terms: Terms) -> str:
     """Name the setting that has ended a round before everything had arrived."""
-    less = "at every peer, or train less in a round at the slow ones."
+    less = "at every peer, or let the slow peers train less in a round."
     if terms.rounds.is_set("exchange_timeout"):
         return f"Raise the deadline {less}"
     if terms.rounds.is_set("quorum"):

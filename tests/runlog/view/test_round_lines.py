@@ -69,16 +69,22 @@ def test_the_line_says_who_is_missing_and_what_was_amiss():
 @pytest.mark.parametrize(
     ("values", "expected"),
     [
-        (HALF | {"viable": True}, "  ..CCCCCC counted in part; 50% complete and viable"),
-        (HALF, "; 50% complete and not viable"),
-        (HALF | {"late": True}, "; 50% complete"),
+        (HALF | {"viable": True}, "  ..CCCCCC counted in part; 50% arrived"),
+        (HALF, "; 50% arrived, but too few of the important chunks"),
+        (HALF | {"late": True}, "; 50% arrived"),
         ({"completeness": 1.0, "viable": True}, "  3 of 3 sites  exchange 1.2 s"),
         ({"doubtful": True}, "  too few updates for the aggregator's guarantee"),
-        ({"untouched": 3}, "  chunks without any update: 3"),
+        ({"untouched": 3}, "  3 chunks of the model got no average"),
         (
             {"untouched": 4},
             "  0 of 3 sites (without ..AAAAAA, ..BBBBBB and ..CCCCCC)  exchange 1.2 s  "
-            "chunks without any update: 4",
+            "4 chunks of the model got no average",
+        ),
+        ({"closed_by": "settled"}, "  no neighbour had the missing chunks"),
+        (
+            {"closed_by": "settled", "owners": owners("excused", "absent"), "untouched": 4}
+            | {"expected": 2},
+            "(..AAAAAA had no data)  exchange 1.2 s  no site sent an update",
         ),
         (
             {"round": 2, "owners": owners("complete", "missing", round=2) + owners("", "late")[1:]}
@@ -103,7 +109,7 @@ def test_the_line_says_who_is_missing_and_what_was_amiss():
         ),
         (
             {"closed_by": "underway", "owners": (), "expected": 0, "completeness": 0.0},
-            "auc 0.810  it is still being exchanged",
+            "auc 0.810  the exchange goes on in the background",
         ),
     ],
 )
