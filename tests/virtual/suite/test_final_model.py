@@ -116,3 +116,13 @@ def test_sites_stay_for_a_new_key_that_downloads_the_model_on_a_slow_link(provok
         faults=(Fault("kill", 1, 1, "training", 1, 1, has_new_key=True),),
     )
     assert not provoke(case, downloads_after_the_end).problems
+
+
+def test_sites_stay_for_a_member_that_has_finished_with_another_model(provoke):
+    def has_forked(log):
+        return len(set(re.findall(r"ROUND 4: deadline after \S+ s, model (\w+)", log))) > 1
+
+    settings = {"topology.type": "tree", "bittorrent.timeout": 4, "chunk.compression": "none"}
+    settings |= {"bittorrent.fill": "renormalise"}
+    case = deadline_case(4, (SlowLink(1, 4000, 2, None),), settings, spare=30, seed=4188)
+    assert not provoke(with_slow_machines(with_holds(case)), has_forked).problems
