@@ -4,7 +4,8 @@ import re
 
 import pytest
 
-from tests.virtual.cases import Link, Split, unattended_case
+from tests.virtual.cases import Link, Split, unattended_case, with_holds
+from tests.virtual.split_cases import draw_split_case
 from tests.virtual.tally import values_for
 
 pytestmark = pytest.mark.slow
@@ -82,3 +83,8 @@ def test_all_sites_name_the_site_whose_training_comes_too_late(run):
     log = log_of(run(split_case((30, 5, 5), 4, None, DEADLINE)))
     assert re.search(r"s0 TrainingGivenUp\(.*no round left", log)
     assert len(set(re.findall(r"(s\d) Participation.*last_counted={'s0': 3}", log))) == 3
+
+
+def test_a_side_that_meets_the_other_as_it_leaves_reports_its_lost_training(provoke):
+    outcome = provoke(with_holds(draw_split_case(4042)), lambda log: "other final model" in log)
+    assert "TrainingGivenUp(rounds=(3,)" in log_of(outcome)
